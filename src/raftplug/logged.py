@@ -21,7 +21,7 @@ from raftplug.classes.calls import NEEDS_SHAPES
 from raftplug.classes.definition import signature_in
 from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.tracking.current import here
-from raftplug.classes.tracking.nested import as_timer
+from raftplug.classes.tracking.nested import MACHINE, as_timer
 from raftplug.errors import InvalidArgument, ReadOnlyState, UpgradePending
 
 __all__ = [
@@ -43,6 +43,7 @@ __all__ = [
 P = ParamSpec("P")
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MICROSECOND: Final = timedelta(microseconds=1)
 _LONGEST_S: Final = 100 * 365 * 86_400
 
 
@@ -64,7 +65,9 @@ def _entry(name: str) -> ApplyContext:
 
 def now() -> datetime:
     """Return the leader's wall clock at this call, in UTC.  It may go back after a change of the leader."""
-    return datetime.now(UTC) if here.state is None else _EPOCH + timedelta(microseconds=_entry("now").wall_us)
+    if here.state is None:
+        return datetime.now(UTC)
+    return _EPOCH + _MICROSECOND * _entry("now").wall_us  # Plain arithmetic also works on an `Unknown` time.
 
 
 def time() -> float:
@@ -87,8 +90,17 @@ def serial() -> int:
 
 
 def version() -> int:
-    """Return the version of the class that is in effect: an earlier one until every member runs this one."""
-    return max(1, int(_state("version").version))
+    """Return the version of the class that is in effect: an earlier one until every member runs this one.
+
+    It also works in reads and properties.
+    """
+    state = here.state
+    if state is None:
+        machine = getattr(local_keys.reading_subject(), MACHINE, None)
+        if machine is None:
+            raise ReadOnlyState("logged.version works only in the methods and properties of a Replicated object")
+        state = machine.state
+    return max(1, int(state.version))
 
 
 def random() -> Random:

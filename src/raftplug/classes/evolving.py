@@ -11,6 +11,7 @@ from raftplug._util.foreign import type_name
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.shaper import Shaper
 from raftplug.classes.state import State
+from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 
 
@@ -43,7 +44,10 @@ class EvolvingState(State):
                 )
             if by_shapes or "shape" in loader.header["interface"]:
                 self.shaper.load(loader, checks)
-            else:
+            elif here.key is None:
+                with self.shaper.guarding_values(loader):
+                    Filling(self).load(loader)
+            else:  # Without shapes, a row may date from before any number of edits, which were accepted in their time.
                 Filling(self).load(loader)
         self.effects = self.changes = 0
 

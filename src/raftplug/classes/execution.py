@@ -199,6 +199,8 @@ class Executor:
         name, args, kwargs = call_in(request, methods, _FORMS)
         is_behind = state.version < state.definition.version
         if is_behind:
+            if self._awaits_migration():
+                raise self._pending(name)
             parameters = state.interface[role].get(name)
             if parameters is None or not methods[name].bind_partial(*args, **kwargs).arguments.keys() <= {*parameters}:
                 raise self._pending(name)
@@ -286,6 +288,7 @@ class Executor:
         if state.rules.keeps_early and not self._bare and state.version < state.definition.version:
             state.keep_early()
         state.commit.enter(at.index * state.rules.has_origins)
+        is_early = self._awaits_migration()
         for count in range(most):
             id = state.timers.ready(at.time_us, at.wall_us if state.rules.has_alarms else -1)
             if id is None or state.is_deleted:
@@ -296,12 +299,14 @@ class Executor:
             state.run(state.timers.cancel, (id,))
             size.spent = spent
             try:
+                if is_early:
+                    raise self._pending(name)
                 self._emitting(at, self._ring, (name, args, kwargs), False)
             except Exception as raised:
                 if stops(raised) or not self.is_attached:
                     raise
                 lacks_room = type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit)
-                if lacks_room or needs_alarms(raised):
+                if lacks_room or needs_alarms(raised) or is_early:
                     later = [at.wall_us + _POSTPONED_US for _ in wall]
                     state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
                     continue
@@ -325,6 +330,12 @@ class Executor:
 
     def _ring(self, name: Any, args: Any, kwargs: Any) -> Any:
         return bound_method(self.subject, name)(*args, **dict(kwargs))
+
+    @cython.cfunc
+    def _awaits_migration(self) -> cython.bint:
+        """Whether no method may run yet, since it would miss the values that `migrate` is going to move."""
+        state = self.state
+        return state.version < state.definition.version and state.shaper.needs_migrated_state()
 
     def take_changes(self) -> int:
         """The checksum of the changes since the last call.  It tells more of them apart than `take_effects`."""

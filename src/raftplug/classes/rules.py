@@ -40,6 +40,9 @@ class Rules:
     keeps_defaults: bool = True  # Kept outcomes and messages get a new field's default from the edit that added it.
     replaces_dict: bool = True  # A record's own `__setattr__` may replace its `__dict__`.
     explains_keys: bool = True  # The error for a pydantic model that cannot be a key names the model.
+    guards_values: bool = (
+        True  # A shape tells which names its code uses, and its defaults come from running `__init__`.
+    )
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""

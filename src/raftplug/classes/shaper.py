@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 from zlib import crc32
 
+from raftplug._compat.inner_defaults import defaults_from_source
 from raftplug._machine.failures import stops
-from raftplug.classes.evolution import edits, inner, lineage, shapes
+from raftplug.classes.evolution import edits, history, lineage, losses, shapes
 from raftplug.classes.evolution.additions import Additions, early_fields, is_pure
 from raftplug.classes.evolution.aside import Aside, Names
 from raftplug.classes.evolution.fills import Fills, Use
+from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.shapes import ClassShape, Defaults, Interface
-from raftplug.classes.rules import PRESENT
+from raftplug.classes.evolution.usage import Usage
+from raftplug.classes.rules import PRESENT, Rules
 from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
 from raftplug.classes.timers import Timers
@@ -33,19 +37,38 @@ class Shaper:
     def __init__(self, state: State) -> None:
         self._state, self._kind, self._types = state, type(state.subject), state.definition.types
         self._records = shapes.record_shapes(self._types)
+        self._own_shapes: dict[bool, ClassShape | None] = {}  # By `Rules.guards_values`.
 
     @cached_property
-    def _inner(self) -> dict[str, tuple[list[str], dict[str, Any]]]:
-        """The `inner.attributes` of each nested class."""
+    def _usage(self) -> Usage:
+        return Usage(self._kind, [shape.kind for shape in self._records.values()])
+
+    @cached_property
+    def _inner(self) -> dict[str, InnerClass]:
+        """The nested `Replicated` classes, by name."""
         kinds = {name: each.kind for name, each in self._records.items() if not each.names}
-        return {name: inner.attributes(kind, self._types) for name, kind in kinds.items() if hasattr(kind, MACHINE)}
+        outer = self._state.subject
+        return {name: InnerClass(kind, outer, self._types) for name, kind in kinds.items() if hasattr(kind, MACHINE)}
 
-    @cached_property
+    def _inner_defaults(self, name: str) -> dict[str, Any]:
+        if self._state.rules.guards_values:
+            return self._inner[name].defaults
+        return defaults_from_source(self._records[name].kind, self._types)
+
+    @property
     def own(self) -> ClassShape | None:
-        """The shape of this code; None if no snapshot could hold its initial state."""
+        """The shape of this code under the state's rules; None if no snapshot could hold its initial state."""
+        return self._own_shape(self._state.rules)
+
+    def _own_shape(self, rules: Rules) -> ClassShape | None:
+        if rules.guards_values not in self._own_shapes:
+            self._own_shapes[rules.guards_values] = self._try_shape(replace(PRESENT, guards_values=rules.guards_values))
+        return self._own_shapes[rules.guards_values]
+
+    def _try_shape(self, rules: Rules) -> ClassShape | None:
         try:
             with self._state.replacing(returns=True):
-                self._state.follow(PRESENT)
+                self._state.follow(rules)
                 return self._make_shape()
         except Exception as raised:
             if stops(raised):
@@ -58,7 +81,7 @@ class Shaper:
             values = {key: each for key, each in shape.defaults({}, (), is_pure).items() if key != UNSET}
             values |= {key: {} for key in (EXTRA, PRIVATE) if key in shapes.field_names(shape)}
             values |= {f"~{key}": each for key, each in shape.private_defaults((), is_pure).items()}
-            values |= self._inner[name][1] if name in self._inner else {}
+            values |= self._inner_defaults(name) if name in self._inner else {}
             defaults[name] = {key: body for key, each in values.items() if (body := self._body(each))}
         calls, late = self._calls() if state.initial_timers else [], b""
         if calls:
@@ -68,9 +91,11 @@ class Shaper:
         late_ids, (attributes, timers) = state.initial_timers, state.initial()
         state.begin(attributes, state.definition.version, timers)
         fields = {name: shapes.field_names(shape) for name, shape in records.items()}
-        fields |= {name: names for name, (names, _) in self._inner.items()}
+        fields |= {name: inner.names for name, inner in self._inner.items()}
         interface = {**state.interface, "given": [*attributes], "fields": fields} | ({"calls": calls} if calls else {})
         interface["shape"] = shapes.outline(state.version, interface)
+        if state.rules.guards_values:
+            interface[history.USAGE] = history.described_usage(self._usage, interface, self._types)
         timer_ids = {key: [id, late_ids[key]] for key, id in state.initial_timers.items()}
         methods = [name for name in state.members if callable(getattr(self._kind, name, None))]
         methods = sorted(name for name in methods if not (name.endswith("__") or name.startswith("_raftplug")))
@@ -100,24 +125,50 @@ class Shaper:
         state, interface = self._state, loader.header["interface"]
         if checks:
             self._check(loader, interface)
-        self._read(loader, interface)
+        with self.guarding_values(loader) if checks else nullcontext():
+            self._read(loader, interface)
         self._show(loader)
         if checks:
             state.check_values(loader)
+
+    @contextmanager
+    def guarding_values(self, loader: Loader) -> Iterator[None]:
+        """The block loads a snapshot.  Raise InvalidArgument if this code would lose or change one of its values."""
+        state, stored = self._state, loader.header["interface"]
+        own = self._own_shape(PRESENT)
+        if own is None:
+            yield
+            return
+        losses.check_flags(own.interface, stored)
+        classes = {"": self._kind} | {name: shape.kind for name, shape in self._records.items()}
+        check = losses.LossCheck(classes, own, self._usage, stored, loader.header["version"] < own.version)
+        if not check.is_needed():
+            yield
+            return
+        loader.extend = check.note
+        yield
+        check.finish(vars(state.subject).keys() - state.commit.hidden_attributes)
+        check.require_defaults(self._inner)
+
+    def needs_migrated_state(self) -> bool:
+        """Whether this code's methods would miss stored values until its version is in effect."""
+        own = self.own if history.HISTORY in self._state.interface else None
+        return own is not None and losses.needs_migrated_state(own.interface, self._state.interface)
 
     def _check(self, loader: Loader, interface: Interface) -> None:
         """Raise, now or during the load, if this code would lose data of a state with this interface."""
         loader.refusals = self._state.check_interface(loader.header["version"], interface)
         for name, had in interface.get("fields", {}).items():
             if name in self._inner:
-                edits.check_inner(name, self._records[name].kind, had, *self._inner[name])
+                inner = self._inner[name]
+                edits.check_inner(name, self._records[name].kind, had, inner.names, inner.defaults)
 
     def reshape(self, shape: ClassShape, time_us: int, checks: bool = False) -> None:
         """Give the state what it lacks of a shape, whose timers count from this time; `checks` is as for `load`."""
         state, old = self._state, self._state.interface
         is_ahead = state.version < shape.version
         if shape.is_outlined_in(old):
-            state.interface = old if is_ahead else old | {role: shape.interface[role] for role in ("writes", "reads")}
+            state.interface = old if is_ahead else shapes.interface_described(old, shape)
             return
         had = shapes.attributes_of(old).union(vars(state.subject).keys() - state.commit.hidden_attributes)
         added = [name for name in shape.interface["attributes"] if name not in had]
@@ -293,7 +344,10 @@ class Shaper:
 
     def _count_whole(self) -> None:
         """Add the whole state to the checksums, so that a replica which differs in any part is noticed."""
-        total = crc32(json.dumps(self._state.interface, sort_keys=True).encode())
+        # The record of edits derives from compiled code, which may differ between versions of Python.
+        record = (history.USAGE, history.HISTORY)
+        interface = {key: part for key, part in self._state.interface.items() if key not in record}
+        total = crc32(json.dumps(interface, sort_keys=True).encode())
         for part in self._state.canonical():
             total = crc32(part, total)
         self._state.count(total)

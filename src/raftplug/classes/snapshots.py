@@ -354,6 +354,8 @@ class Loader:
                 declared = self._types.declared(kind)
             except Undeclared as error:
                 return self._carry(new_record(carried_class(kind), tag), str(error))
+            if issubclass(declared, tuple):
+                raise InvalidTransition(f"the state holds mutable instances of {kind}: it must stay a mutable class")
             return object.__new__(declared) if tag == UNTRACKED else new_record(declared, tag)
         assert type(kind) is int
         option = self._factories.named(option, self._may_be_rollback) if type(option) is str else option

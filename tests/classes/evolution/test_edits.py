@@ -21,7 +21,7 @@ class Slip(NamedTuple):
 class Part(Replicated):
     # body
     def __init__(self, id, rate=5):
-        self.id, self.opened = Decimal(id), logged.now()
+        self.id, self.opened = id, logged.now()
         self.balance = 0
         # attribute
 
@@ -101,9 +101,9 @@ def node(request, edition, tmp_path):
     ("statement", "name", "value"),
     [
         ("self.n = 0", "n", 0),
-        ("self.n: Decimal = Decimal(rate) / 2", "n", 2.5),
+        ("self.n: Decimal = rate / Decimal(2)", "n", 2.5),
         ("self.__n = {}", "_Part__n", {}),
-        ("self.n = str(id)", "n", None),
+        ("self.n = id + 1", "n", None),
         ("self.n = logged.time()", "n", None),
         ("if id: self.n = 1", "n", None),
     ],

@@ -1,8 +1,12 @@
 """Takes a stored state to an edited class.
 
 edits.py        refuses an edit that would lose stored data
+losses.py       refuses one that leaves a value out of reach, by what the state really holds
+usage.py        the attribute names that a class's code mentions
+history.py      what a state remembers of earlier edits
 shapes.py       the data of a class that a log entry carries
 inner.py        the attributes of a nested class, and their defaults
+unknown.py      runs a function on unknown arguments, which tells those defaults
 lineage.py      follows the timers of `__init__` through edits
 fills.py        gives stored objects the defaults in such an entry
 provisional.py  keeps calls and reads from depending on what only this code has

@@ -1,69 +1,195 @@
-"""The attributes of a nested `Replicated` class, which count as its fields in a shape.
+"""`InnerClass`: the attributes of a nested `Replicated` class, which count as its fields, and their defaults.
 
-Its `__init__` may need arguments and `logged`, so it is not run: each of its plain assignments is evaluated alone.
+A stored object has no record of the arguments and the time with which it was made.  So the real `__init__` runs with
+unknown ones (see `unknown.py`), and an attribute has a default if it ends up with the same value on every path.
 """
 
 from __future__ import annotations
 
-import ast
-import builtins
 import dis
 import inspect
+from collections import Counter
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
+from copy import deepcopy
+from functools import cached_property, partial
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
+from raftplug import codec
+from raftplug._machine.failures import stops
 from raftplug.classes.ambient import fresh
-from raftplug.classes.definition import definition_of
+from raftplug.classes.definition import definition_of, signature_in
+from raftplug.classes.evolution.unknown import NeedsValue, Unknown, all_results
 from raftplug.classes.rules import PRESENT
+from raftplug.classes.tracking.carried import reached
 from raftplug.classes.tracking.current import here
 from raftplug.errors import RaftplugError
 from raftplug.typed.types import Types
 
 
-def attributes(kind: type, types: Types) -> tuple[list[str], dict[str, Any]]:
-    """Return the attributes that a new object gets, and the values of those that are equal for all objects."""
-    try:
-        values = dict(definition_of(kind).defaults)
-    except RaftplugError:  # The outer class only names it: no object of an invalid class can be made.
-        return [], {}
-    names, outer = {*values}, here.state
-    # `logged` raises, and other nested objects can be made.
-    here.state = SimpleNamespace(at=None, random=None, subject=None, is_initializing=True, rules=PRESENT, types=types)
-    try:
-        for base in reversed(kind.__mro__):
-            if isinstance(init := inspect.unwrap(vars(base).get("__init__", object)), FunctionType):
-                stored = [each.argval for each in dis.get_instructions(init) if each.opname == "STORE_ATTR"]
-                found = fresh().run(_assigned, init, base.__name__.lstrip("_"))
-                values = {name: each for name, each in values.items() if name not in stored}
-                values |= {name: each for name, each in found.items() if stored.count(name) == 1}
-                names.update(stored)
-    finally:
-        here.state = outer
-    return sorted(names), values
+class InnerClass:
+    """What `__init__` gives to every object of a nested class.
+
+    Args:
+        kind: the class.
+        outer, types: the machine's object, and its declared classes.
+
+    Attributes:
+        names: of the attributes that a new object gets.
+    """
+
+    def __init__(self, kind: type, outer: Any, types: Types) -> None:
+        self._kind = kind
+        self._outer = outer
+        self._types = types
+        self.names: list[str] = []
+        try:
+            self._class_values: dict[str, Any] = definition_of(kind).defaults
+        except RaftplugError:  # The outer class only names it: no object of an invalid class can be made.
+            self._class_values = {}
+        else:
+            self.names = sorted({*self._class_values, *_assigned_by_constructors(kind)})
+
+    @cached_property
+    def defaults(self) -> dict[str, Any]:
+        """The value that a stored object gets for each attribute that it lacks, as far as there is one."""
+        if not self.names:
+            return {}
+        # A value in the class body is the user's own answer, so it prevails over one that needs an optional argument.
+        relying = {name for names in self._relying_on.values() for name in names}
+        found = {name: value for name, value in (self._with_default_arguments or {}).items() if name in self.names}
+        stated = {name: value for name, value in self._class_values.items() if name in relying or name not in found}
+        return found | stated
+
+    def doubt_about(self, name: str, had: Container[str]) -> str | None:
+        """Return why objects with the attributes `had` cannot be given this new one without the user's help, if so."""
+        if hasattr(self._kind, name):
+            return None
+        if self._with_default_arguments is None:
+            return "__init__ cannot run without the arguments that they were made with"
+        for parameter, names in self._relying_on.items():
+            # If only new attributes depend on the parameter, it is new too, and no stored object was given a value.
+            if name in names and any(other in had for other in names):
+                return f"its value may depend on the argument {parameter} that they were made with"
+        return None
+
+    @cached_property
+    def _parameters(self) -> list[inspect.Parameter]:
+        if self._kind.__init__ is object.__init__:  # type: ignore[misc]
+            return []
+        parameters = signature_in(self._kind, "__init__").parameters.values()
+        return list(parameters)
+
+    @cached_property
+    def _required(self) -> list[str]:
+        return [parameter.name for parameter in self._parameters if parameter.default is parameter.empty]
+
+    @cached_property
+    def _with_default_arguments(self) -> dict[str, Any] | None:
+        return self._constant_attributes(self._required)
+
+    @cached_property
+    def _relying_on(self) -> dict[str, set[str]]:
+        """By optional parameter, the attributes that may get another value if a caller passes it."""
+        constant = self._with_default_arguments
+        relying = {}
+        for parameter in self._parameters if constant else ():
+            if parameter.name not in self._required:
+                independent = self._constant_attributes([*self._required, parameter.name]) or {}
+                relying[parameter.name] = set(constant or ()).difference(independent)
+        return relying
+
+    def _constant_attributes(self, unknown_parameters: list[str]) -> dict[str, Any] | None:
+        """Return the attributes that are equal for all values of these parameters; None if that cannot be found out."""
+        construct = partial(self._construct, unknown_parameters)
+        try:
+            objects = all_results(partial(construct, None))
+        except NeedsValue:
+            return None
+        if not objects:
+            return None
+        # `argument is None` is the one test that an unknown value cannot notice.
+        for parameter in unknown_parameters:
+            with suppress(NeedsValue):
+                objects += all_results(partial(construct, parameter))
+        first, *others = [self._encoded(attributes) for attributes in objects]
+        equal = {name: objects[0][name] for name, form in first.items() if all(o.get(name) == form for o in others)}
+        return _unshared(equal)
+
+    def _construct(self, unknown_parameters: list[str], none_for: str | None, unknown: Unknown) -> dict[str, Any]:
+        """Run `__init__` on a scratch object, and return its attributes."""
+        args = []
+        kwargs = {}
+        for parameter in self._parameters:
+            value = parameter.default
+            if parameter.name in unknown_parameters:
+                value = None if parameter.name == none_for else unknown
+            if parameter.kind is parameter.KEYWORD_ONLY:
+                kwargs[parameter.name] = value
+            elif parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                raise NeedsValue  # Not even the number of the arguments is known.
+            else:
+                args.append(value)
+        made: Any = object.__new__(self._kind)
+        vars(made).update(deepcopy(self._class_values))
+        self._in_unknown_call(partial(made.__init__, *args, **kwargs), unknown)
+        return vars(made)  # type: ignore[no-any-return]
+
+    def _in_unknown_call(self, work: Callable[[], None], unknown: Any) -> None:
+        """Call a function as a part of a call whose time, key, ids and random numbers are unknown."""
+
+        def unknown_id(*arguments: Any) -> Any:
+            return unknown
+
+        state, key = here.state, here.key
+        here.key = unknown
+        here.state = SimpleNamespace(
+            at=unknown,
+            version=unknown,
+            timers=SimpleNamespace(add=unknown_id, cancel=unknown_id),
+            emit=unknown_id,
+            random=None,
+            serial=None,
+            log=None,
+            subject=self._outer,
+            is_initializing=True,
+            rules=PRESENT,
+            types=self._types,
+        )
+        try:
+            fresh().run(work)
+        finally:
+            here.state, here.key = state, key
+
+    def _encoded(self, attributes: Mapping[str, Any]) -> dict[str, bytes]:
+        """Return comparable forms of those attributes that hold nothing unknown."""
+        forms = {}
+        for name, value in attributes.items():
+            try:
+                forms[name] = codec.encode(self._types.encode(value))
+            except NeedsValue:
+                continue
+            except Exception as raised:
+                if stops(raised):
+                    raise
+        return forms
 
 
-def _assigned(init: FunctionType, owner: str) -> dict[str, Any]:
-    """The values of the unconditional statements `self.name = value` that need no more than the default arguments."""
-    try:
-        source = inspect.getsource(init)
-        body: Any = ast.parse("if True:\n" + source).body[0] if source[0].isspace() else ast.parse(source)
-        closure = inspect.getclosurevars(init).nonlocals
-    except (OSError, SyntaxError, ValueError):
-        return {}
-    code, found = init.__code__, {}
-    changed = {each.id for each in ast.walk(body) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
-    scope: dict[str, Any] = vars(builtins) | init.__globals__ | dict(closure) | {"__builtins__": {}}
-    scope = {name: each for name, each in scope.items() if name not in (*code.co_varnames, *code.co_cellvars)}
-    for name, parameter in inspect.signature(init).parameters.items():
-        if parameter.default is not parameter.empty and name not in changed:
-            scope[name] = parameter.default
-    for statement in getattr(body.body[0], "body", ()):
-        match statement:
-            case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
-                if isinstance(target, ast.Attribute) and ast.unparse(target.value) in code.co_varnames[:1]:
-                    is_private = target.attr.startswith("__") and not target.attr.endswith("__")
-                    with suppress(Exception):
-                        made = eval(compile(ast.Expression(value), code.co_filename, "eval"), scope)  # noqa: S307
-                        found[f"_{owner}" * is_private + target.attr] = made
-    return found
+def _unshared(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Leave out attributes that share a mutable object: each default is a copy, which would not follow the other."""
+    parts = {}
+    for name, value in attributes.items():
+        parts[name] = [key for key, part in reached([value], ()).items() if type(part).__hash__ is None]
+    holders = Counter(key for keys in parts.values() for key in keys)
+    return {name: value for name, value in attributes.items() if all(holders[key] == 1 for key in parts[name])}
+
+
+def _assigned_by_constructors(kind: type) -> set[str]:
+    names: set[str] = set()
+    for base in kind.__mro__:
+        constructor = inspect.unwrap(vars(base).get("__init__", object))
+        if isinstance(constructor, FunctionType):
+            instructions = dis.get_instructions(constructor)
+            names.update(instruction.argval for instruction in instructions if instruction.opname == "STORE_ATTR")
+    return names

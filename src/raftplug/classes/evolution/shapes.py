@@ -10,6 +10,7 @@ timers        by the key of each timer of an `__init__` that the state has had, 
 calls         the `lineage.Origin` of each of those timers
 early, early_fields, is_ahead   what a version has added that is not in effect, and whether there was one
 unused, held  the attributes, and the methods of pending timers, that the state has and the shape lacks
+usage, history   see `history.py`
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
-from raftplug.classes.evolution import lineage
+from raftplug.classes.evolution import history, lineage
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, is_model, shape_of
 from raftplug.typed.types import Types
 
@@ -68,7 +69,8 @@ class ClassShape(NamedTuple):
 
     def is_described_by(self, interface: Interface, version: int) -> bool:
         """Whether it also has the methods, unless its version is an earlier one, whose methods stay."""
-        has_methods = all(interface.get(role) == self.interface[role] for role in ("writes", "reads"))
+        roles = {"writes", "reads", history.USAGE}.intersection(self.interface)
+        has_methods = all(interface.get(role) == self.interface[role] for role in roles)
         return self.is_outlined_in(interface) and (has_methods or version < self.version)
 
 
@@ -127,6 +129,12 @@ def interface_ahead(old: Interface, shape: ClassShape, added: Iterable[str]) -> 
     return _with(old | {key: new[key] for key in ("shape", "given")}, old, shape, changes)
 
 
+def interface_described(old: Interface, shape: ClassShape) -> Interface:
+    """Return the interface of a state that takes a shape of its version which differs only in its methods."""
+    methods = {role: shape.interface[role] for role in ("writes", "reads")}
+    return old | methods | history.continued(old, shape.interface, is_upgrade=False)
+
+
 def interface_at(old: Interface, shape: ClassShape, keeps_ahead: bool) -> Interface:
     """Return the interface of a state whose version is that of the shape."""
     new = shape.interface
@@ -142,7 +150,8 @@ def interface_at(old: Interface, shape: ClassShape, keeps_ahead: bool) -> Interf
         "calls": lineage.traced(old, new, shape.timer_ids).calls,
         "is_ahead": keeps_ahead and old.get("is_ahead"),
     }
-    return _with(new | {"timers": dict(sorted(timers.items()))}, old, shape, changes)
+    record = history.continued(old, new, is_upgrade=not keeps_ahead)
+    return _with(new | {"timers": dict(sorted(timers.items()))} | record, old, shape, changes)
 
 
 def _with(interface: Interface, old: Interface, shape: ClassShape, changes: Interface) -> Interface:

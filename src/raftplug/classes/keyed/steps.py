@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from raftplug.classes.evolution.lineage import identities
 from raftplug.classes.evolution.shapes import ClassShape, Interface
 
-_COMMON: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape")
+_COMMON: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape", "usage")
 
 
 class Step(NamedTuple):

@@ -157,6 +157,7 @@ class Applier:
     shape: bytes | None = cython.declare(object, visibility="readonly")
     lacks_shape: bool = cython.declare(cython.bint, visibility="readonly")
     first_shape: int = cython.declare(cython.longlong, visibility="public")
+    _largest_shape: int
     _needs_shape: cython.bint  # Whether this code's calls would miss something of it.
     _digest_at: cython.longlong  # When the next optional digest may be taken.
     _zero: Any
@@ -246,7 +247,8 @@ class Applier:
         self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
         self._batch = None  # The first and the last index of the batch that the machine has.
         self.code, self.author, self.first_shape = bytes(8), b"", 0
-        self.shape = self.machine.own_shape(settings.max_transition_bytes) if self._tracks else None
+        self.shape = None
+        self._largest_shape = settings.max_transition_bytes
         self.lacks_shape = self._needs_shape = False
         self.set_sealed(False)
 
@@ -256,6 +258,7 @@ class Applier:
         if self._tracks:
             self._take_effects = self.machine.effects_for(is_sealed, self.sessions.protocol.version)
             self._take_effects()  # Those of a load belong to no entry.
+            self.shape = self.machine.own_shape(self._largest_shape)  # It depends on the protocol.
             self._compare_shapes()
 
     def _compare_shapes(self) -> None:

@@ -63,6 +63,7 @@ class Ticks:
     _term: cython.longlong
     _limits_term: cython.longlong
     _shape_term: cython.longlong
+    _shape: bytes | None  # The one that was logged in that term.
     _index: cython.longlong
     _time_us: cython.longlong
     _led_us: cython.longlong
@@ -83,6 +84,7 @@ class Ticks:
         self._versions = versions
         self._upgrades = upgrades
         self._limits_term = self._shape_term = 0
+        self._shape = None
         self._term = 0  # In which the last one was appended …
         self._index = 0  # … and where,
         self._time_us = 0  # … with this time,
@@ -99,7 +101,10 @@ class Ticks:
 
     @cython.cfunc
     def _owes_shape(self) -> cython.bint:
-        return self._applier.lacks_shape and self._applier.is_sealed and self._shape_term != self._raft.term
+        if not (self._applier.lacks_shape and self._applier.is_sealed):
+            return False
+        # The shape of one code changes within a term if the protocol rises.
+        return self._shape_term != self._raft.term or self._shape != self._applier.shape
 
     @cython.ccall
     def turn(self) -> None:
@@ -167,6 +172,7 @@ class Ticks:
         has_shapes = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
         if applier.shape is not None and has_shapes and (is_upgrade or self._owes_shape()):
             self._index, self._shape_term = raft.propose(TICK, tick.with_shape(applier.code, applier.shape)), raft.term
+            self._shape = applier.shape
         else:
             self._index = raft.propose(TICK, tick.encode())
         self._term, self._time_us = raft.term, time_us

@@ -1,0 +1,110 @@
+"""What a state remembers of its class's edits, so that a rename is noticed even if it takes several deployments.
+
+A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the machine's object.
+Two keys of the interface hold the record.  Shapes before protocol 5 have neither.
+
+usage    describes the code of a shape:
+         assigned  the names that its methods assign
+         idle      the places that no method mentions
+         migrated  the places that `migrate` mentions
+         flags     by Flag class, the number of each member
+history  belongs to the state:
+         since     for each place, the number of the edit that added it; 0 if the state began with it
+         moved     the places that a `migrate` has mentioned
+         dropped   the places that edits, other than rollbacks, have removed since the version last rose
+         earlier   the `identity` of the last few shapes, which tells a rollback from a new edit
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Any, Final
+from zlib import crc32
+
+from raftplug.classes.evolution.usage import Usage
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
+from raftplug.typed.types import Types
+
+Interface = dict[str, Any]
+
+USAGE: Final = "usage"
+HISTORY: Final = "history"
+_MOST_EARLIER: Final = 8
+
+
+def place_of(owner: str, field: str) -> str:
+    """Return the place of a field.  `field_names` marks a model's private attribute with "~"; a place does not."""
+    return f"{owner}.{field.removeprefix('~')}"
+
+
+def owner_of(place: str) -> str:
+    return place.rpartition(".")[0]
+
+
+def name_of(place: str) -> str:
+    return place.rpartition(".")[2]
+
+
+def places_of(interface: Interface) -> list[str]:
+    """Return the attributes and fields that an interface declares."""
+    places = [place_of("", name) for name in interface.get("attributes", ())]
+    for owner, fields in interface.get("fields", {}).items():
+        places += [place_of(owner, field) for field in fields if field not in (EXTRA, PRIVATE, UNSET)]
+    return places
+
+
+def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[str, Any]:
+    """Return the key `usage` for the interface of a shape."""
+    places = sorted(places_of(interface))
+    return {
+        "assigned": sorted(usage.assigned),
+        "idle": [place for place in places if not usage.uses(name_of(place))],
+        "migrated": [place for place in places if usage.migrates(name_of(place))],
+        "flags": {
+            name: {member: flag.value for member, flag in kind.__members__.items()}
+            for name, kind in sorted(types.classes().items())
+            if issubclass(kind, enum.Flag)
+        },
+    }
+
+
+def identity(interface: Interface) -> int:
+    """Return a checksum of a shape's version, places, and public methods and properties."""
+    return crc32(repr([interface.get("shape"), sorted(interface["writes"]), sorted(interface["reads"])]).encode())
+
+
+def is_rollback(old: Interface, new: Interface) -> bool:
+    """Whether a state with the interface `old` has had the shape `new` before its present one."""
+    return HISTORY in old and identity(new) != identity(old) and identity(new) in old[HISTORY]["earlier"]
+
+
+def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
+    """Return the keys `usage` and `history` of a state whose interface was `old`, and that takes the shape `new`."""
+    if USAGE not in new:
+        return {}
+    places = sorted(places_of(new))
+    history = old.get(HISTORY) or _first_history(places_of(old) if "attributes" in old else places)
+    had = history["since"]
+    edit = max(had.values(), default=0) + 1
+    dropped = set() if is_upgrade else set(history["dropped"])
+    if not is_upgrade and not is_rollback(old, new):
+        dropped.update(had)
+    earlier = history["earlier"]
+    if "shape" in old and identity(old) != identity(new):
+        earlier = [*dict.fromkeys([identity(old), *earlier])][:_MOST_EARLIER]
+    history = {
+        "since": {place: had.get(place, edit) for place in places},
+        "moved": sorted({*history["moved"], *new[USAGE]["migrated"]}.intersection(places)),
+        "dropped": sorted(dropped.difference(places)),
+        "earlier": earlier,
+    }
+    return {USAGE: new[USAGE], HISTORY: history}
+
+
+def history_of(interface: Interface) -> dict[str, Any]:
+    """Return the history of a state; one without a record seems to have begun with its present places."""
+    return interface.get(HISTORY) or _first_history(places_of(interface))
+
+
+def _first_history(places: list[str]) -> dict[str, Any]:
+    return {"since": dict.fromkeys(places, 0), "moved": [], "dropped": [], "earlier": []}

@@ -1,0 +1,120 @@
+"""Runs a function on unknown values, along every path that it could take.
+
+An `Unknown` stands for any value.  Arithmetic on it, its attributes and items are unknown too.  If the function asks
+whether it is true, the function is run once for each answer.  Anything else, such as `str` or a loop over it, would
+need the real value, and ends the attempt.  So a result that all paths share holds for every real value.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Callable
+from typing import Any, Final, NoReturn, TypeVar
+
+from raftplug._machine.failures import stops
+
+T = TypeVar("T")
+
+_MOST_PATHS: Final = 128
+_BINARY: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift")
+_OTHER_OPERATORS: Final = ("eq", "ne", "lt", "le", "gt", "ge", "neg", "pos", "abs", "round", "getitem", "contains")
+_CONVERSIONS: Final = ("iter", "len", "hash", "int", "float", "index", "bytes", "setitem", "setattr", "deepcopy")
+
+
+class NeedsValue(BaseException):
+    """The function cannot go on without a real value.  It is no Exception, so that the function does not catch it."""
+
+
+class Unknown:
+    """Any value, during one run of a function.
+
+    Args:
+        answers: what the first tests of an unknown value's truth give.  Later ones give False, and are appended.
+    """
+
+    _answers: list[bool]
+    _asked: int
+    _was_printed: bool
+
+    def __init__(self, answers: list[bool]) -> None:
+        vars(self).update(_answers=answers, _asked=0, _was_printed=False)
+
+    def __bool__(self) -> bool:
+        if self._asked == len(self._answers):
+            if self._asked == _MOST_PATHS:
+                raise NeedsValue  # A loop depends on it.
+            self._answers.append(False)
+        vars(self)["_asked"] += 1
+        return self._answers[self._asked - 1]
+
+    def __getattr__(self, name: str) -> Unknown:
+        return self
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Unknown:
+        for argument in (*args, *kwargs.values()):
+            if type(argument) not in (Unknown, type(None), bool, int, float, str, bytes):
+                raise NeedsValue  # The real function might change its argument.
+        return self
+
+    def __repr__(self) -> str:
+        """The text is wrong, so it may serve only in the message of an exception that ends the run."""
+        vars(self)["_was_printed"] = True
+        return "?"
+
+    def __format__(self, specification: str) -> str:
+        return repr(self)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> NoReturn:
+        raise NeedsValue  # `isinstance` asks for it.
+
+
+def _stay_unknown(self: Unknown, *operands: Any) -> Unknown:
+    return self
+
+
+def _need_value(self: Unknown, *operands: Any) -> NoReturn:
+    raise NeedsValue
+
+
+for _name in (*_BINARY, *(f"r{name}" for name in _BINARY), *_OTHER_OPERATORS):
+    setattr(Unknown, f"__{_name}__", _stay_unknown)
+for _name in _CONVERSIONS:
+    setattr(Unknown, f"__{_name}__", _need_value)
+
+
+def all_results(function: Callable[[Unknown], T]) -> list[T]:
+    """Return the result of each path through a function.  A path on which it rejects its input has none.
+
+    Raises:
+        NeedsValue: some path cannot be followed, or there are too many.
+    """
+    results = []
+    answers: list[bool] = []
+    for _ in range(_MOST_PATHS):
+        unknown = Unknown(answers)
+        try:
+            results.append(function(unknown))
+        except Exception as raised:
+            if stops(raised):
+                raise
+            if not _is_from_raise_statement(raised):  # Built-in code, such as `Decimal`, has refused the unknown value.
+                raise NeedsValue from None
+        else:
+            if unknown._was_printed:
+                raise NeedsValue
+        # The next path gives the other answer to the last test that has had only one.
+        while answers and answers[-1]:
+            answers.pop()
+        if not answers:
+            return results
+        answers[-1] = True
+    raise NeedsValue
+
+
+def _is_from_raise_statement(raised: Exception) -> bool:
+    """Whether Python code has raised an exception on purpose, by `raise` or `assert`."""
+    last = raised.__traceback__
+    while last is not None and last.tb_next is not None:
+        last = last.tb_next
+    return last is not None and dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]] == "RAISE_VARARGS"

@@ -1,0 +1,182 @@
+"""Which attribute names the compiled code of a class mentions.
+
+`__init__` can be run to see what it assigns, but the other methods cannot.  Their code objects list every name that
+they could read or assign, unless they compute it.  A stored value whose name is not among these is out of their reach.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterable, Iterator
+from functools import cached_property, partial
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
+
+from raftplug.classes.definition import MIGRATE
+
+ANY: Final = "*"
+"""In a set of names: the code may use any name."""
+
+_ACCESSES: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "DELETE_ATTR"})
+_RUNS_TEXT: Final = frozenset({"exec", "eval"})
+_ASSIGNS_BY_NAME: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
+_READS_BY_NAME: Final = frozenset({"getattr", "hasattr", "delattr", "attrgetter"})
+_FRAMEWORKS: Final = frozenset({"raftplug", "pydantic", "attr", "attrs", *sys.stdlib_module_names})
+
+
+class Mentions(NamedTuple):
+    """What one function mentions.
+
+    Attributes:
+        names: the attributes, of any object, that it reads, assigns or deletes.
+        assigned: those that it assigns.
+        globals: all names in its code, also those of functions and modules.
+    """
+
+    names: frozenset[str]
+    assigned: frozenset[str]
+    globals: frozenset[str]
+
+    def checks_version(self) -> bool:
+        """Whether it calls `logged.version`."""
+        return {"logged", "version"} <= self.globals
+
+
+class Usage:
+    """The names that a class's methods and its `migrate` mention, with the functions that they call.
+
+    Args:
+        kind: the machine's class.
+        records: the classes of the objects in its state.
+
+    Attributes:
+        methods: the `Mentions` of each function that calls, reads and timers reach.
+        used: the names in those.
+        migrated: the names that `migrate` mentions.
+        assigned: the names that any function other than a constructor assigns.
+        is_dynamic: whether a method may assign attributes whose names it computes.
+    """
+
+    def __init__(self, kind: type, records: Iterable[type]) -> None:
+        self._packages = {_package(base.__module__) for base in kind.__mro__} - _FRAMEWORKS
+        self._members: dict[str, list[Any]] = {}
+        for owner in (kind, *records):
+            self._add_members(owner, is_machine=owner is kind)
+        migration = self._reached([MIGRATE])
+        migrated = {name for mentions in migration for name in mentions.names}
+        # A private method that `migrate` calls counts as a method only if another one calls it too.
+        helpers = {MIGRATE, *(name for name in migrated if name.startswith("_"))}
+        self.methods = self._reached(self._members.keys() - helpers)
+        self.used = {name for mentions in self.methods for name in mentions.names}
+        self.migrated = migrated
+        self.assigned = {name for mentions in (*self.methods, *migration) for name in mentions.assigned}
+        self.is_dynamic = any(mentions.globals & (_RUNS_TEXT | _ASSIGNS_BY_NAME) for mentions in self.methods)
+
+    def migrates(self, name: str) -> bool:
+        """Whether `migrate` may read, assign or delete this attribute."""
+        return name in self.migrated or ANY in self.migrated
+
+    def uses(self, name: str) -> bool:
+        """Whether a method may read, assign or delete this attribute."""
+        return name in self.used or ANY in self.used
+
+    def switches(self, old: str, new: str) -> bool:
+        """Whether each method that uses one attribute also uses the other, and chooses by `logged.version`."""
+        users = [mentions for mentions in self.methods if old in mentions.names]
+        return bool(users) and all(new in mentions.names and mentions.checks_version() for mentions in users)
+
+    def _add_members(self, owner: type, is_machine: bool) -> None:
+        for base in owner.__mro__:
+            for name, member in vars(base).copy().items():
+                # The special methods of a record are mostly generated, and mention every field.
+                is_generated = not is_machine and name.startswith("__") and name != "__post_init__"
+                if name != "__init__" and not is_generated:
+                    self._members.setdefault(name, []).append(member)
+
+    def _reached(self, names: Iterable[str]) -> list[Mentions]:
+        """Return the mentions of these members, and of the members and functions that they name."""
+        pending = [member for name in names for member in self._members.get(name, ())]
+        seen: dict[int, Any] = {}
+        found = []
+        while pending:
+            value = pending.pop()
+            if id(value) in seen:
+                continue
+            seen[id(value)] = value
+            pending += _wrapped_by(value)
+            if type(value) is not FunctionType:
+                continue
+            package = _package(value.__globals__.get("__name__"))
+            if package in _FRAMEWORKS:
+                continue
+            mentions = _mentions_of(value.__code__)
+            found.append(mentions)
+            pending += [member for name in mentions.names for member in self._members.get(name, ())]
+            if package in self._packages:  # Of another package only the functions count that this one calls.
+                pending += _functions_named(value, mentions.globals)
+        return found
+
+
+def _mentions_of(code: CodeType) -> Mentions:
+    names: set[str] = set()
+    assigned: set[str] = set()
+    identifiers: set[str] = set()
+    texts: set[str] = set()
+    pending: list[Any] = [code]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, str) and part.isidentifier():
+            texts.add(part)
+        elif isinstance(part, tuple | frozenset):
+            pending += part
+        elif isinstance(part, CodeType):
+            pending += part.co_consts
+            identifiers.update(part.co_names)
+            for instruction in dis.get_instructions(part):
+                if instruction.opname in _ACCESSES:
+                    names.add(instruction.argval)
+                if instruction.opname == "STORE_ATTR":
+                    assigned.add(instruction.argval)
+    if identifiers & (_READS_BY_NAME | _ASSIGNS_BY_NAME):
+        names |= texts
+    if identifiers & _ASSIGNS_BY_NAME:
+        assigned |= texts
+    if identifiers & _RUNS_TEXT:
+        names.add(ANY)
+    return Mentions(frozenset(names), frozenset(assigned), frozenset(identifiers))
+
+
+def _wrapped_by(member: Any) -> list[Any]:
+    """Return the functions behind a decorator or a descriptor."""
+    if isinstance(member, property):
+        return [member.fget, member.fset, member.fdel]
+    if isinstance(member, staticmethod | classmethod):
+        return [member.__func__]
+    if isinstance(member, cached_property | partial):
+        return [member.func]
+    wrapped = [inspect.getattr_static(member, "__wrapped__", None)]
+    if type(member) is FunctionType:
+        return wrapped + [value for value in _closure_of(member) if type(value) is FunctionType]
+    return wrapped + [getattr(type(member), name, None) for name in ("__get__", "__set__")]
+
+
+def _closure_of(function: FunctionType) -> Iterator[Any]:
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has no value yet.
+            continue
+
+
+def _functions_named(function: FunctionType, names: frozenset[str]) -> list[Any]:
+    """Return the global functions that a function names, also as `module.function` or `Class.function`."""
+    values = [function.__globals__.get(name) for name in names]
+    holders = [vars(value) for value in values if isinstance(value, ModuleType | type)]
+    values += [holder.get(name) for holder in holders for name in names if name != "__init__"]
+    return [value for value in values if isinstance(value, FunctionType | staticmethod | classmethod)]
+
+
+def _package(module: object) -> str:
+    return str(module).partition(".")[0]

@@ -1,0 +1,369 @@
+"""An edit keeps every stored value within reach and equal, or is refused with a remedy that works."""
+
+import sys
+import textwrap
+import types
+
+import pytest
+
+import raftplug
+from raftplug import errors
+from raftplug.testing import VirtualCluster
+from support.carts import Driven
+
+PRELUDE = """
+import dataclasses, enum, typing
+from dataclasses import dataclass
+from decimal import Decimal
+import attrs, pydantic
+from raftplug import Replicated, Types, logged, replicated
+"""
+WALLET = """
+class App(Replicated):
+    version = {version}
+    def __init__(self):
+        {init}
+    @replicated
+    def deposit(self, amount):
+        {deposit}
+    def read(self):
+        return {read}
+"""
+
+
+def wallet(name="balance", more="", version=1, init=None, deposit=None, read=None, above=""):
+    """Return the source of a class that keeps a sum in `self.<name>`."""
+    source = WALLET.format(
+        version=version,
+        init=init or f"self.{name} = 0",
+        deposit=deposit or f"self.{name} += amount",
+        read=read or f"self.{name}",
+    )
+    return textwrap.dedent(above) + source + textwrap.indent(textwrap.dedent(more), "    ")
+
+
+def lazy(name, **parts):
+    """Only `deposit` assigns its attribute."""
+    deposit = f"self.{name} = getattr(self, '{name}', 0) + amount"
+    return wallet(**{"init": "self.owner = None", "deposit": deposit, "read": f"getattr(self, '{name}', 0)", **parts})
+
+
+def migrate(statement):
+    return f"def migrate(self, old_version):\n    {statement}\n"
+
+
+def class_in(source):
+    module = sys.modules["edited_wallet"] = types.ModuleType("edited_wallet")
+    exec(PRELUDE + source, vars(module))  # noqa: S102
+    return module.App
+
+
+class Group:
+    """One machine, single or keyed, whose object "a" has had a deposit of 100."""
+
+    def __init__(self, directory):
+        self._directory = directory
+
+    def start(self, source, protocol=5):
+        self.driven = Driven(class_in(source), self._directory, logs_shapes=False)
+        self.driven.machine.effects_for(True, protocol)
+        self.driven.logs_shapes = True
+        self.driven.lead()
+        self._source = source
+        self.driven.call("a", "deposit", 100)
+
+    def deploy(self, source, upgrades=True):
+        self.driven.restart(class_in(source))
+        self._source = source
+        if upgrades:
+            self.driven.upgrade()
+            self.driven.sleep(1)
+
+    def refuses(self, source, text):
+        """The earlier code must still have its data afterwards."""
+        before = self.read()
+        pieces = self.driven.snapshot()
+        with pytest.raises(errors.RaftplugError, match=text):
+            self.driven.restart(class_in(source), pieces)
+        self.driven.restart(class_in(self._source), pieces)
+        assert self.read() == before
+
+    def read(self):
+        return self.driven.read("a", "read")
+
+
+@pytest.fixture(params=["single", "keyed"])
+def group(request, tmp_path):
+    made = Group(tmp_path if request.param == "keyed" else None)
+    yield made
+    made.driven.machine.store.close()
+    del sys.modules["edited_wallet"]
+
+
+STAND_INS = {
+    "property": "@property\ndef balance(self): return self._balance",
+    "method": "def balance(self): return self._balance",
+    "constant": "balance = 0",
+    "descriptor": "balance = type('Field', (), {'__get__': lambda self, owner, kind: 0})()",
+    "getattr": "def __getattr__(self, name): raise AttributeError(name)",
+}
+PROPERTY = STAND_INS["property"]
+BOTH = "self.balance = self.total = 0"
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+@pytest.mark.parametrize("stand_in", STAND_INS)
+def test_a_member_of_the_same_name_is_not_the_stored_attribute(group, stand_in, protocol):
+    group.start(wallet(), protocol)
+    group.refuses(wallet("_balance", STAND_INS[stand_in]), r"the state has App\.balance")
+    group.refuses(wallet("_balance", STAND_INS[stand_in], version=2), r"the state has App\.balance")
+
+
+@pytest.mark.parametrize("member", ["@property\ndef balance(self): return 0", "def balance(self): return 0"])
+@pytest.mark.parametrize("stored", [wallet(init="self.balance, self.owner = 0, None"), lazy("balance")])
+def test_a_property_or_method_cannot_take_the_name_of_a_stored_attribute(group, stored, member):
+    group.start(stored)
+    group.refuses(wallet(more=member, init="self.owner = None", deposit="pass"), "a property or method of that name")
+
+
+def test_an_attribute_may_become_a_constant_since_its_stored_value_prevails(group):
+    group.start(wallet())
+    group.deploy(wallet(more="balance = 0", init="self.fee = 1", deposit="pass"))
+    assert group.read() == 100
+
+
+def test_a_property_that_became_an_attribute_can_be_rolled_back(group):
+    old = wallet(more="@property\ndef double(self): return 2 * self.balance", read="self.double")
+    group.start(old)
+    group.deploy(wallet(init="self.balance = self.double = 0"))
+    group.deploy(old)
+    assert group.read() == 200
+
+
+@pytest.mark.parametrize("new", [lazy("total"), wallet("total", init="self.owner, self.total = None, 0")])
+def test_an_attribute_that_only_a_method_assigns_cannot_be_renamed(group, new):
+    group.start(lazy("balance"))
+    group.refuses(new, r"the state has App\.balance, and the class has total")
+
+
+def test_such_an_attribute_does_not_keep_an_edit_from_adding_another(group):
+    group.start(lazy("balance"))
+    group.deploy(lazy("balance", init="self.owner = self.fee = None"))
+    assert group.read() == 100
+
+
+def test_an_attribute_that_only_migrate_assigned_cannot_be_renamed(group):
+    group.start(wallet())
+    group.deploy(wallet(version=2, more=migrate("self.opening = self.balance"), read="self.opening"))
+    group.deploy(wallet(version=2, init="self.balance = self.fee = 0", read="self.opening"))
+    group.refuses(wallet(version=2, init="self.balance = self.fee = self.first = 0", read="self.first"), "opening")
+
+
+def test_a_mangled_name_cannot_move_to_a_base_class(group):
+    group.start(lazy("balance", deposit="self.__sum = amount", read="self.__sum"))
+    base = "class Base(Replicated):\n    def _keep(self, amount): self.__sum = amount"
+    moved = lazy("balance", above=base, deposit="self._keep(amount)", read="0").replace("App(Replicated)", "App(Base)")
+    group.refuses(moved, "_App__sum")
+
+
+def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
+    group.start(wallet(init="self.balance, self.owner = 0, None"))
+    group.deploy(wallet(init="self.owner = None", deposit="pass", read="0"))
+    added = {"name": "total", "init": "self.total, self.owner = 0, None"}
+    group.refuses(wallet(**added), r"the state has App\.balance, and the class has total")
+    group.deploy(wallet(**added, version=2, more=migrate("self.total = self.balance")))
+    assert group.read() == 100
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
+    group.start(wallet())
+    group.deploy(wallet(init=BOTH, version=version))
+    group.refuses(wallet("total", version=version), "never got its values")
+    group.refuses(wallet("total", version=version + 1), "never got its values")
+    group.deploy(wallet("total", version=version + 1, more=migrate("self.total = self.balance; del self.balance")))
+    assert group.read() == 100
+
+
+def test_an_edit_after_a_rollback_may_add_another_attribute(group):
+    group.start(wallet())
+    for source in (wallet(init=BOTH), wallet(), wallet(init="self.balance = self.fee = 0")):
+        group.deploy(source)
+    assert group.read() == 100
+
+
+SWITCHING = {
+    "version": 2,
+    "init": BOTH,
+    "deposit": "self.balance += amount * (logged.version() < 2); self.total += amount * (logged.version() >= 2)",
+    "read": "self.balance if logged.version() < 2 else self.total",
+}
+
+
+def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
+    group.start(wallet())
+    group.refuses(wallet("total", init=BOTH), "move the values in migrate")
+    group.refuses(wallet("total", init=BOTH, version=2), "move the values in migrate")
+    group.refuses(wallet(**SWITCHING), "move the values in migrate")
+
+
+@pytest.mark.parametrize(
+    "last", [wallet("total", version=3), wallet("total", PROPERTY.replace("_balance", "total"), 3)]
+)
+def test_the_recipe_for_a_rename_gives_the_right_sum_at_every_step(group, last):
+    group.start(wallet())
+    second = wallet(**SWITCHING, more=migrate("self.total = self.balance"))
+    steps = [(second, False), (wallet(), False), (second, False), (second, True), (last, False), (last, True)]
+    for number, (source, upgrades) in enumerate(steps):
+        group.deploy(source, upgrades)
+        assert group.read() == 100 + number
+        group.driven.call("a", "deposit", 1)
+
+
+def test_methods_that_use_only_the_new_name_wait_for_the_migration(group):
+    group.start(wallet())
+    group.deploy(wallet("total", init=BOTH, version=2, more=migrate("self.total = self.balance")), upgrades=False)
+    with pytest.raises(errors.UpgradePending):
+        group.read()
+    with pytest.raises(errors.UpgradePending):
+        group.driven.call("a", "deposit", 1)
+    group.driven.upgrade()
+    assert group.read() == 100
+
+
+def test_the_version_is_known_in_reads_and_properties():
+    kind = class_in(wallet(version=3, read="logged.version()", more="@property\ndef level(self): return self.read()"))
+    assert (kind().read(), kind().level) == (3, 3)
+    with VirtualCluster(kind) as cluster:
+        assert raftplug.proxy(kind, cluster.client).level == 3
+    with pytest.raises(errors.ReadOnlyState, match="only in the methods"):
+        raftplug.logged.version()
+
+
+RECORDS = {
+    "dataclass": "@dataclass\nclass Row:",
+    "slots": "@dataclass(slots=True)\nclass Row:",
+    "frozen": "@dataclass(frozen=True)\nclass Row:",
+    "tuple": "class Row(typing.NamedTuple):",
+    "attrs": "@attrs.frozen\nclass Row:",
+    "model": "class Row(pydantic.BaseModel):",
+    "frozen model": "class Row(pydantic.BaseModel, frozen=True):",
+}
+
+
+def rows(form, body="amount: int = 0", made="Row(amount=amount)", read="self.rows[0].amount", **parts):
+    """Return the source of a class that keeps each deposit in a record."""
+    above = RECORDS.get(form, form) + "\n" + textwrap.indent(body, "    ")
+    return wallet(
+        **{"above": above, "init": "self.rows = []", "deposit": f"self.rows.append({made})", "read": read, **parts}
+    )
+
+
+@pytest.mark.parametrize("old", RECORDS)
+def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
+    group.start(rows(old))
+    pieces = group.driven.snapshot()
+    for new in RECORDS:
+        kind = class_in(rows(new, read="[self.rows[0].amount, self.rows[0] == Row(amount=100)]"))
+        try:
+            group.driven.restart(kind, pieces)
+        except errors.RaftplugError as error:
+            outcome = str(error)
+        else:
+            outcome = group.read()
+        assert outcome == [100, True] or "it must stay" in outcome, new
+
+
+@pytest.mark.parametrize("form", RECORDS)
+def test_a_field_cannot_become_a_property(group, form):
+    group.start(rows(form, "id: int = 0\namount: int = 0"))
+    group.refuses(rows(form, "id: int = 0\n@property\ndef amount(self): return 0", "Row()"), r"Row\.amount")
+
+
+def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group):
+    def model(name, form="model"):
+        deposit = f"self.rows.append(Row()); self.rows[0].{name} = amount"
+        return rows(form, f"id: int = 0\n{name}: int = 0", read=f"self.rows[0].{name}", deposit=deposit)
+
+    group.start(model("_amount"))
+    group.refuses(model("_sum"), r"Row\._amount")
+    group.refuses(model("_amount", "dataclass"), "only a pydantic model")
+
+
+NESTED = "class Row(Replicated):"
+
+
+def test_the_attribute_of_a_nested_object_cannot_move_behind_a_property(group):
+    group.start(rows(NESTED, "def __init__(self, amount): self.amount = amount", more="rows: list[Row]"))
+    body = "def __init__(self, amount): self._amount = amount\n@property\ndef amount(self): return self._amount"
+    group.refuses(rows(NESTED, body, more="rows: list[Row]"), r"Row\.amount")
+
+
+def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
+    group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
+    parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
+    group.refuses(wallet("purse.cash", **parts), r"App\.balance, and the class has Purse\.cash")
+    group.deploy(wallet("purse.cash", migrate("self.purse.cash = self.balance"), 2, **parts))
+    assert group.read() == 100
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+def test_the_numbers_of_a_flag_cannot_move(group, protocol):
+    def rights(members):
+        above = f"Right = enum.Flag('Right', '{members}')"
+        return wallet(above=above, deposit="self.balance = Right.WRITE", read="self.balance.name")
+
+    group.start(rights("READ WRITE"), protocol)
+    group.refuses(rights("READ ADMIN WRITE"), r"Right\.WRITE was stored as 2, and is 4")
+    group.deploy(rights("READ WRITE ADMIN"))
+    assert group.read() == "WRITE"
+
+
+def test_a_group_that_reaches_protocol_5_records_the_usage_of_its_code(group):
+    group.start(lazy("balance"), protocol=4)
+    assert b"usage" not in b"".join(group.driven.snapshot())
+    group.deploy(lazy("balance"))
+    group.refuses(lazy("total"), "total instead")
+
+
+def nested(statements, signature="amount", body="", read="getattr(self.rows[0], 'new', 'absent')", **parts):
+    lines = ["self.amount = amount", *statements]
+    constructor = f"{body}\ndef __init__(self, {signature}):\n" + textwrap.indent("\n".join(lines), "    ")
+    return rows(NESTED, constructor, read=read, more="rows: list[Row]\n" + parts.pop("more", ""), **parts)
+
+
+@pytest.mark.parametrize(
+    ("statements", "default"),
+    [
+        (["self.new = []", "self.new.append(1)"], [1]),
+        (["self.new = {}", "for name in 'ab': self.new[name] = 0"], {"a": 0, "b": 0}),
+        (["self.new = 1", "self.new += 1"], 2),
+        (["if amount < 0: raise ValueError(f'{amount} is negative')", "self.new = 3"], 3),
+        (["self.made = logged.now(), logged.uuid4(), logged.key(), logged.serial()", "self.new = 3"], 3),
+        (["self.new = []", "self.new.append(amount)"], "absent"),
+        (["self.new = []", "if amount > 1000: self.new.append(1)"], "absent"),
+        (["self.new = 0 if amount is None else 1"], "absent"),
+        (["self.new = logged.time() > 0"], "absent"),
+        (["self.new = logged.key() == 'a'"], "absent"),
+    ],
+)
+def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_every_object(group, statements, default):
+    group.start(nested([]))
+    group.deploy(nested(statements))
+    assert group.read() == default
+
+
+def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_tell(group):
+    group.start(nested(["self.exact = Decimal(amount)"]))
+    statements = ["self.exact = Decimal(amount)", "self.new = 0"]
+    group.refuses(nested(statements), r"lack Row\.new.*default in the class body")
+    group.deploy(nested(statements, body="new = 7"))
+    assert group.read() == 7
+
+
+def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
+    group.start(nested([], "amount=5"))
+    group.refuses(nested(["self.new = 2 * amount"], "amount=5"), "the argument amount")
+    more = migrate("for row in self.rows: row.new = 2 * row.amount")
+    group.deploy(nested(["self.new = 2 * amount"], "amount=5", version=2, more=more))
+    assert group.read() == 200
