@@ -59,6 +59,7 @@ class ReplicatedMachine(Executor, Adapter):
     """
 
     _shape: ClassShape | None = None  # That of the present upgrade.
+    _had_earlier_rules = False  # Whether this process has seen the group before it had a `FieldHistory`.
 
     @classmethod
     def around(cls, kind: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
@@ -197,8 +198,16 @@ class ReplicatedMachine(Executor, Adapter):
             return b""
 
     def _history_is_behind(self) -> bool:
-        """Whether the group keeps outcomes or messages, and its `FieldHistory` lacks the classes of this code."""
-        if not (self.state.rules.keeps_defaults and self.ledger.keeps_values()):
+        """Whether kept outcomes or messages need this code's shape, although the state may not."""
+        if not self.state.rules.keeps_defaults:
+            self._had_earlier_rules = True
+            return False
+        if not self.ledger.keeps_values():
+            return False
+        # An edit that adds a field is logged for the state's sake.  So an empty history can only have missed the
+        # edits under earlier rules, and those of exceptions, which no state holds.
+        may_have_missed = self._had_earlier_rules or description.has_exception_defaults(self.state.definition.types)
+        if self.ledger.history.known() is None and not may_have_missed:
             return False
         return self.ledger.history.lacks(self._sent_classes)
 

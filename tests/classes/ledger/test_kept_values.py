@@ -140,6 +140,29 @@ def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
     assert len(node.machine.ledger.plain()) == 4
 
 
+def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(edition, directory):
+    node = Driven(edition().App, directory)
+    node.machine.effects_for(True, 4)
+    once(node, "send")
+    node.logs_shapes = False
+    node.restart(edition(fields="fee: int = 1").App)
+    node.logs_shapes = True
+    for protocol in (4, 5):
+        node.machine.effects_for(True, protocol)
+        node.lead()
+        node.machine.lacks_shape()  # A replica asks after each shape.
+    node.restart((app := edition(fields="fee: int = 2")).App)
+    assert [slip.fee for slip in kept(node, app)[:2]] == [1, 1]
+
+
+def test_an_edit_of_an_exception_alone_is_remembered(edition, directory):
+    node = Driven((app := edition()).App, directory)
+    kept(node, app)
+    for default in (1, 2):
+        node.restart((app := edition(error_fields=f"code: int = {default}")).App)
+    assert kept(node, app)[2].code == 1
+
+
 def test_replicas_with_other_code_deliver_the_same(edition):
     nodes = [Driven(edition().App) for _ in range(2)]
     for node in nodes:

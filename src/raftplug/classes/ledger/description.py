@@ -14,6 +14,7 @@ from raftplug.classes.state import State
 from raftplug.errors import InvalidTransition
 from raftplug.typed.earlier import declared_shape
 from raftplug.typed.shapes import is_model
+from raftplug.typed.types import Types
 
 
 def describe(state: State, own: ClassShape) -> bytes:
@@ -39,6 +40,12 @@ def describe(state: State, own: ClassShape) -> bytes:
         if issubclass(kind, Exception):
             classes.setdefault(kind.__name__, classes[name])  # An exception is kept under this name.
     return codec.encode({name: [*classes[name]] for name in sorted(classes)})
+
+
+def has_exception_defaults(types: Types) -> bool:
+    """Return whether a field of a declared exception has a default."""
+    shapes = [declared_shape(kind) for kind in types.classes().values() if issubclass(kind, Exception)]
+    return any(len(shape.required) < len(shape.names) for shape in shapes)
 
 
 def _values(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
