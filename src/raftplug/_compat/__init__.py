@@ -11,6 +11,7 @@ inner_defaults.py   the defaults of a nested class's attributes in the shapes of
 nested.py           a `Replicated` object inside another, before it became a record
 dropped_timers.py   the timers that failed before they were kept
 digests.py          the digests of calls in the receipts of release 0.4.0
+marks.py            what the marks in a receipt of release 0.5.0 count for
 libraries.py        what release 0.4.0 takes for a library, in the scan and the fingerprint
 bare_state.py       the state of a class from before it had the base class
 keywords.py         keyword arguments as positions, for the nodes of release 0.1.1
