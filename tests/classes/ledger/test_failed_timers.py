@@ -218,6 +218,38 @@ def test_code_that_could_not_run_a_failed_timer_is_refused_until_it_is_discarded
     assert ids(driven) == []
 
 
+def test_a_patch_brings_the_failures_and_removals_that_a_replica_has_missed(tmp_path):
+    ahead, behind = replicas = [Driven(Account, tmp_path / name) for name in "12"]
+    for replica in replicas:
+        discarded = fail(replica, "a")
+        replica.machine.checkpoint(replica.at.index, 1, b"note")
+    ahead.apply({calls.DISCARD_TIMERS: discarded})
+    kept = fail(ahead, "b")
+    ahead.machine.checkpoint(ahead.at.index, 1, b"note")
+    _, patch = ahead.machine.patches.make(behind.at.index)
+    behind.machine.load_snapshot(ahead.at.index, 1, patch)
+    assert (ids(behind), behind.machine.state_sizes()) == ([kept], ahead.machine.state_sizes())
+    assert behind.apply({calls.RETRY_TIMERS: kept})
+
+
+def test_a_rollback_that_withdraws_a_timer_of_init_unlists_its_failure(driven, key):
+    class Audited(Account):
+        def __init__(self):
+            super().__init__()
+            logged.call_later(1, self._audit)
+
+        def _audit(self):
+            raise LookupError
+
+    driven.call(key, "set_error", "")
+    driven.restart(Audited)
+    run(driven, 2)
+    assert len(ids(driven)) == 1
+    driven.restart(Account)
+    run(driven, 2)
+    assert ids(driven) == []
+
+
 def test_at_the_quota_every_failure_is_kept_and_new_timers_are_refused(driven, key):
     for _ in range(5):
         driven.call(key, "plan")

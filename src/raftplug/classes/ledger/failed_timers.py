@@ -62,6 +62,12 @@ class FailedTimers:
         total: the number of failures that were ever kept.
     """
 
+    count: int
+    size: int
+    total: int
+    _last_number: int
+    _last_cause: str
+
     def __init__(self, store: Store, plain: list[Any] | None = None) -> None:
         self._table = Table(store, "receipts")
         self.count, self.size, self.total, self._last_number, self._last_cause = plain or (0, 0, 0, 0, "")
