@@ -117,6 +117,15 @@ class Releases:
         host.stop()
         if self._stage.random.random() < 0.25:
             self._expect_write_by_quorum()
+        self._start(host, release)
+
+    def _start(self, host: Host, release: str) -> None:
+        """Start a node once the others have had time to elect a leader.
+
+        While they still take it for their leader, it would send callers back to them, at the cost of many events.
+        """
+        if len(self._hosts) > 1:
+            self._stage.wait(1_000, lambda: any(map(Host.leads, self._hosts)))
         host.start(release)
 
     def _disturb(self) -> None:
@@ -137,7 +146,7 @@ class Releases:
             host.kill()
         else:
             host.lose_power()
-        host.start()
+        self._start(host, host.edition)
         self._require_start(host)
 
     def _await_verdict(self, host: Host) -> str:

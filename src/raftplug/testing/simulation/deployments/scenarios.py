@@ -153,5 +153,7 @@ def draw(seed: int, name: str | None) -> Setup:
         return replace(setup, voters=setup.voters[:3], calls=calls, disk_us=disk_us, apply_us=apply_us)
     if name == "refactorings":  # Its runs are kept short in the same way, and have no learner.
         short = replace(setup, voters=setup.voters[:3], learners=[])
+        if choice((False, False, True)):  # One node is enough to lose a value, and costs a third.
+            short = replace(short, voters=["n1"], witnesses=[])
         return replace(short, disk_us=setup.disk_us // 10, apply_us=setup.apply_us // 10)
     return setup
