@@ -59,7 +59,7 @@ class _Tolerant(Types):
         return hashing._decode_tagged(tag, body, known)
 
     def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
-        kind = self.classes().get(name)
+        kind: Any = self.classes().get(name)
         has_class = kind is not None and not issubclass(kind, BaseException)
         if self._stored_as(name):
             with suppress(InvalidTransition, LookupError, TypeError, ValueError):

@@ -67,6 +67,11 @@ class FieldHistory:
         plain: the result of `plain`.
     """
 
+    _description: bytes
+    _classes: dict[str, SentClass]
+    _additions: list[tuple[str, _Addition]]  # With the name of the class, in the order of the log.
+    _by_class: dict[str, dict[str, list[_Addition]]]  # Those of the present fields, by class and field.
+
     def __init__(self, plain: Sequence[Any] | None = None) -> None:
         self.clear()
         if plain:
@@ -78,9 +83,9 @@ class FieldHistory:
     def clear(self) -> None:
         """Forget all edits."""
         self._description = b""
-        self._classes: dict[str, SentClass] = {}
-        self._additions: list[tuple[str, _Addition]] = []  # With the name of the class, in the order of the log.
-        self._by_class: dict[str, dict[str, list[_Addition]]] = {}
+        self._classes = {}
+        self._additions = []
+        self._by_class = {}
 
     def plain(self) -> list[Any] | None:
         """Return what a snapshot must hold; None if it is empty."""
