@@ -1,4 +1,4 @@
-"""Processes of release 0.4.0 and of this one take unchanged code for the same, although their fingerprints differ."""
+"""Earlier releases and this one take unchanged code for the same, although their fingerprints differ."""
 
 import contextlib
 import os
@@ -30,9 +30,11 @@ class Shop(raftplug.Replicated):
     def order(self):
         self.line = rules.line()
 """,
-    "rules.py": "import dataclasses\nLine = dataclasses.make_dataclass('Line', [])\ndef line(): return Line()\n",
+    "rules.py": "import dataclasses\n@dataclasses.dataclass\nclass Line: count: int = 1\ndef line(): return Line()\n",
     "shop-1.dist-info/METADATA": "Name: shop\nVersion: 1\n",
-    "shop-1.dist-info/RECORD": "shop.py,,\nrules.py,,\n",
+    "shop-1.dist-info/RECORD": "shop.py,,\n",
+    "rules-1.dist-info/METADATA": "Name: rules\nVersion: 1\nLicense: MIT\n",
+    "rules-1.dist-info/RECORD": "rules.py,,\n",
 }
 NODE = f"""
 import logging, sys, raftplug, shop
@@ -87,11 +89,11 @@ class Cluster:
         return all(row.get("replica") == "serving" for row in rows) and "different code" not in str(rows)
 
 
-@pytest.fixture
-def cluster(tmp_path, valkey_server, monkeypatch):
+@pytest.fixture(params=["1df5301", "dc93a16"], ids=["0.4.0", "0.5.0"])
+def cluster(request, tmp_path, valkey_server, monkeypatch):
     connect = pytest.importorskip("raftplug_sqlite").connect
     sources = ["src", "plugins/raftplug-sqlite/src"]
-    unpack_source(tmp_path, "1df5301", *sources)
+    unpack_source(tmp_path, request.param, *sources)
     for name, text in FILES.items():
         (file := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)

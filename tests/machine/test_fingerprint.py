@@ -113,31 +113,47 @@ def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
     assert code_of(install()).id == code_of(install(*edit)).id
 
 
-LIBRARY = "other-1.dist-info/"
+@pytest.mark.parametrize(
+    "edit",
+    [
+        ("License: MIT", "License: Proprietary"),
+        ("License: MIT", "License-File: LICENSE"),
+        ("License: MIT", ""),
+        ("fp_vendor.py,,", ""),
+        ("fp_vendor.py,,", "fp_vendor.py,sha256=a,7" + "\nmore.py,," * 1000),
+    ],
+    ids=lambda edit: edit[1][:30],
+)
+def test_the_metadata_of_another_package_does_not_count(install, edit):
+    assert code_of(install(*edit)).id == code_of(install()).id
+
+
+def test_the_data_files_that_another_package_names_count(install, monkeypatch):
+    monkeypatch.setitem(FILES, "fp_vendor.py", "import fp_rates")
+    monkeypatch.setitem(FILES, "fp_rates/__init__.py", "FILES = 'rates.json', 'tables/{}.csv'")
+    for name, text in {"rates.json": "41", "tables/de.csv": "42", "notes.txt": "43"}.items():
+        monkeypatch.setitem(FILES, f"fp_rates/{name}", text)
+    first = code_of(install()).id
+    assert [code_of(install(number, "99")).id != first for number in ("41", "42", "43")] == [True, True, False]
 
 
 @pytest.mark.parametrize(
-    "edit", [("License: MIT", "License: Proprietary"), ("License: MIT", "License: MIT\nClassifier: Private :: No")]
+    "statement",
+    [
+        "import fp_far.end",
+        "import os, fp_far.end as end",
+        "from fp_far import (  # why\n    other,\n    end,\n)",
+        "from . import other, \\\n    end",
+        "def later():\n    from .end import A",
+    ],
 )
-def test_a_private_distribution_counts_like_its_checkout(install, edit):
-    assert (
-        code_of(install(*edit)).id == code_of(install("License: MIT", "")).id == code_of(install("fp_vendor.py,,")).id
-    )
-
-
-def test_a_library_counts_by_the_hashes_that_its_installer_recorded(install):
-    def with_record(digest, size=7, more=""):
-        return code_of(install("fp_vendor.py,,", f"fp_vendor.py,sha256={digest},{size}\n{more}")).id
-
-    assert with_record("a") == with_record("a", more=f"{LIBRARY}METADATA,,\n__pycache__/a.pyc,,") != with_record("b")
-    assert with_record("a", size=1) == code_of(install()).id
-
-
-def test_the_data_files_of_a_private_distribution_count(install, monkeypatch):
-    monkeypatch.setitem(FILES, LIBRARY + "METADATA", "Name: other\nVersion: 1\n")
-    monkeypatch.setitem(FILES, LIBRARY + "RECORD", "fp_vendor.py,,\nrates.json,,\n")
-    monkeypatch.setitem(FILES, "rates.json", "[41]")
-    assert code_of(install()).id == code_of(install("Version: 1", "Version: 2")).id != code_of(install("41", "99")).id
+def test_code_that_is_too_far_to_parse_counts_with_its_imports(install, monkeypatch, statement):
+    monkeypatch.setattr(fingerprint, "_MOST_OTHER_PARSED", 0)
+    monkeypatch.setitem(FILES, "fp_vendor.py", "import fp_far\ndef optional():\n    import fp_unused\n")
+    monkeypatch.setitem(FILES, "fp_far/__init__.py", statement)
+    monkeypatch.setitem(FILES, "fp_far/other.py", "")
+    monkeypatch.setitem(FILES, "fp_far/end.py", "A = 41")
+    assert code_of(install("30", "99")).id == code_of(install()).id != code_of(install("41", "99")).id
 
 
 USES = {

@@ -14,8 +14,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
+from raftplug._compat.libraries import is_own_in_050, roots_of
 from raftplug._util.foreign import MOST, is_a, log_raised, text_of, type_name
-from raftplug._util.libraries import is_own, roots_of
+from raftplug._util.libraries import is_application, package_of
 from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed
 
 E = TypeVar("E", TransitionFailed, QueryFailed)
@@ -104,15 +105,21 @@ def describe(error: E, raised: BaseException) -> E:
     return error
 
 
-def _bug(raised: BaseException) -> TracebackType | None:
-    """The machine's innermost frame, unless the machine raised the exception on purpose, with a `raise` statement."""
+def _bug(raised: BaseException, as_in_050: bool = False) -> TracebackType | None:
+    """The machine's innermost frame, unless the machine raised the exception on purpose, with a `raise` statement.
+
+    The machine is the package in which the call began, and all application code that it called, in whatever package.
+    """
     package = roots = own = None
     last = step = _TRACEBACK(raised)
     while step is not None:
-        name = str(step.tb_frame.f_globals.get("__name__")).partition(".")[0]
+        module = step.tb_frame.f_globals
+        name = package_of(module)
         if name != "raftplug" and name not in sys.stdlib_module_names:
-            package, roots = package or name, roots or roots_of([step.tb_frame.f_globals])
-            if name == package or is_own(step.tb_frame.f_globals, roots):
+            package = package or name
+            if as_in_050:
+                roots = roots or roots_of([module])
+            if name == package or (is_own_in_050(module, roots or ()) if as_in_050 else is_application(module)):
                 own = step
         last, step = step, step.tb_next
     if own is None or is_a(raised, AssertionError):
@@ -122,9 +129,12 @@ def _bug(raised: BaseException) -> TracebackType | None:
     return None if is_deliberate and (last is own or is_validator) else own
 
 
-def is_bug(raised: BaseException) -> bool:
-    """Whether an exception gets a place.  Replicas with equal code agree on that, however it is installed."""
-    return _bug(raised) is not None
+def is_bug(raised: BaseException, as_in_050: bool = False) -> bool:
+    """Whether an exception gets a place.  Replicas with equal code agree on that, however it is installed.
+
+    Release 0.5.0 also takes a `raise` statement in a published library for a bug of its caller.
+    """
+    return _bug(raised, as_in_050) is not None
 
 
 def result_of(error: TransitionFailed | QueryFailed) -> list[Any]:

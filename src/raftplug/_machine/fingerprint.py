@@ -1,6 +1,6 @@
 """`code_of`: identifies the code and the Python that compute a state machine's results.
 
-A module with a file counts by its syntax, and by all that it imports; a library counts by its contents.
+A module with a file counts by its syntax, and by all that it imports, in whatever package and however installed.
 Code that no file describes counts by its bytecode, and by the values that it names and does not change.
 """
 
@@ -15,21 +15,22 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from inspect import getattr_static
 from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from raftplug._compat.libraries import release_of
+from raftplug._compat.libraries import contents_in_050, data_in_050, release_in_040, roots_of
 from raftplug._machine.adapters import HOOK, subject_of
+from raftplug._machine.data_files import data_files
 from raftplug._machine.identity import Code as Code
 from raftplug._machine.identity import Identity, hashed
 from raftplug._machine.surroundings import surroundings
 from raftplug._util import forks
-from raftplug._util.libraries import OURS, is_given, library_of, roots_of
+from raftplug._util.libraries import OURS, is_application, is_given, own_packages, package_of
 from raftplug._util.signatures import closure_of, defaults_of
-from raftplug._util.sources import MUTATORS, Namespace, Source, along, loaded, nested, source_of
+from raftplug._util.sources import MUTATORS, Namespace, Source, Syntax, along, loaded, nested, source_of
 
 STABLE: Final = b"stable\0\0"
 """The id of every machine that declares `stable_transitions`, and has no `code_version`."""
@@ -41,6 +42,8 @@ _SCALARS: Final = (type(None), bool, float, complex, str, bytes, range, slice)
 _APPLY: Final = ("apply_at", "apply_transition")
 _MOST_FILES: Final = 1000
 _MOST_BYTES: Final = 16 << 20
+_MOST_OTHER_BYTES: Final = 4 << 20
+_MOST_OTHER_PARSED: Final = 128 << 10  # Bytes of other packages.  Parsing takes about a second for each MiB.
 _MOST_VALUES: Final = 200_000
 _LABEL_BYTES: Final = 120
 
@@ -60,10 +63,16 @@ forks.on_fork(_forked)
 class _Fingerprint(NamedTuple):
     id: bytes
     earlier: bytes  # By the rules of release 0.4.0.
+    previous: bytes | None  # By those of release 0.5.0; None for code that imports no other package.
     name: str
 
-    def joined(self, value: Any, earlier: Any) -> _Fingerprint:
-        return _Fingerprint(hashed(self.id, value), hashed(self.earlier, earlier), self.name)
+    def joined(self, value: Any, earlier: Any, previous: Any = None) -> _Fingerprint:
+        """Return the fingerprint with a further value, which the earlier releases may know by other values."""
+        id = hashed(self.id, value)
+        if self.previous is None and previous is None:
+            return _Fingerprint(id, hashed(self.earlier, earlier), None, self.name)
+        previous_id = hashed(self.previous or self.id, previous or value)
+        return _Fingerprint(id, hashed(self.earlier, earlier), previous_id, self.name)
 
 
 def code_of(machine: object) -> Code:
@@ -81,7 +90,7 @@ def identity_of(machine: object) -> Identity:
     with suppress(Exception):
         if found.id != STABLE and not any(hasattr(type(subject), each) for each in (*_APPLY, HOOK)):
             apply = getattr(subject, _APPLY[0], None) or getattr(subject, _APPLY[1])  # It delegates.
-            found = found.joined(*_identified(type(apply.__self__) if type(apply) is MethodType else apply)[:2])
+            found = found.joined(*_identified(type(apply.__self__) if type(apply) is MethodType else apply)[:3])
     with suppress(Exception):
         version = str.__str__(object.__getattribute__(subject, "code_version"))
     with suppress(Exception):
@@ -92,7 +101,7 @@ def identity_of(machine: object) -> Identity:
     end = f" [{_cut(version, 40)}]" if version else ""
     end += f" ({'stable' if found.id == STABLE else found.id[:4].hex()}), {_PYTHON}"
     label = _cut(found.name, _LABEL_BYTES - len(end.encode())) + end
-    return Identity(Code(found.id, label), found.earlier, parts, used)
+    return Identity(Code(found.id, label), found.earlier, parts, used, found.previous)
 
 
 def _identified(root: Any) -> _Fingerprint:
@@ -100,7 +109,7 @@ def _identified(root: Any) -> _Fingerprint:
     with suppress(KeyError, TypeError):
         return _known[root]
     name, is_stable = f"{root.__module__}.{root.__qualname__}", False
-    walk, earlier = _Walk(_contents_of), _Walk(release_of)
+    walk, earlier, previous = _Walk(), _Walk(release_in_040), _Walk(contents_in_050)
     forks.notice()
     with _lock:
         try:
@@ -110,22 +119,33 @@ def _identified(root: Any) -> _Fingerprint:
             if not is_stable:
                 with suppress(Exception):
                     earlier.run(root)
-                try:
-                    walk.run(root)
-                finally:
-                    walk.add_surroundings()
+                with suppress(Exception):
+                    previous.run_with_surroundings(root)
+                walk.run_with_surroundings(root)
         except Exception as error:
             _logger.warning("the fingerprint of %s is incomplete (%r): change its code_version with edits", name, error)
-    id, earlier_id = (STABLE if is_stable else hashed(_PYTHON, root.__qualname__, it.parts) for it in (walk, earlier))
-    found = _Fingerprint(id, earlier_id, name)
+    id, earlier_id, previous_id = (
+        STABLE if is_stable else hashed(_PYTHON, root.__qualname__, each.parts) for each in (walk, earlier, previous)
+    )
+    found = _Fingerprint(id, earlier_id, previous_id if walk.has_others or previous_id != id else None, name)
     with suppress(TypeError):  # A metaclass can make it unhashable.
         _known[root] = found
     return found
 
 
-def _contents_of(source: Source, roots: list[Source]) -> str | None:
-    library = library_of(source, roots)
-    return library.contents if library else None
+@lru_cache(maxsize=1)
+def _far_modules(search_path: tuple[str, ...]) -> dict[str, Namespace]:
+    """Return the memo for what skimmed files import.  All classes share it, since they often import one library."""
+    return {}
+
+
+_far_data_files: Final = lru_cache(maxsize=4096)(data_files)
+
+
+def _version_of(package: str) -> list[bytes]:
+    """Return what tells the releases of a package apart: the hashes of its `__init__` and of its module `version`."""
+    sources = map(source_of, along(f"{package}.version"))
+    return [source.skimmed.digest for source in sources if source]
 
 
 def _is_stable(kind: type) -> bool:
@@ -139,12 +159,22 @@ class _Walk:
     """Collects `parts`, which describe all that a class reaches, in an order that depends only on the code.
 
     Args:
-        library: given a file and those of the class, what stands for the file's library; None for the user's own.
+        library: for the fingerprint of an earlier release.  Given a file and those of the class, it returns what stands
+            for the file's whole library, or None if the file counts itself.
+
+    Attributes:
+        has_others: whether the class reaches a package other than its own.
     """
 
-    def __init__(self, library: Callable[[Source, list[Source]], str | None]) -> None:
+    def __init__(self, library: Callable[[Source, list[Source]], str | None] | None = None) -> None:
         self.parts: list[Any] = []
+        self.has_others = False
         self._library = library
+        self._packages: frozenset[str] = frozenset()
+        self._skimmed: set[str] = set()  # The paths of the files that are not parsed.
+        self._data_files: list[Any] = []
+        self._found: dict[str, Namespace] = {}
+        self._other_bytes = 0
         self._roots: list[Source] = []
         self._uses: set[str] = set()  # As `Syntax.uses`, of the code that no file describes.
         self._sources: list[Source] = []
@@ -153,10 +183,11 @@ class _Walk:
         self._numbers: dict[int, int] = {}
         self._data: list[tuple[str, Any]] = []
         self._changed: set[str] = set()
-        self._bytes = self._values = 0
+        self._files = self._bytes = self._values = 0
 
     def run(self, root: Any) -> None:
         self._roots = roots_of(map(_module_of, getattr(root, "__mro__", [root])))
+        self._packages = own_packages(root) if isinstance(root, type) else frozenset({package_of(_module_of(root))})
         self._value(root)
         while self._code or self._data:
             if self._code:
@@ -166,40 +197,75 @@ class _Walk:
                 name, value = self._data.pop(0)
                 self.parts.append(None if name in self._changed else (name, self._value(value)))
         for source in self._sources:
-            self.parts.append(source.syntax.digest)
-            for name in source.syntax.imports:
-                self._import(name)
+            syntax = self._syntax(source)
+            self.parts.append(syntax.digest)
+            found = _far_modules(tuple(sys.path)) if source.path in self._skimmed else self._found
+            for name in syntax.imports:
+                self._import(name, found)
 
-    def add_surroundings(self) -> None:
-        """Add what the code uses outside its modules, and the data files of the user's further distributions."""
-        syntaxes = [each.syntax for each in self._sources]
-        uses = self._uses.union(*(each.uses for each in syntaxes))
-        self.parts += surroundings(uses, [each.docstrings for each in syntaxes])
-        further = {each.installed for each in self._sources} - {each.installed for each in self._roots}
-        self.parts += sorted(each.data for each in further if each and each.data)
+    def run_with_surroundings(self, root: Any) -> None:
+        """Like `run`; also add what the code uses outside its modules, even if the walk ends early."""
+        try:
+            self.run(root)
+        finally:
+            syntaxes = [self._syntax(source) for source in self._sources]
+            uses = self._uses.union(*(syntax.uses for syntax in syntaxes))
+            self.parts += surroundings(uses, [syntax.docstrings for syntax in syntaxes])
+            self.parts += data_in_050(self._sources, self._roots) if self._library else self._data_files
 
-    def _import(self, name: str) -> None:
-        for module in () if name.partition(".")[0] in OURS else along(name):
+    def _syntax(self, source: Source) -> Syntax:
+        return source.skimmed if source.path in self._skimmed else source.syntax
+
+    def _import(self, name: str, found: dict[str, Namespace] | None = None) -> None:
+        for module in () if name.partition(".")[0] in OURS else along(name, found):
             if not self._module(module):
                 break
 
     def _module(self, module: Namespace) -> bool:
-        """Take in a module; returns whether it is the application's."""
+        """Take in a module; returns whether the code in it counts piece by piece."""
         if is_given(module):
             return False
         if (source := source_of(module)) is None:
             return True
-        if library := self._library(source, self._roots):
+        if self._library is None and package_of(module) not in self._packages:
+            return self._other_module(module, source)
+        if self._library and (library := self._library(source, self._roots)):
             self.parts.append(library)
             self._uses.add("assert")  # Few libraries have none.
             return False
         if source.path not in self._paths:
             self._paths[source.path] = len(self._sources)
             self._bytes += len(source.text)
-            if len(self._sources) == _MOST_FILES or self._bytes > _MOST_BYTES:
-                self.parts += [each.syntax.digest for each in self._sources]
+            self._files += 1
+            if self._files > _MOST_FILES or self._bytes > _MOST_BYTES:
+                self.parts += [self._syntax(each).digest for each in self._sources]
                 raise OverflowError("it imports too much code")
             self._sources.append(source)
+        self.parts.append(self._paths[source.path])
+        return True
+
+    def _other_module(self, module: Namespace, source: Source) -> bool:
+        """Take in a module of another package.
+
+        Behind one import there may be a large library.  So only the nearest files are parsed, and the farthest are
+        left out: the walk goes breadth first.
+        """
+        self.has_others = True
+        if not is_application(module):
+            # pydantic and attrs count by their version: that they can handle time zones is no use of one.
+            self.parts.append(_version_of(package_of(module)))
+            self._uses.add("assert")
+            return False
+        if source.path not in self._paths:
+            if self._other_bytes > _MOST_OTHER_BYTES:
+                return False
+            self._other_bytes += len(source.text)
+            if self._other_bytes > _MOST_OTHER_PARSED:
+                self._skimmed.add(source.path)
+            self._paths[source.path] = len(self._sources)
+            self._sources.append(source)
+            is_far = source.path in self._skimmed
+            self._data_files += _far_data_files(source) if is_far else data_files(source)
         self.parts.append(self._paths[source.path])
         return True
 
@@ -285,7 +351,7 @@ class _Walk:
             return inner((kind, value.value))
         if getattr(vars(kind).get("__dataclass_params__"), "frozen", False):
             return inner([kind, *(getattr(value, name, None) for name in kind.__dataclass_fields__)])
-        inside = _functions(value, through_proxies=self._library is not release_of)
+        inside = _functions(value, through_proxies=self._library is not release_in_040)
         functions: list[Any] = [each for each in inside if not is_given(each.__globals__)]
         found = functions or [value if issubclass(kind, type | FunctionType) else kind]
         for each in found:

@@ -3,7 +3,7 @@
 foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
 imports.py     imports during another import, or after the main thread has ended
-libraries.py   tells the user's own code from libraries; distributions.py reads their metadata
+libraries.py   tells whose code a module is; distributions.py reads the metadata of installed packages
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution

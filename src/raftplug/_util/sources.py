@@ -23,6 +23,8 @@ Namespace = dict[str, Any]
 """The globals of a module.  One that is not loaded has only those that say where it is."""
 
 _MOST_PARSED: Final = 1 << 20
+_IMPORT: Final = re.compile(rb"\n([ \t]*)(?:from +([\w.]+) +)?import +(?:\(([^)]*)\)|((?:\\\r?\n|.)*))")
+_FOR_TYPE_CHECKERS: Final = re.compile(rb"\nif (?:\w+\.)?TYPE_CHECKING:.*(?:\n(?:[ \t].*|\r?(?=\n)))*")
 _sources: dict[str, tuple[Any, Source]] = {}
 MUTATORS: Final = frozenset(
     {"append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "sort"}
@@ -58,11 +60,17 @@ class Source:
         self.text, loader = b"", module.get("__loader__")
         with suppress(OSError):
             self.text = loader.get_data(module["__file__"]) if type(loader) is zipimporter else read(self.path)
+        self.archive = os.path.abspath(loader.archive) if type(loader) is zipimporter else None
         self._root = Path(self.path).parent
         for _ in filter(None, self.package.split(".")):
             self._root = self._root.parent
         self._relative = Path(self.path).relative_to(self._root).as_posix()
         self._top = re.split(r"[./]", self._relative)[0]
+
+    def is_like(self, other: Source) -> bool:
+        """Whether all that is known of this file also holds for a later reading of it."""
+        is_installed_alike = "installed" not in vars(self) or self.installed == other.installed
+        return (self.text, self.package) == (other.text, other.package) and is_installed_alike
 
     @cached_property
     def installed(self) -> Distribution | None:
@@ -123,6 +131,23 @@ class Source:
         docstrings = [ast.get_docstring(each) or "" for each in nodes if type(each) in owners]
         return Syntax(sha256(str(words).encode()).digest(), sorted(imports), set(_uses(nodes)), docstrings)
 
+    @cached_property
+    def skimmed(self) -> Syntax:
+        """Stands in for `syntax` where parsing would take too long: the file counts by its bytes.
+
+        Its imports are the lines that look like import statements, and it uses only those, and `assert`.  An
+        indented import of a further package is left out: that is how libraries import their optional dependencies.
+        """
+        text = self.text.replace(b"\r\n", b"\n")
+        imports: set[str] = set()
+        statements = _IMPORT.findall(_FOR_TYPE_CHECKERS.sub(b"", b"\n" + text)) if self.path.endswith(".py") else []
+        for indent, module, enclosed, unenclosed in statements:
+            prefix = f"{self._absolute(module.decode())}." if module else ""
+            names = re.sub(rb"#.*|\bas +\w+", b"", enclosed or unenclosed)
+            found = [prefix + name.decode() for name in re.findall(rb"[\w.*]+", names)]
+            imports.update(name for name in found if not indent or name.partition(".")[0] == self._top)
+        return Syntax(sha256(text).digest(), sorted(imports), {"assert", *imports}, [])
+
     def _imports(self, node: ast.AST, earlier: set[str]) -> list[str]:
         match node:
             case ast.Import():
@@ -154,7 +179,7 @@ def source_of(module: Namespace) -> Source | None:
         return None
     if path not in _sources or _sources[path][0] is not load:
         new, old = Source(module), _sources.get(path, (None, None))[1]
-        if old and (old.text, old.package, old.installed) == (new.text, new.package, new.installed):
+        if old and old.is_like(new):
             new = old
         _sources[path] = load, new
     return _sources[path][1]
@@ -167,14 +192,20 @@ def loaded(name: str) -> Namespace:
     return {}
 
 
-def along(name: str) -> Iterator[Namespace]:
-    """The modules that importing a dotted name would load, as far as they exist."""
+def along(name: str, found: dict[str, Namespace] | None = None) -> Iterator[Namespace]:
+    """The modules that importing a dotted name would load, as far as they exist.
+
+    `found` keeps those that are not loaded for the next call, so that each is searched and read once.
+    """
+    found = {} if found is None else found
     parts, path = name.split("."), None
     for count, part in enumerate(parts, 1):
         whole = ".".join(parts[:count])
         module = loaded(whole)
         if "__file__" not in module or module.get("__name__") != whole:
-            module = _found(whole, part, path) or module
+            if whole not in found:
+                found[whole] = _found(whole, part, path)
+            module = found[whole] or module
         if module:
             yield module
         if not (path := module.get("__path__")):

@@ -6,21 +6,24 @@ import enum
 import inspect
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
 from raftplug._base.protocol import NO_MACHINE_VERSION
 from raftplug._compat.earlier_types import earlier_types
+from raftplug._compat.libraries import is_own_in_040
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.classes import bare
 from raftplug.classes.calls import MARK, arity_of
+from raftplug.classes.scan.declarations import declared_types
 from raftplug.classes.scan.safety import require_safe
 from raftplug.classes.scan.scan import Scan
 from raftplug.errors import InvalidArgument
 from raftplug.typed.machine import DECLARED
-from raftplug.typed.shapes import annotated, is_value_class, shape_of
-from raftplug.typed.types import Types, is_implied
+from raftplug.typed.shapes import annotated, shape_of
+from raftplug.typed.types import Types
 
 MIGRATE: Final = "migrate"
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
@@ -51,6 +54,7 @@ class Definition:
         functions: the replicated methods without their guards against direct calls.
         types: the classes that it declares, or that its code names.
         constants: the name and the value of each container outside the state that the replicated methods use.
+        constants_in_050: those that release 0.5.0 watches, also in other packages that are not installed.
         defaults: the values in the class body that are copied into the state.
         interface: plain data that a snapshot keeps: the parameters of each method, and the fields of each class.
 
@@ -73,21 +77,21 @@ class Definition:
         if self.migrates and self.version == 1:
             raise InvalidArgument(f"{kind.__name__}.migrate would never be called: set version = 2 in the class")
         given: Types = getattr(kind, DECLARED, None) or Types()
-        scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
-        named = [*scan.classes, *filter(is_value_class, annotated(kind))]
+        methods = [*self.writes, *self.reads, MIGRATE]
         self.properties = [name for name in public if isinstance(inspect.getattr_static(kind, name, None), property)]
         operators = [name for name in OPERATORS if name not in self.writes and _is_method(kind, name)]
-        if self.properties or operators:
-            self.reads.update(dict.fromkeys(self.properties, inspect.Signature()))
-            self.reads.update({name: signature_in(kind, name) for name in operators})
-            scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
+        self.reads.update(dict.fromkeys(self.properties, inspect.Signature()))
+        self.reads.update({name: signature_in(kind, name) for name in operators})
         self.arities = {name: arity_of(each) for name, each in (self.reads | self.writes).items()}
-        self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
-        if further := [*scan.further_classes(), *_nested([*scan.named, *annotated(kind)])]:
-            self.types = self.types.widened(further)
+        self.types = declared_types(kind, given, methods, [*self.properties, *operators], _nested)
         scan = Scan(kind, [*self.writes, MIGRATE], earlier_types(self.types).classes().values())
         require_safe(kind, scan, self.types.classes().values())
         self.constants = list(scan.containers.values())
+        if scan.is_partial:
+            # Which attributes a new state has, and what fails a logged call, must stay as in earlier releases.
+            with suppress(Exception):
+                scan = scan.following(is_own_in_040)
+        self.constants_in_050 = list(scan.containers.values())
         self.defaults = {
             name: each
             for name, each in bare.class_body(kind).items()

@@ -25,8 +25,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, short, type_name
-from raftplug._util.libraries import is_own, roots_of
-from raftplug._util.sources import loaded
+from raftplug._util.libraries import is_application
 from raftplug.classes import calls
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.shapes import ClassShape
@@ -350,6 +349,6 @@ def _place(raised: Exception, module: str) -> str:
     """The innermost line of the user's code in the traceback of a migration."""
     place = "the end of the step"
     for frame, line in traceback.walk_tb(raised.__traceback__):
-        if frame.f_globals.get("__name__") == module or is_own(frame.f_globals, roots_of([loaded(module)])):
+        if frame.f_globals.get("__name__") == module or is_application(frame.f_globals):
             place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"
     return place

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from difflib import get_close_matches
 from functools import partial
 from itertools import zip_longest
@@ -12,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug._machine.adapters import subject_of
 from raftplug._util.foreign import described
+from raftplug._util.libraries import OWN_CODE_RULE, own_packages
 from raftplug.cli import new_plugin, options, output
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.plugins import Plugins, default
@@ -93,7 +96,8 @@ def check(
 ) -> None:
     """Run the conformance checks on an installed plugin.
 
-    NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails.
+    NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails. For a Replicated class, the
+    command also prints which packages are its own code.
 
     State machines get scratch directories. One that keeps its applied index anywhere else is skipped.
 
@@ -109,13 +113,19 @@ def check(
         known = f"did you mean {near[0]!r}?" if near else f"installed: {', '.join(listing)}"
         raise InvalidArgument(f"there is no plugin {name!r}: {known}")
     rows = [["plugin", "it loads", "failed", error] for error in listing[name]["errors"]]
-    for part, make in _parts(plugins, listing[name], urls, machine, machine_option):
+    own_code: dict[str, list[str]] = {}
+    for part, make in _parts(plugins, listing[name], urls, machine, machine_option, own_code):
         rows += _run(part, make)
     if as_json:
         columns = ("part", "check", "result", "why")
-        output.emit_json({"plugin": name, "checks": [dict(zip(columns, row, strict=True)) for row in rows]})
+        checks = [dict(zip(columns, row, strict=True)) for row in rows]
+        output.emit_json({"plugin": name, "checks": checks, "own_packages": own_code})
     else:
         output.table(("part", "check", "result", "why"), rows)
+        for machine_name, packages in own_code.items():
+            output.say(f"own code of machine {machine_name}: {', '.join(packages)}")
+        if own_code:
+            output.say(OWN_CODE_RULE)
     if all(result == "skipped" for _, _, result, _ in rows):
         reason = "each row says why" if rows else "it has no state machine, transport or service"
         output.note(f"warning: nothing of {name} was checked: {reason}")
@@ -124,11 +134,18 @@ def check(
 
 
 def _parts(
-    plugins: Plugins, plugin: dict[str, Any], urls: tuple[str, ...], machine: str | None, pairs: tuple[str, ...]
+    plugins: Plugins,
+    plugin: dict[str, Any],
+    urls: tuple[str, ...],
+    machine: str | None,
+    pairs: tuple[str, ...],
+    own_code: dict[str, list[str]],
 ) -> Iterator[tuple[str, Callable[[], list[Check] | str] | str]]:
-    """The parts of a plugin that have a kit, each with what makes its checks, or why there are none."""
-    from raftplug.testing.kits import machine as machines  # Imported here: they take long.
-    from raftplug.testing.kits import transport
+    """The parts of a plugin that have a kit, each with what makes its checks, or why there are none.
+
+    Making the checks of a `Replicated` class adds its own packages to `own_code`.
+    """
+    from raftplug.testing.kits import transport  # Imported here: the kits take long.
 
     given = {scheme_of(url): url for url in urls}
     beside = machine or next(iter(plugin["machines"]), None)
@@ -136,7 +153,7 @@ def _parts(
     if unknown := chosen.keys() - {beside, *plugin["machines"]}:
         raise InvalidArgument(f"--machine-option: no state machine {min(unknown)!r} is being checked")
     for name in plugin["machines"]:
-        yield f"machine {name}", partial(machines.checks, name, options=chosen.get(name))
+        yield f"machine {name}", partial(_machine_checks, name, chosen.get(name), own_code)
     for scheme in plugin["transports"]:
         url = given.get(scheme)
         yield f"transport {scheme}", partial(transport.checks, url) if url else f"give --url {scheme}://…"
@@ -144,6 +161,19 @@ def _parts(
         url = given.get(scheme, f"{scheme}://127.0.0.1:0")
         make = partial(_service_checks, plugins, url, beside, chosen.get(beside)) if beside else "give --machine"
         yield f"service {scheme}", make
+
+
+def _machine_checks(name: str, chosen: dict[str, str] | None, own_code: dict[str, list[str]]) -> list[Check]:
+    from raftplug.classes.base import Replicated
+    from raftplug.testing.kits import machine
+    from raftplug.testing.kits.factory import Factory
+
+    checks = machine.checks(name, options=chosen)
+    with closing(Factory(name, chosen)) as factory:
+        subject = None if factory.refusal() else subject_of(factory())
+        if isinstance(subject, Replicated):
+            own_code[name] = sorted(own_packages(type(subject)))
+    return checks
 
 
 def _service_checks(plugins: Plugins, url: str, machine: str, chosen: dict[str, str] | None) -> list[Check] | str:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug._util.foreign import SECRET, described, short, short_name, type_name
-from raftplug._util.libraries import is_own
+from raftplug._util.libraries import is_application
 from raftplug._util.sources import loaded
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.exceptions import Undeclared as Undeclared
@@ -252,7 +252,7 @@ class Types:
         kind: type = type(value)
         if self._refuses_caches(kind):
             advice = f"its cache {caches_of(kind)[0]} would outlast changes; remove the cache, or make the class frozen"
-        elif has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_own(loaded(kind.__module__))):
+        elif has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_application(loaded(kind.__module__))):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
             advice = "convert it to a built-in container, such as a list"

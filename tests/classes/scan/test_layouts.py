@@ -1,4 +1,4 @@
-"""A class has the same types and the same fingerprint, however its packages are laid out."""
+"""Every verdict on a class is the same, however its packages are licensed, laid out and installed."""
 
 import importlib
 import json
@@ -9,9 +9,10 @@ import sys
 import pytest
 
 from raftplug._compat.class_rules import rules_of_log
+from raftplug._machine.failures import is_bug
 from raftplug._machine.fingerprint import code_of
 from raftplug.classes.definition import definition_of
-from raftplug.errors import InvalidTransition
+from raftplug.errors import UnsafeCode
 
 FILES = {
     "lay_shop.py": """
@@ -71,6 +72,18 @@ def editable_beside_a_library(root):
     metadata(root, "other", ["other.py"], "License: MIT")
 
 
+def licensed(root):
+    metadata(root, "house", ["lay_rules.py", *HOUSE], "Classifier: License :: OSI Approved :: MIT License")
+
+
+def with_a_license_file(root):
+    metadata(root, "house", ["lay_rules.py", *HOUSE], "License-File: LICENSE")
+
+
+def with_many_modules(root):
+    metadata(root, "house", ["lay_rules.py", *HOUSE, *(f"lay_house/m{number}.py" for number in range(1000))])
+
+
 def zipped(root):
     one_wheel(root)
     return shutil.make_archive(root, "zip", root)
@@ -85,6 +98,10 @@ def without_source(root):
     for name in FILES:
         py_compile.compile(root / name, root / f"{name}c")
         (root / name).unlink()
+
+
+LAYOUTS = [checkout, one_wheel, two_wheels, from_a_repository, editable_beside_a_library, licensed]
+LAYOUTS += [with_a_license_file, with_many_modules, zipped, linked]
 
 
 @pytest.fixture
@@ -108,9 +125,7 @@ def load(tmp_path, monkeypatch):
     unload()
 
 
-@pytest.mark.parametrize(
-    "layout", [one_wheel, two_wheels, from_a_repository, editable_beside_a_library, zipped, linked, without_source]
-)
+@pytest.mark.parametrize("layout", [*LAYOUTS[1:], without_source])
 def test_every_layout_has_the_types_and_the_code_of_the_checkout(load, layout):
     expected = load(checkout)
     interface, code = definition_of(expected).interface, code_of(expected())
@@ -121,22 +136,79 @@ def test_every_layout_has_the_types_and_the_code_of_the_checkout(load, layout):
     assert code_of(shop).id == code.id or layout is without_source
 
 
-def test_the_code_of_a_published_library_declares_nothing(load):
-    def published(root):
-        metadata(root, "house", ["lay_rules.py", *HOUSE], "Classifier: License :: OSI Approved :: MIT License")
-
-    with pytest.raises(InvalidTransition, match="declare it"):
-        load(published)().order(1)
-
-
-@pytest.mark.parametrize(("layout", "was_declared"), [(checkout, True), (one_wheel, False)])
-def test_entries_of_earlier_releases_keep_their_types(load, layout, was_declared):
+@pytest.mark.parametrize(("layout", "since"), [(checkout, 2), (one_wheel, 4), (licensed, 5)])
+def test_entries_of_earlier_releases_keep_their_types(load, layout, since):
     types = definition_of(load(layout)).types
     for each in (types, types.hiding({})):
-        found = [set(rules_of_log(at > 2, at).accepted(each).classes()) >= {"Line", "TooMany"} for at in (2, 3, 4)]
-        assert found == [was_declared, was_declared, True]
+        for protocol in (2, 3, 4, 5):
+            accepted = rules_of_log(protocol > 2, protocol).accepted(each)
+            assert (accepted.classes().keys() >= {"Line", "TooMany"}) == (protocol >= since)
 
 
-def test_a_hazard_that_kept_no_installed_class_from_running_is_a_warning(load, caplog):
-    load(one_wheel, "    return Line(count)", "    import time\n    return Line(time.time())")
-    assert "lines.py" in caplog.text and "time.time" in caplog.text
+CLOCK = "    return Line(count)", "    import time\n    return Line(time.time())"
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_clock_deep_in_another_package_is_a_warning(load, layout, caplog):
+    load(layout, *CLOCK)
+    assert "lay_rules.line, which uses time.time" in caplog.text
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_clock_in_a_function_that_the_class_calls_is_refused(load, layout):
+    with pytest.raises(UnsafeCode, match=r"which uses time\.time"):
+        load(layout, "def line(count): return", "import time\ndef line(count): return time.time() and")
+
+
+@pytest.mark.parametrize("layout", [checkout, licensed])
+def test_a_package_that_the_class_names_as_its_own_is_checked_in_full(load, layout, monkeypatch):
+    named = '    own_packages = ("lay_rules", "lay_house")\n    def __init__'
+    monkeypatch.setitem(FILES, "lay_shop.py", FILES["lay_shop.py"].replace("    def __init__", named))
+    with pytest.raises(UnsafeCode, match=r"lines.py:\d+: time.time"):
+        load(layout, *CLOCK)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_raise_statement_in_another_package_is_no_bug(load, layout):
+    shop = load(layout)()
+    for count, is_expected in ((11, False), ("many", True)):
+        with pytest.raises((TypeError, sys.modules["lay_house.units.lines"].TooMany)) as raised:
+            shop.order(count)
+        assert is_bug(raised.value) == is_expected
+        if layout in (checkout, licensed):
+            assert is_bug(raised.value, as_in_050=True) == (is_expected or layout is licensed)
+
+
+@pytest.mark.parametrize("layout", [checkout, licensed])
+def test_a_namesake_in_another_package_leaves_a_name_to_the_own_class(load, layout, monkeypatch):
+    own = "import dataclasses\nLine = dataclasses.dataclass(type('Line', (), {}))\n"
+    monkeypatch.setitem(FILES, "lay_shop.py", own + FILES["lay_shop.py"].replace("= []", "= [Line()]"))
+    assert definition_of(load(layout)).types.classes()["Line"].__module__ == "lay_shop"
+
+
+@pytest.mark.parametrize(("layout", "was_watched"), [(checkout, True), (licensed, False)])
+def test_another_package_may_change_its_own_containers(load, layout, was_watched):
+    kind = load(layout, "def line(count): return", "SEEN = []\ndef line(count): return SEEN.append(count) or")
+    kind().order(1)
+    assert sys.modules["lay_rules"].SEEN == [1]
+    assert bool(definition_of(kind).constants_in_050) == was_watched
+
+
+METER = """
+import time
+class Idle:
+    def add(self, count): pass
+class Recording:
+    def add(self, count): self.at = time.time()
+counter = KIND()
+add = counter.add
+"""
+
+
+@pytest.mark.parametrize("layout", [checkout, licensed])
+@pytest.mark.parametrize("kind", ["Idle", "Recording"])
+@pytest.mark.parametrize("call", ["lay_rules.counter.add", "lay_rules.add"])
+def test_the_objects_that_another_package_hands_out_decide_nothing(load, layout, kind, call, monkeypatch, caplog):
+    monkeypatch.setitem(FILES, "lay_rules.py", METER.replace("KIND", kind))
+    load(layout, "lay_rules.line(", f"{call}(")().order(1)
+    assert not caplog.text

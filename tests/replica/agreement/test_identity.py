@@ -96,6 +96,28 @@ def test_an_upgrade_after_a_power_loss_needs_no_code_and_renews_the_grant(core):
     assert is_granted(fleet) and fleet.driver(fleet.elect()).agreement.verifier.seals.grant.code.parts == {"rate"}
 
 
+def in_both_releases(present, previous):
+    """Return the identities of one code in this release and in 0.5.0, whose ids are these letters."""
+    new = Identity(Code(present * 8, "shop"), b"4" * 8, previous=previous * 8)
+    return new, Identity(Code(previous * 8, "shop"), b"4" * 8)
+
+
+def test_the_inner_tag_decides_where_there_is_one():
+    wheel, old_wheel = in_both_releases(b"a", b"w")
+    checkout, old_checkout = in_both_releases(b"a", b"c")
+    edited, _ = in_both_releases(b"b", b"w")
+    others = checkout, old_wheel, edited, old_checkout
+    assert [wheel.read(*other.code.plain()).id == wheel.code.id for other in others] == [True, True, False, False]
+
+
+def test_a_grant_has_an_inner_tag_once_no_member_runs_release_050():
+    new, old = in_both_releases(b"a", b"w")
+    assert new.to_grant(False, has_050=True).plain() == old.code.plain()
+    for has_050 in (True, False):
+        granted = new.read(*new.to_grant(False, has_050).plain())
+        assert new.is_current(granted, False, has_050) and not new.is_current(granted, False, not has_050)
+
+
 @given(st.binary(min_size=8, max_size=8), st.text() | st.from_regex(r"x #[0-9a-f]{16}( rate| other)*", fullmatch=True))
 def test_any_stored_name_is_passed_on_unchanged(id, label):
     identity = identity_of(Converting())

@@ -32,6 +32,7 @@ class Once:
         key, ttl, self._request, *options = transition[calls.ONCE]
         self.key, self.ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
         self._definition, self._keeps_bugs = definition, not options
+        self._judges_as_050 = not rules.has_free_marks
         self._has_free_marks = rules.has_free_marks
         self.is_dated = rules.keeps_defaults
         self.marks: list[Marks] | None = None
@@ -69,4 +70,4 @@ class Once:
     def keeps(self, raised: Exception) -> bool:
         """Whether an exception is its outcome.  raftplug's own refusals, such as a full quota, are none."""
         is_refusal = isinstance(raised, RaftplugError) or (self.marks is not None and type(raised) is MigrationFailed)
-        return not (is_refusal or stops(raised)) and (self._keeps_bugs or not is_bug(raised))
+        return not (is_refusal or stops(raised)) and (self._keeps_bugs or not is_bug(raised, self._judges_as_050))

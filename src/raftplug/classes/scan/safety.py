@@ -2,6 +2,7 @@
 
 A node must be able to run the class that wrote its data.  So the thorough scan says what is wrong, alike on every
 Python, but a class is refused only if the basic scan objects too, which is what release 0.3.0 required on this Python.
+A clock deep in another package is only a warning: it may serve a log or a metric.
 """
 
 from __future__ import annotations
@@ -34,14 +35,17 @@ def check(kind: type, names: Iterable[str]) -> None:
 
 def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
     """Repeat a basic scan thoroughly; raise `UnsafeCode` for the findings, or log each once."""
+    distant: list[Finding] = []
     try:
-        findings = list(scan.thorough(declared).findings)
+        thorough = scan.thorough(declared)
+        findings = list(thorough.findings)
+        distant = [finding for finding in thorough.distant if finding not in findings]
     except Exception as error:  # It inspects more of the application's objects, and perhaps a later Python's bytecode.
         _logger.warning("%s was only partly checked for clocks, randomness and I/O: %r", kind.__name__, error)
         findings = list(scan.findings)
     if findings and scan.findings:
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
-    if new := [each for each in findings if each not in _warned.get(kind, ())]:
+    if new := [each for each in (*findings, *distant) if each not in _warned.get(kind, ())]:
         _warned.setdefault(kind, set()).update(new)
         _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))
 

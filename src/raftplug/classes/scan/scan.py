@@ -1,7 +1,10 @@
 """Reads the bytecode that some methods reach, for its hazards and for the classes that it names.
 
-It follows global names, closures, defaults and imports into the application's own code, and into a library one call
-deep.  It knows no types of local variables, so an attribute stands for the member of that name in every class seen.
+It follows global names, closures, defaults and imports through the class's own packages.  In other packages it looks
+only for clocks and randomness, and only in the functions and classes that are named: which objects a library hands
+out depends on how it is configured.
+
+It knows no types of local variables, so an attribute stands for the member of that name in every class seen.
 """
 
 from __future__ import annotations
@@ -11,14 +14,14 @@ import functools
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from datetime import datetime
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from raftplug._compat.libraries import is_library
-from raftplug._util.libraries import is_own, roots_of
-from raftplug._util.sources import loaded
+from raftplug._util.libraries import is_application, own_packages
+from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.decorators import held_by
 from raftplug.classes.scan import hazards
 from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, Code
@@ -34,6 +37,11 @@ UNCHECKED: Final = "_raftplug_unchecked"
 _NOT_IMPLIED: Final = ("__hash__", "__repr__", "__init_subclass__", "__getstate__", "__setstate__", "__annotate_func__")
 _IN_LIBRARIES: Final = (hazards.CLOCK, hazards.RANDOM)
 _MOST_CALLS: Final = 1000
+_MOST_DISTANT: Final = 200  # Functions and classes of other packages.
+
+
+_Caller = tuple[tuple[str, int], str]
+"""The place and the name of a call from the own code into another package."""
 
 
 class Finding(NamedTuple):
@@ -57,17 +65,19 @@ class Scan:
         declared: further classes whose instances the code may get.
         is_thorough: also follow operands, arguments and results, and know more hazards.  Every new rule depends on
             this: what the basic scan finds decides whether an existing class runs, and what it stores.
-        is_wide: follow all of the user's own code, as a thorough scan does.  Else it passes over installed packages
-            other than the class's, as release 0.4.0 does.
+        follows: tells which modules of other packages to read as if they were the class's own.  Such a scan serves
+            to find classes; its findings mean nothing.
+        most_functions: of those modules.
 
     Attributes:
-        findings: the hazards.
+        findings: the hazards in the own packages, and the clocks and randomness in the functions that those call.
+        distant: the clocks and randomness that a thorough scan finds deeper in other packages.
         classes: the value classes and exceptions that the code or its annotations name.
         later: those, and the ones that release 0.3.0 did not declare.
         named: all classes that it names, other than the machine's own and its bases.
         containers: by id, the name and the value of each container outside the state that the code uses.
         assigned: the names of the attributes that it assigns.
-        is_partial: whether it has passed over some of the user's own code.
+        is_partial: whether it has passed over code of another package.
     """
 
     def __init__(
@@ -76,43 +86,95 @@ class Scan:
         names: Iterable[str],
         declared: Iterable[type] = (),
         is_thorough: bool = False,
-        is_wide: bool = False,
+        follows: Callable[[Namespace], bool] | None = None,
+        most_functions: int = sys.maxsize,
     ) -> None:
         names, declared = list(names), list(declared)
-        self.is_thorough, self._is_wide, self.is_partial = is_thorough, is_wide or is_thorough, False
-        self._files = roots_of(loaded(each.__module__) for each in machine.__mro__)
+        self.is_thorough = is_thorough
+        self.is_partial = False
+        self._follows = follows
+        self._functions_left = most_functions
         self._roots = names, declared
         self._results: dict[Any, Any] = {}
         self.findings: dict[Finding, None] = {}
+        self.distant: dict[Finding, None] = {}
         self.classes: dict[type, None] = {}
         self.later: dict[type, None] = {}
         self.named: dict[type, None] = {}
         self.containers: dict[int, tuple[str, Any]] = {}
         self.assigned: set[str] = set()
         self.machine = machine
-        self._packages = {_package(each) for each in machine.__mro__} - {"raftplug", *sys.stdlib_module_names}
+        self._packages = own_packages(machine)
+        if not is_thorough:  # No release has refused a class for a module that has the name of one of Python's.
+            self._packages -= sys.stdlib_module_names
         self._owners: dict[type, None] = {}
         self._names: set[str] = set()
         self._seen: dict[int, Any] = {}
         self._pending: deque[Code] = deque()
+        self._others: deque[tuple[Any, _Caller]] = deque()  # What `_read_others` has yet to look at.
         for kind in (machine, *declared):
             self._add_owner(kind)
         self._construct(machine, _place_of(machine))
         for name in names:
             self.name(name)
         while self._pending:
-            self._pending.popleft().read()
+            self._read(self._pending.popleft())
+        if is_thorough:
+            self._read_others()
 
     def thorough(self, declared: Iterable[type] = ()) -> Scan:
         """The thorough scan of the same code, with further declared classes."""
         return Scan(self.machine, self._roots[0], [*self._roots[1], *declared], is_thorough=True)
 
-    def further_classes(self) -> list[type]:
-        """The classes that only the code names which this scan has passed over."""
-        with suppress(Exception):  # That code has never kept a class from running.
-            if self.is_partial:
-                return [each for each in Scan(self.machine, *self._roots, is_wide=True).later if each not in self.later]
-        return []
+    def following(self, follows: Callable[[Namespace], bool]) -> Scan:
+        """The scan of the same code that also reads these modules of other packages."""
+        return Scan(self.machine, *self._roots, follows=follows)
+
+    def _read(self, code: Code) -> None:
+        try:
+            code.read()
+        except Exception:
+            if self._follows is None:
+                raise  # Otherwise, an odd object in another package must not keep a class from running.
+
+    def _read_others(self) -> None:
+        """Follow the functions and classes that were named in other packages, nearest first, to fill `distant`."""
+        findings, self.findings = self.findings, self.distant
+        seen: dict[int, Any] = {}
+        while self._others and len(seen) < _MOST_DISTANT:
+            value, caller = self._others.popleft()
+            if id(value) not in seen and is_application(_module(value)) and not self._is_own(value):
+                seen[id(value)] = value
+                with suppress(Exception):
+                    self._read_other(value, caller)
+        self.findings = findings
+
+    def _read_other(self, value: Any, caller: _Caller) -> None:
+        if type(value) is FunctionType:
+            if not getattr(value, UNCHECKED, False):
+                Code.of(self, value, caller).read()
+            return
+        is_record = is_value_class(value) and not issubclass(value, enum.Enum)
+        for name in (*CONSTRUCTORS[:-1], *(sorted(self._names) if is_record else ())):
+            self._use_in_other(inspect.getattr_static(value, name, None), name, caller)
+        for name, factory in shape_of(value).factories.items() if is_record else ():
+            self._use_in_other(factory, f"the default of {value.__name__}.{name}", caller)
+
+    def _use_in_other(self, value: Any, what: str, caller: _Caller) -> None:
+        """Code of another package uses a value."""
+        if isinstance(value, float | datetime):
+            return  # It may be the time of the last flush, which is there in one process and not in another.
+        advice = hazards.hazard(value, is_thorough=self.is_thorough)
+        if advice in _IN_LIBRARIES or (advice and what.endswith("uuid4")):
+            self.add(caller[0], f"{caller[1]}, which uses {what}", advice)
+        elif advice is None:
+            self._note_other(value, caller)
+
+    def _note_other(self, value: Any, caller: _Caller) -> None:
+        if inspect.ismethod(value) and isinstance(value.__self__, type):
+            value = value.__func__
+        if type(value) is FunctionType or isinstance(value, type):
+            self._others.append((value, caller))
 
     def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
         """Read a function of the application's with the arguments of one call; returns its result, if that is known."""
@@ -148,13 +210,13 @@ class Scan:
         return None
 
     def _is_own(self, thing: Any) -> bool:
-        package = _package(thing)
-        if thing is self.machine or package in self._packages or not is_library(package):
+        if thing is self.machine or _package(thing) in self._packages:
             return True
-        if not is_own(thing.__globals__ if type(thing) is FunctionType else loaded(thing.__module__), self._files):
-            return False
-        self.is_partial |= not self._is_wide
-        return self._is_wide
+        module = _module(thing)
+        if self._follows is not None and self._follows(module):
+            return True
+        self.is_partial |= is_application(module)
+        return False
 
     def _add_owner(self, kind: type) -> None:
         for owner in kind.__mro__:
@@ -193,14 +255,15 @@ class Scan:
 
     def use(self, value: Any, place: tuple[str, int], what: str, within: Code | None = None) -> None:
         """The code at `place` uses a value."""
-        advice = hazards.hazard(value, within is not None and within.is_constructor, self.is_thorough)
         if within is not None and within.caller is not None:
-            if advice in _IN_LIBRARIES or (advice and what.endswith("uuid4")):
-                self.add(within.caller[0], f"{within.caller[1]}, which uses {what}", advice)
-        elif advice is not None:
+            self._use_in_other(value, what, within.caller)
+            return
+        advice = hazards.hazard(value, within is not None and within.is_constructor, self.is_thorough)
+        if advice is not None:
             self.add(place, what, advice)
         elif isinstance(value, type):
             self._use_class(value, place)
+            self._note_other(value, (place, what))
         elif id(value) not in self._seen:
             self._seen[id(value)] = value
             self._follow(value, place, what)
@@ -234,10 +297,11 @@ class Scan:
             if getattr(value, UNCHECKED, False):
                 return
             if self._is_own(value):
-                self._pending.append(Code.of(self, value))
+                if self._may_read(value):
+                    self._pending.append(Code.of(self, value))
                 for kind in annotated(value):
                     self._declare(kind)
-            elif _package(value) not in ("raftplug", *sys.stdlib_module_names):
+            elif self._follows is None and _package(value) not in ("raftplug", *sys.stdlib_module_names):
                 self._pending.append(Code.of(self, value, (place, what)))
             parts = [vars(value).get("__wrapped__")]
             if self.is_thorough and _package(value) == "functools":
@@ -250,6 +314,8 @@ class Scan:
             parts = [value.func, getattr(value, "dispatcher", None)]
         elif isinstance(value, dict | list | tuple):
             parts = [each for each in (value.values() if isinstance(value, dict) else value) if callable(each)]
+        elif self._is_of_other_object(value):
+            return
         elif not isinstance(value, ModuleType):
             self._declare(type(value))
             is_bound = inspect.ismethod(value) or isinstance(value, staticmethod | classmethod)
@@ -260,11 +326,33 @@ class Scan:
             if part is not None:
                 self.use(part, place, what)
 
+    def _may_read(self, function: FunctionType) -> bool:
+        """Count a function against `most_functions`, unless it is in one of the own packages."""
+        if _package(function) in self._packages:
+            return True
+        self._functions_left -= 1
+        return self._functions_left >= 0
+
+    def _is_of_other_object(self, value: Any) -> bool:
+        """Whether a value is a method of another package's object, as after `count = counter.add`."""
+        if not inspect.ismethod(value) or isinstance(value.__self__, type) or type(value.__func__) is not FunctionType:
+            return False
+        return not self._is_own(value.__func__) and not self._is_own(inspect.unwrap(value.__func__))
+
 
 def _validators(kind: type) -> set[str]:
     """The names of a pydantic model's validators."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     return {*getattr(decorators, "field_validators", ()), *getattr(decorators, "model_validators", ())}
+
+
+def _module(thing: Any) -> Namespace:
+    """Return the globals of the module that defines a function or a class."""
+    if type(thing) is FunctionType:
+        return thing.__globals__
+    name = str(getattr(thing, "__module__", ""))
+    module = loaded(name)
+    return module if module.get("__name__") == name else {"__name__": name}
 
 
 def _package(thing: Any) -> str:
@@ -274,7 +362,7 @@ def _package(thing: Any) -> str:
 
 def _place_of(thing: Any) -> tuple[str, int]:
     code = getattr(inspect.unwrap(thing), "__code__", None)
-    if code is not None:
+    if isinstance(code, CodeType):
         return code.co_filename, code.co_firstlineno
     members = [each for each in vars(thing).copy().values() if type(each) is FunctionType]
     functions = [inspect.unwrap(each) for each in members if each.__module__ == thing.__module__]

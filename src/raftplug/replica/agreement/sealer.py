@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftplug._base.constants import CONFIGURATION, LEADER, NEVER
 from raftplug._base.constants import SEAL as SEAL_ENTRY
 from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES
+from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES, KEEPS_VALUES
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.replica.agreement.entries import Act, Seal, Sums
@@ -139,7 +139,7 @@ class Sealer:
         is_uniform = not verifier.is_cautious() and all(r.code == own and not r.is_cautious for r in reports.values())
         # Leave: nor while a voter stops.  Its report lasts for this term, and its silence counts in later ones.
         is_uniform = is_uniform and not verifier.is_leaving and not self._has_leaving_witness()
-        is_current = verifier.identity.is_current(grant.code, self._upgrades.is_missing(HAS_SHAPES))
+        is_current = verifier.identity.is_current(grant.code, *self._earlier_releases())
         if grant.is_open and not (is_uniform and grant.code.id == own and is_current):
             grant = self._append(Act.REVOKE)
         is_aware = grant.is_open or self._is_aware(now, reports)
@@ -180,12 +180,16 @@ class Sealer:
         self, act: Act, sums: Sums | None = None, code: Code | None = None, is_unordered: bool = False
     ) -> Grant:
         if act is Act.GRANT:
-            code = self._verifier.identity.to_grant(self._upgrades.is_missing(HAS_SHAPES))
+            code = self._verifier.identity.to_grant(*self._earlier_releases())
         seal = Seal(act, code or self._verifier.code, sums or Sums(), is_unordered)
         self._appended = self._raft.propose(SEAL_ENTRY, seal.encode())
         self._grant = (self._grant or Grant()).after(self._appended, seal)
         self.due, self.is_blocked = self._heartbeat_after(self._raft.now), False
         return self._grant
+
+    def _earlier_releases(self) -> tuple[bool, bool]:
+        """Return whether a member runs a release up to 0.4.0, and whether one runs a release up to 0.5.0."""
+        return self._upgrades.is_missing(HAS_SHAPES), self._upgrades.is_missing(KEEPS_VALUES)
 
     def _heartbeat_after(self, now: int, count: int = 1) -> int:
         return (now // self._heartbeat_us + count) * self._heartbeat_us

@@ -66,7 +66,8 @@ class Checkpoints:
             reader = Reader(StoredSnapshot(index, term, checksum, len(data), 1, b"", 0), lambda _: data)
         except MalformedMessage:
             return None
-        if code not in (self._code.id, self._code.plain()[0]) and reader.agreement:  # The latter is release 0.4.0's.
+        own_ids = self._code.id, self._code.previous, self._code.plain()[0]  # In this release, in 0.5.0 and in 0.4.0.
+        if code not in own_ids and reader.agreement:
             reader.agreement = reader.agreement[:SHARED_FIELDS]
         return reader
 
