@@ -28,6 +28,7 @@ from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
 from raftplug.classes.timers import Timers
 from raftplug.classes.tracking.nested import MACHINE, TIMER
+from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
 
 
@@ -140,6 +141,7 @@ class Shaper:
             yield
             return
         losses.check_flags(own.interface, stored)
+        losses.check_steps(self._kind.__name__, own, stored, loader.header["version"])
         classes = {"": self._kind} | {name: shape.kind for name, shape in self._records.items()}
         check = losses.LossCheck(classes, own, self._usage, stored, loader.header["version"] < own.version)
         if not check.is_needed():
@@ -152,8 +154,12 @@ class Shaper:
 
     def needs_migrated_state(self) -> bool:
         """Whether this code's methods would miss stored values until its version is in effect."""
-        own = self.own if history.HISTORY in self._state.interface else None
-        return own is not None and losses.needs_migrated_state(own.interface, self._state.interface)
+        state = self._state
+        own = self.own if history.USAGE in state.interface and state.rules.guards_values else None
+        if own is None:
+            return False
+        hidden = losses.hidden_methods(state.subject, own.interface)
+        return bool(hidden) or losses.needs_migrated_state(self._usage, state.interface)
 
     def _check(self, loader: Loader, interface: Interface) -> None:
         """Raise, now or during the load, if this code would lose data of a state with this interface."""
@@ -215,6 +221,7 @@ class Shaper:
         decoder.aside = Aside({})
         with state.setting_aside(names, lambda: self._assign(decoder, shape, names)):
             yield
+        self._require_visible_methods(shape)
         if additions.has_incomplete():
             state.atomically(additions.migrated)
         state.interface = shapes.interface_at(old, shape, False)
@@ -226,6 +233,13 @@ class Shaper:
         state.count(shape.checksum())
         if additions.has_incomplete():
             self._count_whole()
+
+    def _require_visible_methods(self, shape: ClassShape) -> None:
+        """Fail a migration that leaves a dropped attribute in place of a method of its version."""
+        hidden = losses.hidden_methods(self._state.subject, shape.interface) if history.USAGE in shape.interface else ()
+        for name in hidden:
+            if name in shape.methods:
+                raise InvalidArgument(f"the stored attribute {name} would hide the method of that name: delete it")
 
     def describe(self, common: Interface) -> None:
         """Update the interface by parts that change no stored value."""

@@ -1,13 +1,16 @@
 """An edit keeps every stored value within reach and equal, or is refused with a remedy that works."""
 
+import re
 import sys
 import textwrap
 import types
+from pathlib import Path
 
 import pytest
 
 import raftplug
 from raftplug import errors
+from raftplug._machine.adapters import MigrationFailed
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
 
@@ -303,7 +306,10 @@ def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
     parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
     group.refuses(wallet("purse.cash", **parts), r"App\.balance, and the class has Purse\.cash")
-    group.deploy(wallet("purse.cash", migrate("self.purse.cash = self.balance"), 2, **parts))
+    group.deploy(wallet("purse.cash", migrate("self.purse.cash = self.balance"), 2, **parts), upgrades=False)
+    with pytest.raises(errors.UpgradePending):
+        group.read()
+    group.driven.upgrade()
     assert group.read() == 100
 
 
@@ -367,3 +373,146 @@ def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
     more = migrate("for row in self.rows: row.new = 2 * row.amount")
     group.deploy(nested(["self.new = 2 * amount"], "amount=5", version=2, more=more))
     assert group.read() == 200
+
+
+def test_a_timer_of_such_methods_waits_too(group):
+    later = "@replicated\ndef later(self): logged.call_later(1, self.deposit, 5)\n"
+    group.start(wallet(more=later))
+    group.driven.call("a", "later")
+    group.deploy(wallet("total", later + migrate("self.total = self.balance"), 2, BOTH), upgrades=False)
+    group.driven.sleep(2)
+    group.driven.upgrade()
+    group.driven.sleep(20)
+    assert group.read() == 105
+
+
+def test_a_later_version_must_keep_the_step_for_which_the_state_waits(group):
+    group.start(wallet())
+    step = migrate("if old_version == 1: self.total = self.balance")
+    group.deploy(wallet(init=BOTH, version=2, more=step), upgrades=False)
+    group.refuses(wallet(init=BOTH, version=3), "has lost the step to version 2")
+    group.deploy(wallet(init=BOTH, version=3, more=step, read="self.total"))
+    assert group.read() == 100
+
+
+def test_a_state_that_skips_a_version_warns_of_what_no_step_assigns(caplog):
+    Driven(class_in(wallet())).restart(class_in(wallet(init=BOTH, version=3)))
+    assert "skips from version 1 to 3, and App.migrate does not assign total" in caplog.text
+
+
+def test_the_rename_in_the_manual_keeps_every_balance(group):
+    page = (Path(__file__).parents[3] / "docs" / "migrations.md").read_text()
+    second = re.search(r"```python\n(class Bank.*?)```", page, re.DOTALL)[1].replace("Bank", "App")
+    second = "import raftplug\n" + second.replace("name, amount", "amount, name='a'")
+    second += "    def read(self): return self.balance('a')"
+    first = re.sub(
+        r"    version = 2\n|        self.accounts = \{\}\n|    def migrate.*\n.*\n.*\n| if logged.*", "", second
+    )
+    third = re.sub(r"        self.balances = .*\n|self.balances if .* else ", "", second).replace("= 2", "= 3")
+    group.start(first)
+    for number, (source, upgrades) in enumerate([(second, False), (second, True), (third, False), (third, True)]):
+        group.deploy(source, upgrades)
+        assert group.read() == 100 + number
+        group.driven.call("a", "deposit", 1)
+
+
+def test_an_attribute_goes_behind_a_method_once_migrate_has_deleted_it(group):
+    group.start(wallet())
+    both = "self.balance = self._balance = 0"
+    group.deploy(wallet("_balance", migrate("self._balance = self.balance"), 2, both))
+
+    def third(step=None):
+        return wallet(
+            "_balance", STAND_INS["method"] + "\n" + (migrate(step) if step else ""), 3, read="self.balance()"
+        )
+
+    group.refuses(third(), "delete the attribute in migrate")
+    group.deploy(third("if old_version == 1: self._balance = self.balance"), upgrades=False)
+    with pytest.raises(errors.UpgradePending):
+        group.read()
+    with pytest.raises(MigrationFailed, match="would hide the method"):
+        group.driven.upgrade()
+    group.deploy(third("del self.balance"))
+    assert group.read() == 100
+
+
+COLORS = "class Color(enum.Enum):\n    "
+RECIPES = {
+    "add an attribute": (wallet(), wallet(init="self.balance, self.fee = 0, 1", read="self.balance * self.fee")),
+    "add a field with a default": (
+        rows("dataclass"),
+        rows("dataclass", "amount: int = 0\nrate: int = 1", read="self.rows[0].amount * self.rows[0].rate"),
+    ),
+    "add a field in migrate": (
+        rows("dataclass"),
+        rows(
+            "dataclass",
+            "copy: int\namount: int = 0",
+            "Row(amount, amount)",
+            "self.rows[0].amount if logged.version() < 2 else self.rows[0].copy",
+            version=2,
+            more=migrate("for row in self.rows: row.copy = row.amount"),
+        ),
+    ),
+    "rename a field": (
+        rows("dataclass"),
+        rows(
+            "dataclass",
+            "amount: int = 0\ncents: int = 0",
+            "Row(amount, amount)",
+            "self.rows[0].amount if logged.version() < 2 else self.rows[0].cents",
+            version=2,
+            more=migrate("self.rows = [Row(cents=row.amount) for row in self.rows]"),
+        ),
+        rows("dataclass", "cents: int = 0", "Row(amount)", "self.rows[0].cents", version=3),
+    ),
+    "remove a field of a named tuple": (rows("tuple", "amount: int = 0\nnote: str = ''"), rows("tuple", version=2)),
+    "rename a stored class": (
+        rows("dataclass"),
+        rows("@dataclass\nclass Entry:", made="Entry(amount)", more="types = Types(Row=Entry)"),
+    ),
+    "rename a member": (
+        wallet(above=COLORS + "RED = 100", deposit="self.balance = Color(100)", read="self.balance.value"),
+        wallet(above=COLORS + "ROSE = 100; RED = ROSE", deposit="self.balance = Color(100)", read="self.balance.value"),
+    ),
+    "store a new class": (
+        wallet(),
+        wallet(
+            above="@dataclass\nclass Sum:\n    amount: int",
+            deposit="self.balance = 100 if logged.version() < 2 else Sum(100)",
+            read="getattr(self.balance, 'amount', self.balance)",
+            version=2,
+        ),
+    ),
+    "tell keys apart by a new field": (
+        rows("frozen", init="self.rows = set()", deposit="self.rows.add(Row(100))", read="[*self.rows][0].amount"),
+        rows(
+            "frozen",
+            "amount: int = 0\nbranch: int = 0",
+            init="self.rows = set()",
+            deposit="self.rows.add(Row(100, logged.version() - 1))",
+            read="[*self.rows][0].amount",
+            version=2,
+        ),
+    ),
+    "set a timer for a new method": (
+        wallet(),
+        wallet(version=2, deposit="logged.call_later(0.5, self._audit)", more="def _audit(self): self.balance += 0"),
+    ),
+    "rename the method of a timer": (
+        wallet(deposit="self.balance += amount; logged.call_later(0.5, self._old)", more="def _old(self): pass"),
+        wallet(deposit="logged.call_later(0.5, self._new)", more="def _old(self): pass\ndef _new(self): pass"),
+        wallet(deposit="logged.call_later(0.5, self._new)", more="def _new(self): pass"),
+    ),
+}
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_takes_effect(group, recipe):
+    first, *edits = RECIPES[recipe]
+    group.start(first)
+    for source in edits:
+        for upgrades in (False, True):
+            group.deploy(source, upgrades)
+            group.driven.call("a", "deposit", 0)
+            assert group.read() == 100

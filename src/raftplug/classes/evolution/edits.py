@@ -31,6 +31,7 @@ def check_interface(
         InvalidArgument: stored values would be lost, or a required one would be missing.
     """
     name, classes = kind.__name__, definition.types.classes()
+    # `LossCheck` judges an attribute whose name the class body has, since that depends on the stored values.
     removed = [each for each in stored["attributes"] if each not in attributes and not hasattr(kind, each)]
     added = [each for each in attributes if each not in stored["attributes"]]
     _check_renaming(name, removed, added)
@@ -41,7 +42,11 @@ def check_interface(
         shape = shape_of(classes[title])
         removed = [each for each in old if each not in shape.names]
         added = [each for each in shape.names if each not in old]
-        _check_renaming(title, removed, added)
+        try:
+            _check_renaming(title, removed, added)
+        except InvalidArgument as refusal:
+            _refuse(refusal, shape.kind, definition, refusals)
+            continue
         has_room = not shape.is_frozen or (shape.kind.__dictoffset__ and not issubclass(shape.kind, tuple))
         lost = [each for each in removed if not has_room or each in stored.get("required", {}).get(title, ())]
         if lost and not is_newer:
@@ -51,14 +56,26 @@ def check_interface(
         defaults = shape.defaults({}, old, is_pure)
         required = [each for each in added if each not in defaults]
         if required and not (is_newer and definition.migrates and not shape.is_frozen):
-            raise InvalidArgument(
+            text = (
                 f"stored objects lack the new field {title}.{required[0]}: give it a constant default, or raise "
                 f"{name}.version and assign it in migrate"
             )
+            _refuse(InvalidArgument(text), shape.kind, definition, refusals)
         changes += [f"{title}.{each}" for each in removed]
     if changes and not is_newer:
         warn("the state has %s, which this code lacks: the stored values are kept, but not updated", ", ".join(changes))
     return refusals
+
+
+def _refuse(error: InvalidArgument, kind: type, definition: Definition, refusals: dict[type, InvalidArgument]) -> None:
+    """Refuse the edit of a class now; or, if only another package's code names it, once the load meets an object.
+
+    Most such classes are internal to a library and never stored, and they change with its releases.
+    """
+    narrower = definition.types.narrower
+    if narrower is None or narrower.name_of(kind) is not None:
+        raise error
+    refusals[kind] = error
 
 
 def check_inner(title: str, kind: type, had: list[str], names: list[str], defaults: Container[str]) -> None:

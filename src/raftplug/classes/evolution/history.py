@@ -13,6 +13,7 @@ history  belongs to the state:
          moved     the places that a `migrate` has mentioned
          dropped   the places that edits, other than rollbacks, have removed since the version last rose
          earlier   the `identity` of the last few shapes, which tells a rollback from a new edit
+         awaited   while a later version waits to take effect: its number, and the places that its `migrate` mentions
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
     if USAGE not in new:
         return {}
     places = sorted(places_of(new))
-    history = old.get(HISTORY) or _first_history(places_of(old) if "attributes" in old else places)
+    history = history_of(old) if "shape" in old else _first_history(places)
     had = history["since"]
     edit = max(had.values(), default=0) + 1
     dropped = set() if is_upgrade else set(history["dropped"])
@@ -101,9 +102,19 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
     return {USAGE: new[USAGE], HISTORY: history}
 
 
+def awaiting(old: Interface, new: Interface, version: int) -> Interface:
+    """Return the key `history` of a state that takes the shape `new` of a version that is not in effect yet."""
+    if USAGE not in new or "shape" not in old:
+        return {}
+    return {HISTORY: history_of(old) | {"awaited": [version, new[USAGE]["migrated"]]}}
+
+
 def history_of(interface: Interface) -> dict[str, Any]:
     """Return the history of a state; one without a record seems to have begun with its present places."""
-    return interface.get(HISTORY) or _first_history(places_of(interface))
+    if HISTORY in interface:
+        return dict(interface[HISTORY])
+    early = {place_of(owner, field) for owner, fields in interface.get("early_fields", {}).items() for field in fields}
+    return _first_history([place for place in places_of(interface) if place not in early])
 
 
 def _first_history(places: list[str]) -> dict[str, Any]:

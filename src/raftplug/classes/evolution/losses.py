@@ -19,6 +19,7 @@ from raftplug.classes.evolution.history import USAGE, Interface, name_of, owner_
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.shapes import ClassShape, fields_of
 from raftplug.classes.evolution.usage import Usage
+from raftplug.classes.tracking.current import warn
 from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 
@@ -56,10 +57,12 @@ class LossCheck:
     def _new_places(self) -> list[str]:
         """Return the attributes and fields that the stored class lacked, also those that only a method assigns."""
         had = self._history["since"]
-        added = sorted(self._declared.difference(had))
+        # A new class needs a place itself, so its fields do not count.
+        owners = {"", *fields_of(self._stored)}
+        added = sorted(place for place in self._declared.difference(had) if owner_of(place) in owners)
         if self._was_assigned is None:
             return added
-        known = self._was_assigned.union(map(name_of, [*had, *added]))
+        known = self._was_assigned.union(map(name_of, [*had, *self._declared]))
         for name in sorted(self._usage.assigned - known):
             if not any(isinstance(self._member(place_of(owner, name)), property) for owner in self._classes):
                 added.append(place_of("", name))
@@ -73,7 +76,8 @@ class LossCheck:
             return False  # A rollback: the state keeps what the later code has added.
         has_lost_names = bool(self._was_assigned and self._was_assigned - self._usage.assigned)
         has_other_fields = self._stored.get("shape") != self._own["shape"] and "shape" in self._stored
-        return bool(self._added or self._removed or has_lost_names or has_other_fields)
+        has_new_methods = "unused" in self._stored and self._methods(self._own) - self._methods(self._stored)
+        return bool(self._added or self._removed or has_lost_names or has_other_fields or has_new_methods)
 
     def note(self, owner: str, fields: dict[str, Any], record: object = None) -> None:
         """Note the stored fields of one object, during the load."""
@@ -129,7 +133,7 @@ class LossCheck:
     def _check_kept(self, place: str) -> None:
         """The class still declares this place.  Raise if the methods have left it for a new one."""
         for new in self._added:
-            if owner_of(new) != owner_of(place):
+            if owner_of(new) != owner_of(place) or place in self._added:
                 continue
             is_left = not owner_of(place) and is_newly_idle(place, self._own, self._stored)
             is_switched = self._is_newer and self._usage.switches(name_of(place), name_of(new))
@@ -147,12 +151,22 @@ class LossCheck:
             if owner_of(place) and not was_assigned:
                 return False  # A field that an earlier version has dropped.
             if not owner_of(place) and name in (*self._stored.get("unused", ()), *self._stored.get("early", ())):
-                return False
+                return self._hides_new_method(place)
         # Only a method or `migrate` has assigned it, or an earlier edit has dropped it.
         if self._is_computed(place):
             return was_assigned and (name not in self._usage.assigned or bool(self._added))
         may_be_computed_name = self._usage.is_dynamic and not was_assigned
         return not (self._usage.uses(name) or may_be_computed_name)
+
+    def _hides_new_method(self, place: str) -> bool:
+        """Whether this code adds a public method under the name of an attribute that an earlier version has dropped."""
+        name = name_of(place)
+        is_new = name in self._methods(self._own) and name not in self._methods(self._stored)
+        return is_new and inspect.isfunction(self._member(place))
+
+    @staticmethod
+    def _methods(interface: Interface) -> set[str]:
+        return {*interface["reads"], *interface["writes"]}
 
     def _check_abandoned(self, place: str) -> None:
         if self._added:
@@ -166,8 +180,8 @@ class LossCheck:
             if not (self._is_newer and is_property):
                 raise InvalidArgument(
                     f"the state has {self._title(place)}, and the class has a property or method of that name, which "
-                    "is not the stored value: give that another name, or first deploy a version that moves the "
-                    "values and deletes the attribute in migrate"
+                    "is not the stored value: give that another name, or raise the version, and move the values "
+                    "and delete the attribute in migrate"
                 )
         if place in self._removed and place not in self._history["moved"]:
             since = self._history["since"]
@@ -199,18 +213,53 @@ class LossCheck:
 
 def is_newly_idle(place: str, own: Interface, stored: Interface) -> bool:
     """Whether the methods of the stored class mentioned a place, and those of this code do not."""
-    if USAGE not in stored or place not in stored.get(history.HISTORY, {}).get("since", ()):
+    if USAGE not in stored or place not in history.history_of(stored)["since"]:
         return False
     return place in own[USAGE]["idle"] and place not in stored[USAGE]["idle"]
 
 
-def needs_migrated_state(own: Interface, stored: Interface) -> bool:
-    """Whether this code's methods use only the new place of values that `migrate` has yet to move there."""
-    if USAGE not in own or history.HISTORY not in stored:
+def needs_migrated_state(usage: Usage, stored: Interface) -> bool:
+    """Whether `migrate` has yet to move values from a place that the stored class used, and these methods do not."""
+    if not usage.migrated_only:
         return False
-    left = [place for place in own[USAGE]["migrated"] if is_newly_idle(place, own, stored)]
-    had = stored[history.HISTORY]["since"]
-    return bool(left) and any(place not in had for place in own[USAGE]["migrated"])
+    record = history.history_of(stored)
+    places = {*record["since"], *record["dropped"]}.difference(stored[USAGE]["idle"])
+    names = {*map(name_of, places), *stored[USAGE]["assigned"]}
+    # A class keeps the earlier steps of `migrate`, whose work is done.
+    return not usage.migrated_only.isdisjoint(names.difference(map(name_of, record["moved"])))
+
+
+def hidden_methods(subject: object, own: Interface) -> list[str]:
+    """Return the methods of the machine's object that are hidden by a stored attribute which its class has dropped."""
+    dropped = vars(subject).keys() - {*own["attributes"], *own[USAGE]["assigned"]}
+    return sorted(name for name in dropped if inspect.isfunction(inspect.getattr_static(type(subject), name, None)))
+
+
+def check_steps(title: str, own: ClassShape, stored: Interface, stored_version: int) -> None:
+    """Check that a class which skips a version of the state still has the step of `migrate` for that version.
+
+    Raises:
+        InvalidArgument: the state has met the code of that version, whose `migrate` did more than this one.
+    """
+    if own.version <= stored_version + 1:
+        return
+    declared = history.places_of(own.interface)
+    untouched = [place for place in declared if place not in own.interface[USAGE]["migrated"]]
+    version, migrated = history.history_of(stored).get("awaited", (own.version, ()))
+    for place in untouched:
+        if version < own.version and place in migrated:
+            raise InvalidArgument(
+                f"the state still has version {stored_version}, and {title}.migrate has lost the step to version "
+                f"{version}, which used {name_of(place)}: keep that step until the group has migrated"
+            )
+    # An old backup has never met the skipped version, so nothing tells whether that had a step.
+    fields = fields_of(stored)
+    had = history.places_of({**stored, "fields": fields})
+    if new := [name_of(place) for place in untouched if place not in had and owner_of(place) in ("", *fields)]:
+        warn(
+            "the state skips from version %s to %s, and %s.migrate does not assign %s: if a step did, put it back",
+            *(str(stored_version), str(own.version), title, ", ".join(new)),
+        )
 
 
 def check_flags(own: Interface, stored: Interface) -> None:

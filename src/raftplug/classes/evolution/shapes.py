@@ -126,7 +126,8 @@ def interface_ahead(old: Interface, shape: ClassShape, added: Iterable[str]) -> 
         if name in new["fields"]
     }
     changes = {"early": sorted({*old.get("early", ()), *added}), "early_fields": had | early_fields, "is_ahead": True}
-    return _with(old | {key: new[key] for key in ("shape", "given")}, old, shape, changes)
+    record = history.awaiting(old, new, shape.version)
+    return _with(old | {key: new[key] for key in ("shape", "given")} | record, old, shape, changes)
 
 
 def interface_described(old: Interface, shape: ClassShape) -> Interface:

@@ -19,7 +19,8 @@ from raftplug.classes.definition import MIGRATE
 ANY: Final = "*"
 """In a set of names: the code may use any name."""
 
-_ACCESSES: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "DELETE_ATTR"})
+_READS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
+_ACCESSES: Final = _READS | {"STORE_ATTR", "DELETE_ATTR"}
 _RUNS_TEXT: Final = frozenset({"exec", "eval"})
 _ASSIGNS_BY_NAME: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
 _READS_BY_NAME: Final = frozenset({"getattr", "hasattr", "delattr", "attrgetter"})
@@ -31,11 +32,12 @@ class Mentions(NamedTuple):
 
     Attributes:
         names: the attributes, of any object, that it reads, assigns or deletes.
-        assigned: those that it assigns.
+        read, assigned: those that it reads, and those that it assigns.
         globals: all names in its code, also those of functions and modules.
     """
 
     names: frozenset[str]
+    read: frozenset[str]
     assigned: frozenset[str]
     globals: frozenset[str]
 
@@ -55,6 +57,7 @@ class Usage:
         methods: the `Mentions` of each function that calls, reads and timers reach.
         used: the names in those.
         migrated: the names that `migrate` mentions.
+        migrated_only: those that it reads, and no method mentions.
         assigned: the names that any function other than a constructor assigns.
         is_dynamic: whether a method may assign attributes whose names it computes.
     """
@@ -71,6 +74,7 @@ class Usage:
         self.methods = self._reached(self._members.keys() - helpers)
         self.used = {name for mentions in self.methods for name in mentions.names}
         self.migrated = migrated
+        self.migrated_only = {name for mentions in migration for name in mentions.read if not self.uses(name)}
         self.assigned = {name for mentions in (*self.methods, *migration) for name in mentions.assigned}
         self.is_dynamic = any(mentions.globals & (_RUNS_TEXT | _ASSIGNS_BY_NAME) for mentions in self.methods)
 
@@ -121,6 +125,7 @@ class Usage:
 
 def _mentions_of(code: CodeType) -> Mentions:
     names: set[str] = set()
+    read: set[str] = set()
     assigned: set[str] = set()
     identifiers: set[str] = set()
     texts: set[str] = set()
@@ -139,13 +144,16 @@ def _mentions_of(code: CodeType) -> Mentions:
                     names.add(instruction.argval)
                 if instruction.opname == "STORE_ATTR":
                     assigned.add(instruction.argval)
+                elif instruction.opname in _READS:
+                    read.add(instruction.argval)
     if identifiers & (_READS_BY_NAME | _ASSIGNS_BY_NAME):
         names |= texts
+        read |= texts
     if identifiers & _ASSIGNS_BY_NAME:
         assigned |= texts
     if identifiers & _RUNS_TEXT:
         names.add(ANY)
-    return Mentions(frozenset(names), frozenset(assigned), frozenset(identifiers))
+    return Mentions(frozenset(names), frozenset(read), frozenset(assigned), frozenset(identifiers))
 
 
 def _wrapped_by(member: Any) -> list[Any]:
