@@ -6,7 +6,7 @@ the state refer to the same ones; then they are checked, and replaced by tracked
 checksum of the changes, by which replicas and replays are compared.
 
 replicated_class.py  `replicated`
-decorators.py        other decorators of a replicated method
+decorators.py        other decorators of a replicated method; scratch.py keeps their locks out of the state
 base.py              `Replicated`
 bare.py              classes without the base class
 definition.py        what is known of a class: methods, types, version
