@@ -130,3 +130,16 @@ def test_a_class_with_its_own_apply_transition_gets_lists():
     kind = type("Own", (till(OLD, object),), {"apply_transition": lambda self, transition: transition[0]})
     raftplug.proxy(kind, client := Mock()).charge(10, tip=2)
     assert client.propose.call_args.args[0] == ["charge", 10, "", 2]
+
+
+@pytest.mark.parametrize("edit", EDITS[:2])
+def test_a_receipt_of_release_0_4_knows_a_retry_whose_keywords_have_moved(edit):
+    old, driven = till(OLD), Driven(till(OLD), logs_shapes=False)
+    driven.machine.effects_for(True, 3)
+    once = raftplug.idempotent(raftplug.proxy(old, Direct(driven)), "k")
+    first = once.charge(10, "", 2)
+    driven.restart(till(edit))
+    assert once.charge(amount=10, tip=2) == first
+    with pytest.raises(errors.IdempotencyConflict):
+        once.charge(amount=10, tip=3)
+    assert once.count() == 1

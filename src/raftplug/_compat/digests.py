@@ -18,18 +18,31 @@ _SEARCHED_BYTES: Final = 32 << 10
 _Part = tuple[str, Any]  # A class and its field; or an empty name and a parameter.
 
 
-def digests_of(name: str, signature: Signature, types: Types, args: list[Any], kwargs: Any) -> Iterator[bytes]:
+def digests_of(
+    name: str, signature: Signature, types: Types, args: list[Any], kwargs: Any, marks: Any = None
+) -> Iterator[bytes]:
     """Yield the digest of a call, then those that it may have had before an edit.
 
-    An edit may have added any field that has its default here, and changed the default of any parameter.
+    An edit may have added any field that has its default here, and changed the default of any parameter.  It may
+    also have moved the parameters that the call names.  The call's `marks` list their order in the caller's code.
     """
     given = signature.bind(*args, **kwargs).arguments
-    values, usual = {}, set()
-    for position, (key, each) in enumerate(signature.parameters.items()):
-        if key in given:
-            values[key] = position if each.kind is not each.KEYWORD_ONLY else key
-            if type(given[key]) is type(each.default) and given[key] == each.default:
-                usual.add(key)
+    yield from _digests(name, signature, types, given, [])
+    match marks:
+        case [[_, list(callers_order), *_]] if kwargs:
+            yield from _digests(name, signature, types, given, callers_order)
+
+
+def _digests(name: str, signature: Signature, types: Types, given: Any, order: list[Any]) -> Iterator[bytes]:
+    """Yield the digests of a call with these bound arguments.  The parameters in `order` have their places in it."""
+    places = {
+        key: key if parameter.kind is parameter.KEYWORD_ONLY else position
+        for position, (key, parameter) in enumerate(signature.parameters.items())
+    }
+    moved = {key: position for position, key in enumerate(order) if type(key) is str and key in places}
+    values = {key: moved.get(key, places[key]) for key in {**moved, **places} if key in given}
+    defaults = {key: signature.parameters[key].default for key in values}
+    usual = {key for key, default in defaults.items() if type(given[key]) is type(default) and given[key] == default}
 
     def data(keeps: Callable[[str, Any, Any], bool], changed: tuple[_Part, ...] = ()) -> bytes:
         sent = [key for key in values if (key in usual) == (("", key) in changed)]

@@ -130,6 +130,8 @@ def is_unneeded_lock(name: str) -> bool:
 def _drops_scratch(is_above_mark: bool) -> bool:
     if here.state is None:
         return in_bare_request.get()  # Otherwise this is a direct call of an ordinary object.
+    # Scratch is dropped from protocol 5 on, as `keeps_defaults` tells.  Before protocol 4, a decorator above the mark
+    # did not run, so its lock failed no call either.
     rules = here.state.rules
     return bool(rules.keeps_defaults or (is_above_mark and not rules.has_shapes))
 

@@ -64,7 +64,8 @@ class Once:
     def digests(self) -> Iterator[bytes]:
         """Those by which a receipt of release 0.4.0 may know it; by the rules of that release, only one."""
         name, args, kwargs = calls.call_in(self._request, self._definition.writes, (calls.CALL, calls.TYPED))
-        every = digests_of(name, self._definition.writes[name], self._definition.types, args, kwargs)
+        marks = self.marks if self._has_free_marks else None  # Release 0.5.0 does not follow keywords that moved.
+        every = digests_of(name, self._definition.writes[name], self._definition.types, args, kwargs, marks)
         return islice(every, 1 if self.marks is None else None)
 
     def keeps(self, raised: Exception) -> bool:
