@@ -5,7 +5,7 @@ A body is a snapshot without its header.  Rows share the version and the interfa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from raftplug.errors import InvalidArgument
 
 _METHODS: Final = {"writes": None, "reads": None}
 _NOT_QUICK: Final = ("held", "early_fields")
+_MOST_OUTLINES: Final = 1_000
 
 
 class Editions:
@@ -37,6 +38,8 @@ class Editions:
         self._timers = {(name, count, tuple(keywords)) for name, count, keywords in timers}  # All that rows may have.
         # For rows that this code takes as they are: their reader, and the edition that they have then.
         self._readers: dict[int, tuple[Callable[[int, bytes], bool], int]] = {}
+        self._quick_edition: int | None = None  # That of the last load, if one of those readers made it.
+        self._fitting_outlines: set[Hashable] = set()  # See `check_loaded`.
 
     def plain(self) -> list[Any]:
         timers = [[name, count, list(keywords)] for name, count, keywords in sorted(self._timers)]
@@ -58,9 +61,16 @@ class Editions:
         self._headers[number] = header
         return number
 
+    def has(self, edition: int) -> bool:
+        return edition in self._headers
+
     def header(self, edition: int) -> dict[str, Any]:
         """The version, the interface and the number of steps."""
         return {"steps": 0, **codec.decode(self._headers[edition])}
+
+    def lowest_version(self) -> int:
+        """Return the version of the oldest edition."""
+        return min(int(self.header(edition)["version"]) for edition in self._headers)
 
     def dump(self) -> bytes:
         """The body of the carrier's state."""
@@ -73,8 +83,14 @@ class Editions:
 
         With `by_shapes` it gains nothing of this code and is not checked, since steps may follow.
         """
-        if (quick := self._readers.get(edition)) is not None and quick[0](chain, body):
-            return quick[1]
+        self._quick_edition = None
+        # A reader that raises stops in the middle of a body.  It returns to `_readers` only if it has succeeded.
+        if (quick := self._readers.pop(edition, None)) is not None:
+            read, current = quick
+            if read(chain, body):
+                self._readers[edition] = quick
+                self._quick_edition = edition
+                return current
         state, header, steps = self._state, self.header(edition), self._steps
         stored = header["interface"] | _METHODS
         state.load(iter([packed_header({**header, "chain": chain}), body]), by_shapes=by_shapes, checks=not by_shapes)
@@ -96,22 +112,42 @@ class Editions:
             each for each in self._headers if self.header(each)["steps"] >= passed or [each] == self._steps.base[:1]
         )
 
-    def check(self, edition: int, body: bytes) -> None:
-        """Load a body, and raise if this code could not run it."""
-        if self.load(edition, 0, body) is not None:
-            edits.check_timers(type(self._state.subject), edits.timer_calls(self._state.timers.pending()))
+    def check_loaded(self) -> None:
+        """Raise if this code could not run the object that was loaded last, as the load of a single instance would.
+
+        The check is a second load.  A quick reader has already decoded every value with this code's classes, so for
+        its objects the verdict depends only on their outline: the names of their attributes, and their timers' calls.
+        """
+        state = self._state
+        outline = None
+        if self._quick_edition is not None:
+            timers = frozenset(edits.timer_calls(state.timers.pending())) if state.timers.table else None
+            outline = self._quick_edition, tuple(vars(state.subject)), timers
+            if outline in self._fitting_outlines:
+                return
+        with state.replacing(returns=True):
+            state.load(state.capture(), by_shapes=self._steps.count > 0)
+        if outline is not None and len(self._fitting_outlines) < _MOST_OUTLINES:
+            self._fitting_outlines.add(outline)
 
     def keep(self, used: Iterable[int]) -> None:
         """Forget the editions that no row has."""
         self._headers, self._readers = {number: self._headers[number] for number in sorted(used)}, {}
+        self._fitting_outlines.clear()
 
-    def may_lack(self) -> bool:
-        """Whether some row may need a class, an Enum's member or a timer's method that this code lacks."""
-        known = self._state.definition.interface["classes"]
-        for header in self._headers.values():
-            classes = codec.decode(header)["interface"]["classes"]
-            if any(name not in known or {*parts}.difference(known[name]) for name, parts in classes.items()):
+    def is_anything_dropped(self) -> bool:
+        """Whether this code lacks an attribute, class, field, Enum member or timer's method that rows were given."""
+        state = self._state
+        own = state.shaper.own
+        known = state.definition.interface["classes"] | (own.interface["fields"] if own else {})
+        for edition in self._headers:
+            interface = self.header(edition)["interface"]
+            if {*interface["attributes"]}.difference(state.initial_names):
                 return True
+            for name, parts in interface["classes"].items():
+                fields = interface.get("fields", {}).get(name, ())
+                if name not in known or {*parts, *fields}.difference(known[name]):
+                    return True
         try:
             edits.check_timers(type(self._state.subject), self._timers)
         except InvalidArgument:

@@ -1,6 +1,7 @@
 """`KeyedExecutor`: the part of a `KeyedMachine` that every request for one object passes.  Both cores run it."""
 
 import enum
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from struct import Struct
@@ -10,6 +11,7 @@ from zlib import crc32
 from raftplug import core
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.failures import stops
 from raftplug._util.foreign import described, short
 from raftplug.classes import calls
 from raftplug.classes.store import Row, Store, Table
@@ -48,6 +50,8 @@ class KeyedExecutor(Executor):
     _steps: "Steps" = cython.declare(object, visibility="public")
     _editions: "Editions" = cython.declare(object, visibility="public")
     _changes: int = cython.declare(object, visibility="public")
+    # The key and the error of the last object that failed to load.  Reads set it too, so only `status` may use it.
+    _last_failure: tuple[str, str] | None = cython.declare(object, visibility="public")
     _loaded: Loaded = cython.declare(Loaded, visibility="readonly")
     _is_changed: bool = cython.declare(cython.bint, visibility="public")
 
@@ -98,21 +102,44 @@ class KeyedExecutor(Executor):
         """Put an object into the carrier; if it does not exist, one that was made at this time.
 
         Raises:
-            MigrationFailed: it is stored at an earlier version, and stays so.
+            MigrationFailed: it cannot be migrated, or does not fit this code.  Its row stays as it is.
         """
         here.key, self._topic = key, "/" + key
         loaded = self._cache.get(key)
         if loaded is None:
             row = self._table.get(key)
             try:
-                loaded = self._load(key, row, time_us)
-            except MigrationFailed:
+                loaded = self._load_checked(key, row, time_us)
+            except MigrationFailed as error:
+                self._last_failure = key, str(error)
                 raise
-            except Exception as raised:  # As a result, it would depend on this replica's cache.
-                raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
             if row is not None:
                 self._cache.add(key, loaded)
         self.state.resume(loaded.parts, loaded.chain)
+        return loaded
+
+    @cython.ccall
+    def _load_checked(self, key: Any, row: Row | None, time_us: int) -> Loaded:
+        """Load an object, and raise MigrationFailed if it does not fit this code.
+
+        That failure is a result, so it must be the same whatever the cache holds.  It is: only objects that have passed
+        here enter the cache, and a change of the code, the shape, the version or the rules empties it.
+        """
+        outside = sys.exception()
+        try:
+            loaded = self._load(key, row, time_us)
+            if self.state.rules.checks_objects:
+                self._editions.check_loaded()
+        except MigrationFailed:
+            raise
+        except Exception as raised:
+            if stops(raised, outside):
+                raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
+            if row is not None and not self._editions.has(row.tag):  # The row's checksum does not cover its edition.
+                self.store.fail("a row is damaged")
+            raise MigrationFailed(
+                f"the stored object does not fit this code, and was not changed: {described(raised)}"
+            ) from raised
         return loaded
 
     @cython.ccall

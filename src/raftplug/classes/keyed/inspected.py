@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,15 +16,15 @@ from raftplug.classes.tracking.current import here
 class InspectedMachine(KeyedMachine):
     """Its methods change no row.  Their argument `at` is the entry at which the class's version would take effect."""
 
-    def _check(self, key: str) -> None:
-        if not key:  # The initial object, which the whole group needs.
-            super()._check(key)
+    def _check_objects(self, keys: Iterable[str]) -> None:
+        """Refuse no object at the start: the caller tries each, and hears of all that fail."""
 
     @contextmanager
     def _carrying(self, key: str, at: ApplyContext) -> Iterator[None]:
         outer, here.key = here.key, key
         try:
             self._load(key, self._table.get(key), 0)
+            self._editions.check_loaded()
             if (shape := self.state.shaper.own) is not None and self.state.has_shape():
                 self.state.shaper.reshape(shape, at.time_us)
                 self._shape = shape
@@ -36,7 +36,7 @@ class InspectedMachine(KeyedMachine):
     def rehearse(self, key: str, at: ApplyContext) -> None:
         """Load an object, migrate it, encode it and load it again."""
         with self._carrying(key, at):
-            self._editions.check(self._editions.current(), self._editions.dump())
+            self.state.load(self.state.capture(), by_shapes=self.state.has_shape())
 
     def copy(self, key: str, at: ApplyContext) -> Any:
         """Return a migrated copy of an object, which no replica drives."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -29,6 +30,7 @@ from raftplug.classes.execution import ALL
 from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
+from raftplug.classes.keyed.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.steps import Step, Steps
 from raftplug.classes.keyed.transactions import Transaction
@@ -40,6 +42,8 @@ from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
+
+_logger = logging.getLogger("raftplug")
 
 _OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
 _TIMERS_AT_ONCE: Final = 250
@@ -65,7 +69,7 @@ class _Group:
         upgrades: the index, the epoch and the tick of each one before the first shape that some rows may not have had.
         migrates: whether the class had `migrate` at one of those, or at one in `Steps`.
         sweep_due, swept, failures: when the sweep that converts all rows goes on, its last key, and its failures.
-        failure: the last failed migration of this sweep or the one before.
+        failure: the error of the last object that this sweep or the one before could not load, or a timer since.
     """
 
     version: int
@@ -93,6 +97,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._directory, self._code = directory, code_of(self).id
         self._fresh = self.state.parts(), self.state.chain
         self._cache = Cache(options["cache_objects"], options["cache_bytes"], self._write)
+        self._migration_steps = MigrationSteps(type(self.subject))
         self._begin()
 
     def _begin(self) -> None:
@@ -103,6 +108,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._editions = Editions(self.state, self._steps)
         self._group = _Group(self.state.definition.version, self._code, self._initial())
         self._cache.clear()
+        self._last_failure = None
 
     def _reset(self) -> bool:
         if shutil.disk_usage(self._directory).free < _FREE_BYTES + self._group.size:
@@ -152,6 +158,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             self._group.size -= row.size
             self._count(key.encode())
             self._hasten_sweep(key, at)
+            if self._last_failure is not None and self._last_failure[0] == key:
+                self._last_failure = None
             at.touch("/" + key)
         return row is not None
 
@@ -162,7 +170,11 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         )
 
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
-        self.state.follow(rules_of_log(True, protocol))  # No release without seals runs keyed objects.
+        rules = rules_of_log(True, protocol)  # No release without seals runs keyed objects.
+        if rules.checks_objects and not self.state.rules.checks_objects:
+            self._cache.save_all()
+            self._cache.clear()  # Its objects were loaded without the check.
+        self.state.follow(rules)
         return self.take_changes
 
     def take_effects(self) -> int:
@@ -226,8 +238,9 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 try:
                     timers -= self._changing(key, at, self._wake, (timers, random))
                     size -= self._loaded.size
-                except MigrationFailed:
+                except MigrationFailed as error:
                     size -= self._set_aside(key)
+                    self._retry_later(key, error, at)
                 if timers <= 0 or size <= 0:
                     break
             group.due = self._table.first_due()
@@ -235,12 +248,26 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             self._sweep(at)
 
     def _set_aside(self, key: str) -> int:
-        """Let the timers of an object wait until a sweep migrates it.  Return its size."""
+        """Let the timers of an object wait until a sweep can load it.  Return its size."""
         row = self._table.get(key)
         assert row is not None
         if row.due is not None:
             self._table.put(key, *row._replace(due=None))
         return row.size
+
+    def _retry_later(self, key: str, error: MigrationFailed, at: ApplyContext) -> None:
+        """Report an object whose timers were set aside, and make sure that a sweep returns to it."""
+        group, steps = self._group, self._steps
+        if group.sweep_due is None:
+            group.swept = ""
+            group.sweep_due = at.time_us + _RETRY_US
+            steps.again_us = at.time_us + _SWEEP_AGAIN_US
+        elif not self.state.rules.checks_objects:
+            return  # Earlier releases leave the sweep alone, and its timing is part of the entries' outcomes.
+        elif group.swept:
+            group.failures += 1  # The present sweep may have passed the object, so another must follow.
+        group.failure = _failure_text(key, error)
+        steps.failed = key if steps.count else None
 
     def _sweep(self, at: ApplyContext) -> None:
         """Store the next few objects at the group's version, and with its shape."""
@@ -259,7 +286,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 self._changing(group.swept, at, self._convert, None)
                 size -= self._loaded.size
             except MigrationFailed as error:
-                group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {error}"
+                group.failures += 1
+                group.failure = _failure_text(group.swept, error)
                 steps.failed = group.swept if steps.count else None
                 size -= self._set_aside(group.swept)
             if size <= 0:
@@ -329,6 +357,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             raise
         finally:
             here.key = None
+            self._last_failure = None
             self._editions.refresh()
 
     def _add_step(self, step: Step) -> None:
@@ -369,12 +398,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         upgrade: list[Any] = [at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version]
         shape = self._steps.shape
         with self._changing_group():
-            size = _BYTES_AT_ONCE
-            for here.key in self._table.keys("", "", _SWEPT_AT_ONCE):
-                if size > 0:
-                    size -= self._load(here.key, self._table.get(here.key), 0).size
-                    self._shape = shape
-                    self._migrate(here.key, *upgrade)
+            self._try_migration(shape, upgrade)
             is_last = at.version - 1 == (shape or state.definition).version
             if not is_last:
                 here.key = ""
@@ -398,6 +422,21 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 self._start_objects_with(shape)
         at.touch(ALL)
 
+    def _try_migration(self, shape: ClassShape | None, upgrade: list[Any]) -> None:
+        """Migrate copies of as many objects as one entry has time for, and raise MigrationFailed if one fails.
+
+        Success says nothing about the other objects, each of which can still fail alone.  But a version cannot be
+        taken back, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
+        """
+        size = _BYTES_AT_ONCE
+        for key in self._table.keys("", "", _SWEPT_AT_ONCE):
+            if size <= 0:
+                break
+            here.key = key
+            size -= self._load_checked(key, self._table.get(key), 0).size
+            self._shape = shape
+            self._migrate(key, *upgrade)
+
     # Snapshots
 
     def _head(self, index: int, term: int) -> bytes:
@@ -406,7 +445,17 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         steps = {"steps": self._steps.plain()} if self._steps.count else {}
         # Until the sweep after the first shape has ended, replicas may differ in rows, and in their editions' numbers.
         alike = {changes.INDEX: index} if self._steps.passed() else {}
-        return codec.encode({"place": [index, term], **parts, **steps, **alike})
+        needed = {"migrate": self._needed_steps()} if self._is_migrating() else {}
+        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed})
+
+    def _is_migrating(self) -> bool:
+        """Whether some objects may be stored at an earlier version than the group's."""
+        return bool(self._group.upgrades) or self._steps.has_upgrades()
+
+    def _needed_steps(self) -> list[list[Any]]:
+        """Return each version that rows may still have to leave, with the fingerprint of its step of `migrate`."""
+        versions = range(self._editions.lowest_version(), self._group.version)
+        return [[version, self._migration_steps.fingerprint(version)] for version in versions]
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
@@ -429,43 +478,86 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             with self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames) as keys:
                 self._group, self._steps = _Group(*head["objects"]), Steps(head.get("steps"))
                 self._editions = Editions(self.state, self._steps, *head["editions"])
-                self._check_code(self.keys() if keys is None else keys)
+                self._check_code(self.keys() if keys is None else keys, head.get("migrate", []))
         except BaseException:
             self._group, self._steps, self._editions = before
             raise
         self.ledger = Ledger(self.store, self._count, head["ledger"])
         self._cache.clear()
+        self._last_failure = None
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         raise InvalidArgument("the state is not that of keyed objects: run raftplug.keyed in a new group")
 
-    def _check_code(self, keys: Iterable[str]) -> None:
-        """Refuse code that cannot load these objects, without loading all where their editions tell."""
+    def _check_code(self, keys: Iterable[str], needed_steps: list[list[Any]]) -> None:
+        """Refuse an edit before it serves, as far as that is cheap.  `_load_checked` checks each object in any case.
+
+        Args:
+            keys: those of the objects that this code has not seen.
+            needed_steps: the `_needed_steps` of the code that stored them.
+        """
         group, definition = self._group, self.state.definition
         if group.migrates and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
         if group.code != self._code:
-            samples = self._table.samples()
-            self._editions.keep({*samples, group.initial[0], *self._steps.base[:1]})
+            in_use = [*self._table.samples()]
+            self._editions.keep({*in_use, group.initial[0], *self._steps.base[:1]})
             if group.version != definition.version:
                 self._check("")
             elif self._steps.count:
                 self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
-            for key in keys if self._editions.may_lack() else samples.values():
-                self._check(key)
+            if in_use:
+                lowest = min(self._editions.header(edition)["version"] for edition in in_use)
+                for old_version, fingerprint in needed_steps:
+                    if old_version >= lowest:
+                        self._check_step(old_version, fingerprint)
+                self._check_objects(keys)
             group.code = self._code
         if group.version == definition.version and not self._steps.count:
             group.initial = self._initial()
 
+    def _check_step(self, old_version: int, recorded: str | None) -> None:
+        """Refuse code that has dropped or changed a step of `migrate` that some objects have not had."""
+        group = self._group
+        own = self._migration_steps.fingerprint(old_version)
+        if own is None or recorded is None or own == recorded:
+            return
+        step = f"the step of {type_name(self)}.migrate from version {old_version}"
+        # A change under the same version is a correction.  To drop the step corrects it only if it has failed.
+        is_dropped = own == EMPTY and group.failure is None
+        if self.state.definition.version > group.version or is_dropped:
+            raise InvalidArgument(
+                f"some objects are not migrated yet, and this code drops or changes {step}: keep that step and what it "
+                f"uses until raftplug_machine_objects_migrating is 0, or correct it under version {group.version}"
+            )
+        _logger.warning("%s has changed: objects that have had the earlier one are not migrated again", step)
+
+    def _check_objects(self, keys: Iterable[str]) -> None:
+        """Refuse an edit that drops something which an object has, or adds something for which objects have no value.
+
+        Only the objects can tell the first, so they are all loaded then.  Their editions tell the second.
+        """
+        if self._editions.is_anything_dropped():
+            for key in keys:
+                self._check(key)
+            return
+        # Rows that lack a step have the interface of a new object once they have caught up.
+        editions = [self._group.initial[0]] if self._steps.count else []
+        for edition in [*editions, *self._table.samples()]:
+            header = self._editions.header(edition)
+            if header["steps"] == self._steps.count and header["version"] == self._group.version:
+                self.state.check_interface(header["version"], header["interface"])
+
     def _check(self, key: str) -> None:
+        """Raise if this code could not run an object; the key "" stands for a new one."""
         row, here.key = self._table.get(key), key
         edition, body = self._group.initial if row is None else (row.tag, row.body)
         try:
             if self._steps.count:
                 self._load_for_check(key, row, edition, body)
-                self.state.load(self.state.capture(), by_shapes=True)
             else:
-                self._editions.check(edition, body[PREFIX.size :])
+                self._editions.load(edition, 0, body[PREFIX.size :])
+            self._editions.check_loaded()
         except Exception as raised:
             if stops(raised) or row is None:
                 raise
@@ -496,14 +588,20 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     def state_problems(self) -> Iterator[Problem]:
         yield from super().state_problems()
-        if (failure := self._group.failure) is not None:
-            yield Problem("migration_failed", failure, "Deploy a corrected migrate, or delete the object.")
+        failure = self._group.failure
+        if failure is None and self._last_failure is not None:
+            failure = _failure_text(*self._last_failure)
+        if failure is not None:
+            yield Problem("migration_failed", failure, "Deploy corrected code, or delete the object.")
 
     def state_gauges(self) -> Iterator[Gauge]:
         yield Gauge("objects", self._group.objects, help="Keyed objects that exist.")
-        is_migrating = bool(self._group.upgrades) or self._steps.has_upgrades()
-        yield Gauge("objects_migrating", is_migrating, help="1 while objects may have an earlier version.")
+        yield Gauge("objects_migrating", self._is_migrating(), help="1 while objects may have an earlier version.")
         yield from self.ledger.gauges()
+
+
+def _failure_text(key: str, error: object) -> str:
+    return f"object {short(key)}: {error}"
 
 
 class _Factory:

@@ -1,0 +1,169 @@
+"""`MigrationSteps`: tells whether a release has kept the steps of `migrate` that stored objects still need.
+
+Keyed objects are migrated lazily, so a release may meet objects that an earlier release has left at an earlier version.
+If it had dropped their step, they would reach the new version unconverted, and nothing would fail.  The earlier code is
+gone by then, so each snapshot records a fingerprint of every step that is still needed, and the next release compares.
+
+A step is what remains of `migrate` for one value of `old_version`, with the methods, properties and functions that this
+names.  So a step stays the same when it moves under `if old_version == 1:`, or when another is added beside it.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from copy import deepcopy
+from hashlib import blake2b
+from types import FunctionType
+from typing import Any, Final
+
+from raftplug.classes.definition import MIGRATE
+
+EMPTY: Final = ""
+"""The fingerprint of a step that does nothing."""
+_CONSTANT_NODES: Final = (ast.Constant, ast.Compare, ast.BoolOp, ast.UnaryOp, ast.Tuple, ast.List, ast.Set)
+
+
+class MigrationSteps:
+    """The steps of one class.  It reads their source at once, because a deployment may replace the files later."""
+
+    def __init__(self, kind: type) -> None:
+        self._kind = kind
+        self._migrate = _function_in(inspect.getattr_static(kind, MIGRATE, None))
+        self._trees: dict[FunctionType, ast.FunctionDef | None] = {}
+        self._fingerprints: dict[int, str | None] = {}
+        pending = [self._migrate] if self._migrate else []
+        while pending:
+            function = pending.pop()
+            if function not in self._trees:
+                tree = self._trees[function] = _parsed(function)
+                pending += self._named_in(tree.body, function) if tree else []
+
+    def fingerprint(self, old_version: int) -> str | None:
+        """Return the fingerprint of the step from this version to the next; None if `migrate` has no source."""
+        if old_version not in self._fingerprints:
+            self._fingerprints[old_version] = self._compute(old_version)
+        return self._fingerprints[old_version]
+
+    def _compute(self, old_version: int) -> str | None:
+        if self._migrate is None:
+            return None if getattr(self._kind, MIGRATE, None) else EMPTY
+        texts: list[str] = []
+        seen = set()
+        pending = [self._migrate]
+        while pending:
+            function = pending.pop()
+            if function in seen:
+                continue
+            seen.add(function)
+            tree = self._trees[function]
+            if tree is None:
+                if function is self._migrate:
+                    return None
+                continue
+            # Only a `migrate`, also that of a base class, is known to take the version.
+            is_migrate = function is self._migrate or function.__name__ == MIGRATE
+            statements = _step_of(tree, old_version) if is_migrate else _without_idle(tree.body)
+            texts += map(ast.unparse, statements)
+            pending += self._named_in(statements, function)
+        return blake2b(ascii(texts).encode(), digest_size=8).hexdigest() if texts else EMPTY
+
+    def _named_in(self, statements: list[ast.stmt], function: FunctionType) -> list[FunctionType]:
+        """Return the methods and properties of the class, and the functions of its module, that statements name."""
+        members = []
+        for statement in statements:
+            for node in ast.walk(statement):
+                match node:
+                    case ast.Attribute(ast.Name("self"), name):
+                        members.append(inspect.getattr_static(self._kind, name, None))
+                    case ast.Attribute(ast.Call(ast.Name("super")), name):
+                        members += [vars(base).get(name) for base in self._kind.__mro__[1:]]
+                    case ast.Name(name):
+                        value = function.__globals__.get(name)
+                        if type(value) is FunctionType and value.__module__ == function.__module__:
+                            members.append(value)
+        return [found for member in members if (found := _function_in(member))]
+
+
+def _function_in(member: Any) -> FunctionType | None:
+    """Return the plain function behind a method or a property, without its decorators."""
+    if isinstance(member, property):
+        member = member.fget
+    function = inspect.unwrap(member) if callable(member) else None
+    return function if type(function) is FunctionType else None
+
+
+def _parsed(function: FunctionType) -> ast.FunctionDef | None:
+    """Return the syntax of a function; None for a lambda, or if there is no source."""
+    try:
+        source = inspect.getsource(function)
+        # A method is indented.  Removing that would also change its multi-line strings.
+        module = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
+    except (OSError, SyntaxError):
+        return None
+    for node in ast.walk(module):
+        if isinstance(node, ast.FunctionDef) and node.name == function.__code__.co_name:
+            return node
+    return None
+
+
+def _step_of(migrate: ast.FunctionDef, old_version: int) -> list[ast.stmt]:
+    """Return the statements of `migrate` that can run for this version."""
+    parameters = [*migrate.args.posonlyargs, *migrate.args.args]
+    specializer = _Specializer(parameters[1].arg if len(parameters) > 1 else "", old_version)
+    statements = []
+    for statement in _without_idle(specializer.visit(deepcopy(migrate)).body):
+        if isinstance(statement, ast.Return) and statement.value is None:
+            break
+        statements.append(statement)
+        if isinstance(statement, ast.Return):
+            break
+    return statements
+
+
+def _without_idle(statements: list[ast.stmt]) -> list[ast.stmt]:
+    """Leave out `pass`, `...` and docstrings."""
+    kept = []
+    for statement in statements:
+        match statement:
+            case ast.Pass() | ast.Expr(ast.Constant()):
+                continue
+        kept.append(statement)
+    return kept
+
+
+class _Specializer(ast.NodeTransformer):
+    """Replaces a parameter by its value, and each `if` or `match` that depends on nothing else by its branch."""
+
+    def __init__(self, parameter: str, value: int) -> None:
+        self._parameter = parameter
+        self._value = value
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        return ast.Constant(self._value) if node.id == self._parameter else node
+
+    def visit_If(self, node: ast.If) -> ast.If | list[ast.stmt]:
+        self.generic_visit(node)
+        operands = [part for part in ast.walk(node.test) if isinstance(part, ast.expr)]
+        if not all(isinstance(operand, _CONSTANT_NODES) for operand in operands):
+            return node
+        try:
+            is_true = eval(ast.unparse(node.test), {})  # noqa: S307 - It consists of literals and operators.
+        except TypeError:
+            return node
+        return node.body if is_true else node.orelse
+
+    def visit_Match(self, node: ast.Match) -> ast.Match | list[ast.stmt]:
+        self.generic_visit(node)
+        if not isinstance(node.subject, ast.Constant):
+            return node
+        for case in node.cases:
+            match case:
+                case ast.match_case(ast.MatchValue(ast.Constant(value)), None):
+                    if value == node.subject.value:
+                        return case.body
+                case ast.match_case(ast.MatchAs(None, None), None):
+                    return case.body
+                case _:
+                    return node
+        return []
