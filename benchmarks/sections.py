@@ -85,13 +85,13 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (head, ["---"] * len(head), *rows))
 
 
-def script(name: str, **options: object) -> Any:
+def script(name: str, timeout_s: float = 1_800, **options: object) -> Any:
     """Run a script of this folder, and return its JSON."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "figures.json")
         words = [f"--{option}={value}" for option, value in {**options, "json": file}.items()]
         command = [sys.executable, str(Path(__file__).with_name(name)), *words]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=1800)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
         if done.returncode:
             raise RuntimeError(f"{name} failed:\n{done.stderr[-2000:]}")
         return json.loads(file.read_text())
@@ -302,6 +302,22 @@ def bulk(smoke: bool) -> Section:
     return Section(f"{table(['', *columns.values()], rows)}\n\n{text}")
 
 
+def passes(smoke: bool) -> Section:
+    small, large = (100, 200) if smoke else (100_000, 1_000_000)
+    found = script("passes.py", timeout_s=7_200, small=small, large=large)
+    labels = {
+        "export": "reading every object of a backup",
+        "rehearse": "`raftplug rehearse` with a migration",
+        "sweep": "the sweep after a migration",
+        "start": "a start that loads every object",
+    }
+    rows = []
+    for name, label in labels.items():
+        few, many = found["small"][name], found["large"][name]
+        rows.append([label, number(few, 2), number(many, 2), number((many / large) / (few / small), 2)])
+    return Section(table(["", f"{small:,} objects, s", f"{large:,} objects, s", "ratio per object"], rows))
+
+
 def edits(smoke: bool) -> Section:
     small, large = (1, 2) if smoke else (100, 1_000)
     found = script("edits.py", small=small, large=large, rounds=1 if smoke else 5)
@@ -354,6 +370,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "per_key": per_key,
     "objects": objects,
     "bulk": bulk,
+    "passes": passes,
     "edits": edits,
     "queue": work_queue,
     "sqlite": sql,

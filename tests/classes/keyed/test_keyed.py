@@ -601,7 +601,7 @@ def test_a_failure_of_the_host_at_a_start_is_not_blamed_on_the_code(carts, monke
     carts.call("a", "add", "tea")
     monkeypatch.setattr("raftplug.classes.evolving.EvolvingState.load", Mock(side_effect=MemoryError))
     with pytest.raises(MemoryError):
-        carts.restart(type("Cart", (Cart,), {"code_version": "edited"}))
+        carts.restart(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
 
 
 def test_a_warning_about_an_edit_comes_once_for_all_objects(tmp_path, caplog):

@@ -511,6 +511,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 for old_version, fingerprint in needed_steps:
                     if old_version >= lowest:
                         self._check_step(old_version, fingerprint)
+                        self._check_fields_of_step(old_version)
                 self._check_objects(keys)
             group.code = self._code
         if group.version == definition.version and not self._steps.count:
@@ -531,6 +532,23 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 f"uses until raftplug_machine_objects_migrating is 0, or correct it under version {group.version}"
             )
         _logger.warning("%s has changed: objects that have had the earlier one are not migrated again", step)
+
+    def _check_fields_of_step(self, old_version: int) -> None:
+        """Refuse code that has dropped a field which a pending step of `migrate` uses.
+
+        An attribute of the object itself may go: `migrate` still finds its stored value.
+        """
+        used = self._migration_steps.attribute_names(old_version)
+        classes = self.state.definition.interface["classes"]
+        for step in self._steps.after(0):
+            if not step.upgrade or step.shape.version <= old_version:
+                continue
+            for name, fields in step.shape.interface["classes"].items():
+                if dropped := used.intersection(fields).difference(classes.get(name, fields)):
+                    raise InvalidArgument(
+                        f"some objects are not migrated yet, and {type_name(self)}.migrate uses {name}.{min(dropped)}: "
+                        "keep that field until raftplug_machine_objects_migrating is 0"
+                    )
 
     def _check_objects(self, keys: Iterable[str]) -> None:
         """Refuse an edit that drops something which an object has, or adds something for which objects have no value.

@@ -31,7 +31,6 @@ class MigrationSteps:
         self._kind = kind
         self._migrate = _function_in(inspect.getattr_static(kind, MIGRATE, None))
         self._trees: dict[FunctionType, ast.FunctionDef | None] = {}
-        self._fingerprints: dict[int, str | None] = {}
         pending = [self._migrate] if self._migrate else []
         while pending:
             function = pending.pop()
@@ -41,32 +40,38 @@ class MigrationSteps:
 
     def fingerprint(self, old_version: int) -> str | None:
         """Return the fingerprint of the step from this version to the next; None if `migrate` has no source."""
-        if old_version not in self._fingerprints:
-            self._fingerprints[old_version] = self._compute(old_version)
-        return self._fingerprints[old_version]
+        statements = self._statements(old_version)
+        if statements is None:
+            return None
+        texts = [ast.unparse(statement) for statement in statements]
+        return blake2b(ascii(texts).encode(), digest_size=8).hexdigest() if texts else EMPTY
 
-    def _compute(self, old_version: int) -> str | None:
+    def attribute_names(self, old_version: int) -> set[str]:
+        """Return the names of the attributes that a step uses, of whichever object."""
+        nodes = (node for statement in self._statements(old_version) or () for node in ast.walk(statement))
+        return {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+
+    def _statements(self, old_version: int) -> list[ast.stmt] | None:
+        """Return the statements of a step, and then those of the functions that it names."""
         if self._migrate is None:
-            return None if getattr(self._kind, MIGRATE, None) else EMPTY
-        texts: list[str] = []
+            return None if getattr(self._kind, MIGRATE, None) else []
+        if self._trees[self._migrate] is None:
+            return None
+        statements: list[ast.stmt] = []
         seen = set()
         pending = [self._migrate]
         while pending:
             function = pending.pop()
-            if function in seen:
+            tree = self._trees[function]
+            if function in seen or tree is None:
                 continue
             seen.add(function)
-            tree = self._trees[function]
-            if tree is None:
-                if function is self._migrate:
-                    return None
-                continue
             # Only a `migrate`, also that of a base class, is known to take the version.
             is_migrate = function is self._migrate or function.__name__ == MIGRATE
-            statements = _step_of(tree, old_version) if is_migrate else _without_idle(tree.body)
-            texts += map(ast.unparse, statements)
-            pending += self._named_in(statements, function)
-        return blake2b(ascii(texts).encode(), digest_size=8).hexdigest() if texts else EMPTY
+            body = _step_of(tree, old_version) if is_migrate else _without_idle(tree.body)
+            statements += body
+            pending += self._named_in(body, function)
+        return statements
 
     def _named_in(self, statements: list[ast.stmt], function: FunctionType) -> list[FunctionType]:
         """Return the methods and properties of the class, and the functions of its module, that statements name."""
