@@ -150,7 +150,7 @@ def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(ba
 def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, column):
     baskets.restart()
     with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
-        db.execute(f"UPDATE objects SET {column} = 7")  # noqa: S608
+        db.execute(f"UPDATE objects SET {column} = 7")
     with pytest.raises(errors.LocalFailure, match="a row is damaged"):
         baskets.outcome("call", "bob", "ring")
 

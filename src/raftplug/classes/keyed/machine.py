@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import astuple, dataclass, field
 from hashlib import blake2b
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,32 +16,30 @@ from raftplug._base.protocol import SUPPORTED
 from raftplug._compat.class_rules import rules_of_log
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext, Tick
-from raftplug._machine.failures import stops
 from raftplug._machine.fingerprint import code_of
 from raftplug._machine.state_machine import Snapshot
-from raftplug._util.foreign import described, short, type_name
+from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
 from raftplug.classes import calls, changes
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.execution import ALL
 from raftplug.classes.keyed.cache import Cache
+from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
-from raftplug.classes.keyed.migration_steps import EMPTY, MigrationSteps
+from raftplug.classes.keyed.migration_steps import MigrationSteps
 from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.steps import Step, Steps
 from raftplug.classes.keyed.transactions import Transaction
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.rules import PRESENT
-from raftplug.classes.store import FILE, Frames, Row, Store, Table, opening
+from raftplug.classes.store import FILE, Frames, Store, Table, opening
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
-
-_logger = logging.getLogger("raftplug")
 
 _OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
 _TIMERS_AT_ONCE: Final = 250
@@ -340,7 +336,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             if steps.changes_objects(shape):
                 self._add_step(Step(shape, at.time_us))
             self._start_objects_with(shape)
-            self._check("")
+            EditCheck(self).check_object("")
         self._count(b"%d %d" % (shape.checksum(), PREFIX.unpack_from(self._group.initial[1])[0]))
 
     @contextmanager
@@ -502,96 +498,25 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if group.code != self._code:
             in_use = [*self._table.samples()]
             self._editions.keep({*in_use, group.initial[0], *self._steps.base[:1]})
+            check = EditCheck(self)
             if group.version != definition.version:
-                self._check("")
+                check.check_object("")
             elif self._steps.count:
                 self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
             if in_use:
-                lowest = min(self._editions.header(edition)["version"] for edition in in_use)
-                for old_version, fingerprint in needed_steps:
-                    if old_version >= lowest:
-                        self._check_step(old_version, fingerprint)
-                        self._check_fields_of_step(old_version)
-                self._check_objects(keys)
+                check.check_steps(in_use, needed_steps)
+                if self._editions.is_anything_dropped():
+                    self._check_objects(keys)  # Only they can tell whether they have what was dropped.
+                else:
+                    check.check_editions(in_use)
             group.code = self._code
         if group.version == definition.version and not self._steps.count:
             group.initial = self._initial()
 
-    def _check_step(self, old_version: int, recorded: str | None) -> None:
-        """Refuse code that has dropped or changed a step of `migrate` that some objects have not had."""
-        group = self._group
-        own = self._migration_steps.fingerprint(old_version)
-        if own is None or recorded is None or own == recorded:
-            return
-        step = f"the step of {type_name(self)}.migrate from version {old_version}"
-        # A change under the same version is a correction.  To drop the step corrects it only if it has failed.
-        is_dropped = own == EMPTY and group.failure is None
-        if self.state.definition.version > group.version or is_dropped:
-            raise InvalidArgument(
-                f"some objects are not migrated yet, and this code drops or changes {step}: keep that step and what it "
-                f"uses until raftplug_machine_objects_migrating is 0, or correct it under version {group.version}"
-            )
-        _logger.warning("%s has changed: objects that have had the earlier one are not migrated again", step)
-
-    def _check_fields_of_step(self, old_version: int) -> None:
-        """Refuse code that has dropped a field which a pending step of `migrate` uses.
-
-        An attribute of the object itself may go: `migrate` still finds its stored value.
-        """
-        used = self._migration_steps.attribute_names(old_version)
-        classes = self.state.definition.interface["classes"]
-        for step in self._steps.after(0):
-            if not step.upgrade or step.shape.version <= old_version:
-                continue
-            for name, fields in step.shape.interface["classes"].items():
-                if dropped := used.intersection(fields).difference(classes.get(name, fields)):
-                    raise InvalidArgument(
-                        f"some objects are not migrated yet, and {type_name(self)}.migrate uses {name}.{min(dropped)}: "
-                        "keep that field until raftplug_machine_objects_migrating is 0"
-                    )
-
     def _check_objects(self, keys: Iterable[str]) -> None:
-        """Refuse an edit that drops something which an object has, or adds something for which objects have no value.
-
-        Only the objects can tell the first, so they are all loaded then.  Their editions tell the second.
-        """
-        if self._editions.is_anything_dropped():
-            for key in keys:
-                self._check(key)
-            return
-        # Rows that lack a step have the interface of a new object once they have caught up.
-        editions = [self._group.initial[0]] if self._steps.count else []
-        for edition in [*editions, *self._table.samples()]:
-            header = self._editions.header(edition)
-            if header["steps"] == self._steps.count and header["version"] == self._group.version:
-                self.state.check_interface(header["version"], header["interface"])
-
-    def _check(self, key: str) -> None:
-        """Raise if this code could not run an object; the key "" stands for a new one."""
-        row, here.key = self._table.get(key), key
-        edition, body = self._group.initial if row is None else (row.tag, row.body)
-        try:
-            if self._steps.count:
-                self._load_for_check(key, row, edition, body)
-            else:
-                self._editions.load(edition, 0, body[PREFIX.size :])
-            self._editions.check_loaded()
-        except Exception as raised:
-            if stops(raised) or row is None:
-                raise
-            raise InvalidArgument(f"object {short(key)}: {described(raised)}") from raised
-        finally:
-            here.key = None
-
-    def _load_for_check(self, key: str, row: Row | None, edition: int, body: bytes) -> None:
-        """Put an object into the carrier as a call would find it, or else as it is before its migration."""
-        with suppress(MigrationFailed):
-            self._load(key, row, 0)
-            return
-        self._read_body(edition, body)
-        steps = self._steps.after(self._editions.header(edition)["steps"])
-        for step in () if self._group.upgrades else takewhile(lambda each: not each.upgrade, steps):
-            self.state.shaper.reshape(step.shape, step.time_us)
+        check = EditCheck(self)
+        for key in keys:
+            check.check_object(key)
 
     def keys(self) -> Iterator[str]:
         """All keys, in order."""

@@ -1,0 +1,119 @@
+"""`EditCheck`: refuses edited code at its first start, if stored objects are known not to fit it.
+
+A refusal here costs one node of a rollout, and no request.  What passes is no promise: each object is checked again
+when it is loaded, and then fails alone.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug._machine.adapters import MigrationFailed
+from raftplug._machine.failures import stops
+from raftplug._util.foreign import described, short, type_name
+from raftplug.classes.keyed.execution import PREFIX
+from raftplug.classes.keyed.migration_steps import EMPTY
+from raftplug.classes.store import Row
+from raftplug.classes.tracking.current import here
+from raftplug.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from raftplug.classes.keyed.machine import KeyedMachine
+
+_logger = logging.getLogger("raftplug")
+_UNTIL_MIGRATED: Final = "until raftplug_machine_objects_migrating is 0"
+
+
+class EditCheck:
+    """Compares the code of a machine with the rows that it has just taken.  Each method raises for a misfit."""
+
+    def __init__(self, machine: KeyedMachine) -> None:
+        self._machine = machine
+        self._group = machine._group
+        self._steps = machine._steps
+        self._editions = machine._editions
+
+    def check_editions(self, in_use: list[int]) -> None:
+        """Refuse what is wrong for all objects of an edition alike, such as a new field without a default."""
+        # Rows that lack a step have the interface of a new object once they have caught up.
+        editions = [self._group.initial[0], *in_use] if self._steps.count else in_use
+        for edition in editions:
+            header = self._editions.header(edition)
+            if header["steps"] == self._steps.count and header["version"] == self._group.version:
+                self._machine.state.check_interface(header["version"], header["interface"])
+
+    def check_object(self, key: str) -> None:
+        """Refuse code that could not run this object; the key "" stands for a new one."""
+        row = self._machine._table.get(key)
+        here.key = key
+        try:
+            self._load(key, row)
+            self._editions.check_loaded()
+        except Exception as raised:
+            if stops(raised) or row is None:
+                raise
+            raise InvalidArgument(f"object {short(key)}: {described(raised)}") from raised
+        finally:
+            here.key = None
+
+    def _load(self, key: str, row: Row | None) -> None:
+        """Put an object into the carrier as a call would find it, or else as it is before its failed migration."""
+        machine = self._machine
+        edition, body = self._group.initial if row is None else (row.tag, row.body)
+        if not self._steps.count:
+            self._editions.load(edition, 0, body[PREFIX.size :])
+            return
+        with suppress(MigrationFailed):
+            machine._load(key, row, 0)
+            return
+        machine._read_body(edition, body)
+        if not self._group.upgrades:
+            steps = self._steps.after(self._editions.header(edition)["steps"])
+            for step in takewhile(lambda step: not step.upgrade, steps):
+                machine.state.shaper.reshape(step.shape, step.time_us)
+
+    def check_steps(self, in_use: list[int], needed_steps: list[list[Any]]) -> None:
+        """Refuse code that could not migrate the rows of an earlier version as the other rows were migrated.
+
+        Args:
+            in_use: the editions that rows have.
+            needed_steps: the versions and fingerprints of the steps of `migrate`, as the previous code had them.
+        """
+        lowest = min(self._editions.header(edition)["version"] for edition in in_use)
+        for old_version, fingerprint in needed_steps:
+            if old_version >= lowest:
+                self._check_step(old_version, fingerprint)
+                self._check_fields_of_step(old_version)
+
+    def _check_step(self, old_version: int, recorded: str | None) -> None:
+        machine, group = self._machine, self._group
+        own = machine._migration_steps.fingerprint(old_version)
+        if own is None or recorded is None or own == recorded:
+            return
+        step = f"the step of {type_name(machine)}.migrate from version {old_version}"
+        # A change under the same version is a correction.  To drop the step corrects it only if it has failed.
+        is_dropped = own == EMPTY and group.failure is None
+        if machine.state.definition.version > group.version or is_dropped:
+            raise InvalidArgument(
+                f"some objects are not migrated yet, and this code drops or changes {step}: keep that step and what it "
+                f"uses {_UNTIL_MIGRATED}, or correct it under version {group.version}"
+            )
+        _logger.warning("%s has changed: objects that have had the earlier one are not migrated again", step)
+
+    def _check_fields_of_step(self, old_version: int) -> None:
+        """Refuse to drop a field that a step uses.  The object's own attributes may go: their stored values stay."""
+        machine = self._machine
+        used = machine._migration_steps.attribute_names(old_version)
+        classes = machine.state.definition.interface["classes"]
+        for step in self._steps.after(0):
+            if not step.upgrade or step.shape.version <= old_version:
+                continue
+            for name, fields in step.shape.interface["classes"].items():
+                if dropped := used.intersection(fields).difference(classes.get(name, fields)):
+                    raise InvalidArgument(
+                        f"some objects are not migrated yet, and {type_name(machine)}.migrate uses "
+                        f"{name}.{min(dropped)}: keep that field {_UNTIL_MIGRATED}"
+                    )
