@@ -349,6 +349,8 @@ def shop(number, *fields):
         def cents(self):
             return self.price.cents
 
+    if number == 1:
+        del Shop.migrate
     return Shop
 
 

@@ -43,7 +43,7 @@ class EditCheck:
         for edition in editions:
             header = self._editions.header(edition)
             if header["steps"] == self._steps.count and header["version"] == self._group.version:
-                self._machine.state.check_interface(header["version"], header["interface"])
+                self._editions.check_header(edition)
 
     def check_object(self, key: str) -> None:
         """Refuse code that could not run this object; the key "" stands for a new one."""

@@ -19,6 +19,7 @@ from raftplug.errors import InvalidArgument
 _METHODS: Final = {"writes": None, "reads": None}
 _NOT_QUICK: Final = ("held", "early_fields")
 _MOST_OUTLINES: Final = 1_000
+_EMPTY_BODY: Final = b"\0\0"  # No attributes, and no timers.
 
 
 class Editions:
@@ -129,6 +130,12 @@ class Editions:
             state.load(state.capture(), by_shapes=self._steps.count > 0)
         if outline is not None and len(self._fitting_outlines) < _MOST_OUTLINES:
             self._fitting_outlines.add(outline)
+
+    def check_header(self, edition: int) -> None:
+        """Raise if this code could run no object of an edition, whatever it holds."""
+        pieces = iter([packed_header({**self.header(edition), "chain": 0}), _EMPTY_BODY])
+        with self._state.replacing(returns=True):
+            self._state.load(pieces, by_shapes=self._steps.count > 0)
 
     def keep(self, used: Iterable[int]) -> None:
         """Forget the editions that no row has."""
