@@ -437,12 +437,12 @@ class Table:
         first: int | None = self._run(f"SELECT min(due) FROM {self._name} WHERE due >= ?", least)[0][0]
         return first
 
-    def samples(self) -> dict[int, str]:
-        """By each tag in use, the key of a row that has it."""
-        found, tag = {}, -1
-        while row := self._run(f"SELECT tag, key FROM {self._name} WHERE tag > ? ORDER BY tag LIMIT 1", tag):
-            tag, key = row[0]
-            found[tag] = key.decode()
+    def tags(self) -> list[int]:
+        """Return the tags that rows have.  It jumps from one to the next, since DISTINCT would visit every row."""
+        found, tag = [], -1
+        while row := self._run(f"SELECT tag FROM {self._name} WHERE tag > ? ORDER BY tag LIMIT 1", tag):
+            tag = row[0][0]
+            found.append(tag)
         return found
 
 

@@ -87,7 +87,7 @@ def test_edited_code_does_not_look_at_every_row(tmp_path):
         carts.call(str(number), "add", "tea")
     carts.machine.store.run("SELECT 1")  # Writes the rows that wait.
     carts.machine.store._db.set_progress_handler(lambda: steps.append(1), 1)
-    assert len(carts.machine._table.samples()) == 1
+    assert len(carts.machine._table.tags()) == 1
     assert len(steps) < 100
 
 

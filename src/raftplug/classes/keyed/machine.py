@@ -496,7 +496,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if group.migrates and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
         if group.code != self._code:
-            in_use = [*self._table.samples()]
+            in_use = self._table.tags()
             self._editions.keep({*in_use, group.initial[0], *self._steps.base[:1]})
             check = EditCheck(self)
             if group.version != definition.version:
