@@ -43,6 +43,7 @@ class Rules:
     guards_values: bool = (
         True  # A shape tells which names its code uses, and its defaults come from running `__init__`.
     )
+    checks_objects: bool = True  # A keyed object that does not fit the code fails, also if it could be decoded.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""
