@@ -11,6 +11,7 @@ import raftplug
 from raftplug import errors, logged
 from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
+from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.keyed.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.store import FILE
 from support.carts import Driven
@@ -68,8 +69,9 @@ def body(driven, key):
 
 
 @pytest.fixture(params=[1, 100], ids=["small cache", "large cache"])
-def baskets(tmp_path, request):
-    """Only the basket of bob holds a line."""
+def baskets(tmp_path, request, monkeypatch):
+    """Only the basket of bob holds a line.  No start loads the objects, as if it had no reason to."""
+    monkeypatch.setattr(EditCheck, "needs_objects", lambda *_: False)
     driven = Driven(basket(FrozenLine), tmp_path, cache_objects=request.param)
     for key in ("alice", "bob", "carol"):
         driven.call(key, "ring")
@@ -156,9 +158,8 @@ def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, 
 
 
 @pytest.mark.parametrize(("protocol", "is_refused"), [(4, False), (5, True)])
-def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, monkeypatch, protocol, is_refused):
+def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, protocol, is_refused):
     baskets.call("carol", "ring_in", 60)
-    monkeypatch.setattr("raftplug.classes.keyed.editions.Editions.is_anything_dropped", lambda self: False)
     baskets.restart(basket(FrozenLine, ring=lambda self, times: None, code_version="edited"))
     baskets.machine.effects_for(True, 4)
     assert baskets.read("carol", "summary") == [[], 1]
@@ -166,6 +167,19 @@ def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, monkeypatc
     for key in ("alice", "bob"):
         baskets.read(key, "summary")
     assert (baskets.outcome("read", "carol", "summary")[0] == "MigrationFailed") is is_refused
+
+
+def test_a_start_loads_every_object_for_another_kind_of_record_and_none_for_an_addition(tmp_path, monkeypatch):
+    baskets = Driven(basket(FrozenLine), tmp_path)
+    baskets.call("alice", "ring")
+    baskets.call("bob", "add", "tea")
+    baskets.sleep(1)
+    pieces = baskets.snapshot()
+    with pytest.raises(errors.InvalidArgument, match=r"object 'bob'.*must stay frozen"):
+        baskets.restart(basket(MutableLine), pieces)
+    monkeypatch.setattr("raftplug.classes.keyed.machine.KeyedMachine._check_objects", None)
+    baskets.restart(basket(FrozenLine, tags=[], code_version="edited"), pieces)
+    assert baskets.read("bob", "summary") == [["tea"], 0]
 
 
 class Wallet1(raftplug.Replicated):

@@ -14,17 +14,28 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.failures import stops
 from raftplug._util.foreign import described, short, type_name
+from raftplug.classes.evolution.history import USAGE
+from raftplug.classes.evolution.shapes import record_shapes
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.migration_steps import EMPTY
 from raftplug.classes.store import Row
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
+from raftplug.typed.types import Types
 
 if TYPE_CHECKING:
     from raftplug.classes.keyed.machine import KeyedMachine
 
 _logger = logging.getLogger("raftplug")
 _UNTIL_MIGRATED: Final = "until raftplug_machine_objects_migrating is 0"
+
+
+def record_kinds(types: Types) -> dict[str, list[bool]]:
+    """Return, by the name of each stored class, the traits beside its fields that decide which objects it can load."""
+    return {
+        name: [shape.is_frozen, issubclass(shape.kind, tuple), bool(shape.kind.__dictoffset__)]
+        for name, shape in record_shapes(types).items()
+    }
 
 
 class EditCheck:
@@ -35,6 +46,28 @@ class EditCheck:
         self._group = machine._group
         self._steps = machine._steps
         self._editions = machine._editions
+
+    def needs_objects(self, in_use: list[int], kinds: dict[str, list[bool]]) -> bool:
+        """Whether the verdict on this edit depends on what the objects hold, so that all must be loaded.
+
+        Args:
+            in_use: the editions that rows have.
+            kinds: the `record_kinds` of the previous code.
+        """
+        state, steps = self._machine.state, self._steps
+        own_kinds = record_kinds(state.definition.types)
+        if any(own_kinds.get(name, kind) != kind for name, kind in kinds.items()):
+            return True
+        if self._editions.is_anything_dropped():
+            return True
+        if not steps.count:
+            return False
+        # A row has what its edition and its pending steps give it, and what the methods of the last shape assign.
+        usage = {USAGE: steps.common[USAGE]} if USAGE in steps.common else {}
+        headers = map(self._editions.header, [self._group.initial[0], *in_use])
+        stored = [(header["version"], header["interface"] | usage) for header in headers]
+        stored += [(step.shape.version, step.shape.interface) for step in steps.after(0)]
+        return any(state.shaper.could_lose_values(version, interface) for version, interface in stored)
 
     def check_editions(self, in_use: list[int]) -> None:
         """Refuse what is wrong for all objects of an edition alike, such as a new field without a default."""

@@ -25,7 +25,7 @@ from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.execution import ALL
 from raftplug.classes.keyed.cache import Cache
-from raftplug.classes.keyed.edit_check import EditCheck
+from raftplug.classes.keyed.edit_check import EditCheck, record_kinds
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
 from raftplug.classes.keyed.migration_steps import MigrationSteps
@@ -442,7 +442,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         # Until the sweep after the first shape has ended, replicas may differ in rows, and in their editions' numbers.
         alike = {changes.INDEX: index} if self._steps.passed() else {}
         needed = {"migrate": self._needed_steps()} if self._is_migrating() else {}
-        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed})
+        kinds = record_kinds(self.state.definition.types)
+        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed, "kinds": kinds})
 
     def _is_migrating(self) -> bool:
         """Whether some objects may be stored at an earlier version than the group's."""
@@ -474,7 +475,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             with self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames) as keys:
                 self._group, self._steps = _Group(*head["objects"]), Steps(head.get("steps"))
                 self._editions = Editions(self.state, self._steps, *head["editions"])
-                self._check_code(self.keys() if keys is None else keys, head.get("migrate", []))
+                self._check_code(self.keys() if keys is None else keys, head)
         except BaseException:
             self._group, self._steps, self._editions = before
             raise
@@ -485,12 +486,12 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def set_snapshot(self, snapshot: Snapshot) -> None:
         raise InvalidArgument("the state is not that of keyed objects: run raftplug.keyed in a new group")
 
-    def _check_code(self, keys: Iterable[str], needed_steps: list[list[Any]]) -> None:
+    def _check_code(self, keys: Iterable[str], head: dict[str, Any]) -> None:
         """Refuse an edit before it serves, as far as that is cheap.  `_load_checked` checks each object in any case.
 
         Args:
             keys: those of the objects that this code has not seen.
-            needed_steps: the `_needed_steps` of the code that stored them.
+            head: that of their snapshot, which describes the code that made it.
         """
         group, definition = self._group, self.state.definition
         if group.migrates and not definition.migrates and group.version <= definition.version:
@@ -504,9 +505,9 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             elif self._steps.count:
                 self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
             if in_use:
-                check.check_steps(in_use, needed_steps)
-                if self._editions.is_anything_dropped():
-                    self._check_objects(keys)  # Only they can tell whether they have what was dropped.
+                check.check_steps(in_use, head.get("migrate", []))
+                if check.needs_objects(in_use, head.get("kinds", {})):
+                    self._check_objects(keys)
                 else:
                     check.check_editions(in_use)
             group.code = self._code
