@@ -142,8 +142,7 @@ class Shaper:
             return
         losses.check_flags(own.interface, stored)
         losses.check_steps(self._kind.__name__, own, stored, loader.header["version"])
-        classes = {"": self._kind} | {name: shape.kind for name, shape in self._records.items()}
-        check = losses.LossCheck(classes, own, self._usage, stored, loader.header["version"] < own.version)
+        check = self._loss_check(own, loader.header["version"], stored)
         if not check.is_needed():
             yield
             return
@@ -151,6 +150,17 @@ class Shaper:
         yield
         check.finish(vars(state.subject).keys() - state.commit.hidden_attributes)
         check.require_defaults(self._inner)
+
+    def could_lose_values(self, version: int, stored: Interface) -> bool:
+        """Whether `guarding_values` could refuse a state with this version and interface, depending on its values."""
+        own = self._own_shape(PRESENT)
+        if own is None:
+            return False
+        return self._loss_check(own, version, stored).could_refuse(self._inner, may_be_migrated=version > 1)
+
+    def _loss_check(self, own: ClassShape, version: int, stored: Interface) -> losses.LossCheck:
+        classes = {"": self._kind} | {name: shape.kind for name, shape in self._records.items()}
+        return losses.LossCheck(classes, own, self._usage, stored, version < own.version)
 
     def needs_migrated_state(self) -> bool:
         """Whether this code's methods would miss stored values until its version is in effect."""

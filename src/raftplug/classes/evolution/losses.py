@@ -79,6 +79,24 @@ class LossCheck:
         has_new_methods = "unused" in self._stored and self._methods(self._own) - self._methods(self._stored)
         return bool(self._added or self._removed or has_lost_names or has_other_fields or has_new_methods)
 
+    def could_refuse(self, nested: Mapping[str, InnerClass], may_be_migrated: bool) -> bool:
+        """Without a load: whether a state would be refused that held every place which the stored class could fill."""
+        if not self.is_needed():
+            return False
+        if self._was_assigned is None:
+            return True  # Nothing records which attributes its methods have assigned.
+        if may_be_migrated and self._added:
+            return True  # Nor which a `migrate` has assigned, and one of those may be renamed.
+        places = [*self._history["since"], *self._history["dropped"]]
+        for owner in self._classes:
+            self._held[owner] = self._was_assigned | {name_of(place) for place in places if owner_of(place) == owner}
+        try:
+            self.finish(set())
+            self.require_defaults(nested)
+        except InvalidArgument:
+            return True
+        return False
+
     def note(self, owner: str, fields: dict[str, Any], record: object = None) -> None:
         """Note the stored fields of one object, during the load."""
         self._held.setdefault(owner, set()).update(fields)
