@@ -38,6 +38,8 @@ class _Rules030(Rules):
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
 _RULES_050: Final = replace(
     PRESENT,
+    declares_everywhere=False,
+    ignores_licenses=False,
     checks_objects=False,
     guards_values=False,
     keeps_failed_timers=False,

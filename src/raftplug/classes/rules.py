@@ -44,10 +44,15 @@ class Rules:
         True  # A shape tells which names its code uses, and its defaults come from running `__init__`.
     )
     checks_objects: bool = True  # A keyed object that does not fit the code fails, also if it could be decoded.
+    declares_everywhere: bool = True  # Called code declares types, whatever package it is in.
+    ignores_licenses: bool = True  # What counts as a bug, or as a watched constant, is alike in every installation.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""
-        return types if self.has_own_types or is_initial else types.narrower or types
+        if self.declares_everywhere or is_initial or types.narrower is None:
+            return types
+        of_050 = types.narrower  # See `declared_types`.
+        return of_050 if self.has_own_types else of_050.narrower or of_050
 
     def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
         """Return the interface for a snapshot's header."""

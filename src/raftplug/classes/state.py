@@ -78,9 +78,9 @@ class State(Atomic):
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
-        if rules.has_free_marks != self.rules.has_free_marks:
+        if rules.ignores_licenses != self.rules.ignores_licenses:
             definition = self.definition
-            self._constants = Constants(definition.constants if rules.has_free_marks else definition.constants_in_050)
+            self._constants = Constants(definition.constants if rules.ignores_licenses else definition.constants_in_050)
         self.rules = self.commit.rules = rules
 
     def initial(self, late: Mapping[str, str] | None = None, version: int = 0) -> tuple[dict[str, Any], dict[Any, Any]]:

@@ -32,7 +32,7 @@ class Once:
         key, ttl, self._request, *options = transition[calls.ONCE]
         self.key, self.ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
         self._definition, self._keeps_bugs = definition, not options
-        self._judges_as_050 = not rules.has_free_marks
+        self._judges_as_050 = not rules.ignores_licenses
         self._has_free_marks = rules.has_free_marks
         self.is_dated = rules.keeps_defaults
         self.marks: list[Marks] | None = None
