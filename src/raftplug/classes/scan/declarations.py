@@ -3,6 +3,7 @@
 That code may lie in any package.  Earlier releases passed over some packages, so the types grow in three steps, each
 the `narrower` of the next: those of release 0.4.0, those of 0.5.0, and all.  A logged entry thus meets the classes that
 it met when it first ran, and a name in stored data keeps its class if a further package has a namesake.
+Attrs classes that are not frozen belong to the last step too.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from raftplug._compat.libraries import is_own_in_040, is_own_in_050, roots_of
 from raftplug._util.libraries import is_application
 from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.scan.scan import Scan
-from raftplug.typed.shapes import annotated, is_value_class
+from raftplug.typed.shapes import annotated, is_mutable_attrs, is_value_class
 from raftplug.typed.types import Types, is_implied
 
 _MOST_OTHER_FUNCTIONS: Final = 2_000  # One call into a large library may reach all of it.
@@ -48,11 +49,12 @@ def declared_types(kind: type, given: Types, methods: list[str], accessors: list
         return scan, types
 
     def classes_in(scan: Scan) -> list[type]:
-        return [*scan.later, *nested([*scan.named, *annotated(kind)])]
+        named = [*scan.named, *annotated(kind)]
+        return [*scan.later, *nested(named), *filter(is_mutable_attrs, named)]
 
     scan, types = scanned(None)
     if not scan.is_partial:
-        return _widened(types, nested([*scan.named, *annotated(kind)]), [])
+        return _widened(types, nested([*scan.named, *annotated(kind)]), classes_in(scan))
 
     with suppress(Exception):  # Whatever is in another package, it does not keep a class from running.
         scan, types = scanned(is_own_in_040)
@@ -76,7 +78,13 @@ def declared_types(kind: type, given: Types, methods: list[str], accessors: list
 
 def _widened(types: Types, of_050: list[type], of_all: Iterable[type]) -> Types:
     """Return `types` itself if there are no further classes, and otherwise types with two narrower ones."""
-    further = [kind for kind in of_all if not types.name_of(kind)]
+    further = [kind for kind in (*of_all, *_attrs_in_fields(types)) if not types.name_of(kind)]
     if not of_050 and not further:
         return types
-    return types.widened(of_050).widened(further)
+    types = types.widened(of_050)
+    return types.widened([*further, *_attrs_in_fields(types)], implies_attrs=True)
+
+
+def _attrs_in_fields(types: Types) -> list[type]:
+    """Return the mutable attrs classes with which the fields of the declared classes are annotated."""
+    return [found for kind in types.classes().values() for found in annotated(kind) if is_mutable_attrs(found)]

@@ -304,6 +304,8 @@ class Scan:
             elif self._follows is None and _package(value) not in ("raftplug", *sys.stdlib_module_names):
                 self._pending.append(Code.of(self, value, (place, what)))
             parts = [vars(value).get("__wrapped__")]
+            if parts[0] is object.__setattr__ and _package(value) == "pydantic":
+                return  # `validate_assignment` of a dataclass, which a record calls after it has logged the change.
             if self.is_thorough and _package(value) == "functools":
                 parts = [*parts, *vars(value).get("registry", {}).values()]
         elif isinstance(value, property):
