@@ -23,7 +23,7 @@ from raftplug.typed.types import Types
 
 class _Rules030(Rules):
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
-        return types if is_initial else earlier_types(types)
+        return types if is_initial else earlier_types(types.narrower or types)
 
     def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
         """That release knows no fields of attrs classes."""

@@ -347,10 +347,10 @@ def test_the_field_of_a_record_declares_a_mutable_attrs_class(imported):
     assert types.decode(types.encode(thing)) == thing
 
 
-@pytest.mark.parametrize("protocol", [3, 4])
-def test_a_mutable_attrs_class_needs_a_declaration_beside_release_050(protocol, imported):
+@pytest.mark.parametrize(("is_sealed", "protocol"), [(False, 3), (True, 3), (True, 4)])
+def test_a_mutable_attrs_class_needs_a_declaration_beside_release_050(is_sealed, protocol, imported):
     driven = Driven(imported(record("attrs.define") + HOLDER.format(body="pass")).Holder)
-    driven.machine.effects_for(True, protocol)
+    driven.machine.effects_for(is_sealed, protocol)
     with pytest.raises(InvalidTransition, match=r"Thing cannot be stored or sent: declare it"):
         driven.call("", "create")
     driven.machine.effects_for(True, 5)
