@@ -28,6 +28,7 @@ from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_application
 from raftplug.classes import calls
 from raftplug.classes.definition import MIGRATE
+from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
@@ -218,6 +219,8 @@ class ReplicatedMachine(Executor, Adapter):
         """Whether the state needs this code's shape; without `has_values`, whether its calls do."""
         state = self.state
         if self._bare or not state.rules.has_shapes or (own := state.shaper.own) is None:
+            return False
+        if not has_values and state.rules.declares_everywhere and differs_in_other_classes_only(own, state):
             return False
         if has_values and self._history_is_behind():
             return True

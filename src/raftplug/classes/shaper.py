@@ -21,6 +21,7 @@ from raftplug.classes.evolution.additions import Additions, early_fields, is_pur
 from raftplug.classes.evolution.aside import Aside, Names
 from raftplug.classes.evolution.fills import Fills, Use
 from raftplug.classes.evolution.inner import InnerClass
+from raftplug.classes.evolution.other_classes import without_classes
 from raftplug.classes.evolution.shapes import ClassShape, Defaults, Interface
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.rules import PRESENT, Rules
@@ -63,7 +64,9 @@ class Shaper:
 
     def _own_shape(self, rules: Rules) -> ClassShape | None:
         if rules.guards_values not in self._own_shapes:
-            self._own_shapes[rules.guards_values] = self._try_shape(replace(PRESENT, guards_values=rules.guards_values))
+            self._own_shapes[rules.guards_values] = self._try_shape(
+                replace(PRESENT, guards_values=rules.guards_values, declares_everywhere=rules.declares_everywhere)
+            )
         return self._own_shapes[rules.guards_values]
 
     def _try_shape(self, rules: Rules) -> ClassShape | None:
@@ -77,7 +80,10 @@ class Shaper:
             return None
 
     def _make_shape(self) -> ClassShape:
-        state, records, defaults = self._state, self._records, Defaults()
+        state, defaults = self._state, Defaults()
+        # Under earlier rules, unchanged code must have the shape that it had in the earlier release.
+        later = self._types.known().keys() - state.rules.accepted(self._types).known().keys()
+        records = {name: shape for name, shape in self._records.items() if name not in later}
         for name, shape in records.items():
             values = {key: each for key, each in shape.defaults({}, (), is_pure).items() if key != UNSET}
             values |= {key: {} for key in (EXTRA, PRIVATE) if key in shapes.field_names(shape)}
@@ -94,6 +100,7 @@ class Shaper:
         fields = {name: shapes.field_names(shape) for name, shape in records.items()}
         fields |= {name: inner.names for name, inner in self._inner.items()}
         interface = {**state.interface, "given": [*attributes], "fields": fields} | ({"calls": calls} if calls else {})
+        interface = without_classes(interface, later)
         interface["shape"] = shapes.outline(state.version, interface)
         if state.rules.guards_values:
             interface[history.USAGE] = history.described_usage(self._usage, interface, self._types)

@@ -9,10 +9,12 @@ import sys
 import pytest
 
 from raftplug._compat.class_rules import rules_of_log
+from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import is_bug
 from raftplug._machine.fingerprint import code_of
 from raftplug.classes.definition import definition_of
 from raftplug.errors import UnsafeCode
+from support.carts import Driven
 
 FILES = {
     "lay_shop.py": """
@@ -212,3 +214,28 @@ def test_the_objects_that_another_package_hands_out_decide_nothing(load, layout,
     monkeypatch.setitem(FILES, "lay_rules.py", METER.replace("KIND", kind))
     load(layout, "lay_rules.line(", f"{call}(")().order(1)
     assert not caplog.text
+
+
+def machine_of(kind, protocol):
+    machine = Driven(kind, logs_shapes=False).machine
+    machine.effects_for(True, protocol)
+    return machine
+
+
+def test_a_class_that_release_050_did_not_declare_is_not_in_its_shape(load):
+    kind = load(licensed)
+    shapes = [machine_of(kind, protocol).state.shaper.own for protocol in (4, 5)]
+    assert [list(shape.interface["classes"]) for shape in shapes] == [[], ["Line"]]
+
+
+@pytest.mark.parametrize(("first", "second"), [("Idle", "Recording"), ("Recording", "Idle")])
+def test_a_record_that_only_a_configured_library_names_needs_no_new_shape(load, first, second, monkeypatch):
+    sample = "import dataclasses\n@dataclasses.dataclass\nclass Sample:\n    at: float\n"
+    machines = []
+    for kind, layout in ((first, checkout), (second, licensed)):
+        meter = METER.replace("KIND", kind).replace("= time.time()", "= Sample(time.time())")
+        monkeypatch.setitem(FILES, "lay_rules.py", sample + meter)
+        machines.append(machine_of(load(layout, "lay_rules.line(", "lay_rules.add("), 5))
+    leader, follower = machines
+    follower.reshape(leader.own_shape(), ApplyContext())
+    assert follower.lacks_shape() and not follower.lacks_shape(False)
