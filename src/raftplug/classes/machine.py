@@ -220,7 +220,7 @@ class ReplicatedMachine(Executor, Adapter):
         state = self.state
         if self._bare or not state.rules.has_shapes or (own := state.shaper.own) is None:
             return False
-        if not has_values and state.rules.declares_everywhere and differs_in_other_classes_only(own, state):
+        if not has_values and differs_in_other_classes_only(own, state.interface, state.version, state):
             return False
         if has_values and self._history_is_behind():
             return True

@@ -28,13 +28,12 @@ def without_classes(interface: Interface, names: Container[str]) -> Interface:
     return interface | kept
 
 
-def differs_in_other_classes_only(own: ClassShape, state: State) -> bool:
-    """Whether a state has this code's shape, except for classes that one of the two does not declare at all.
+def differs_in_other_classes_only(own: ClassShape, stored: Interface, version: int, state: State) -> bool:
+    """Whether an interface of some version is this code's, except for classes that only one of the two declares.
 
-    A class of the own packages that the state lacks is a real difference.
+    A class of the own packages that it lacks is a real difference.
     """
-    stored = state.interface
-    if state.version != own.version or "shape" not in stored:
+    if not state.rules.declares_everywhere or version != own.version or "shape" not in stored:
         return False
     added = own.interface["classes"].keys() - stored["classes"].keys()
     absent = stored["classes"].keys() - own.interface["classes"].keys()

@@ -22,6 +22,7 @@ from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
 from raftplug.classes import calls, changes
 from raftplug.classes.base import Replicated
+from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.execution import ALL
 from raftplug.classes.keyed.cache import Cache
@@ -316,6 +317,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         own, last = self.state.shaper.own, self._steps.shape
         if own is None or last is None:
             return own is not None and self.state.rules.has_shapes
+        if not has_values and differs_in_other_classes_only(own, last.interface, last.version, self.state):
+            return False
         if has_values and self._history_is_behind():
             return True
         is_same = own.is_described_by(last.interface, own.version) and own.checksum() == last.checksum()
