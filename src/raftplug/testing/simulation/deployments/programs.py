@@ -82,12 +82,14 @@ class Program:
         classes: by their first names.  Each uses only those before it.
         parameters: by method, the names of its optional parameters in their order.
         moved: how many of the first classes stand in a second module.
+        deleted: an attribute that `migrate` deletes, after the role of its value.
     """
 
     classes: dict[str, Declaration]
     parameters: dict[str, list[str]]
     version: int = 1
     moved: int = 0
+    deleted: tuple[str, str] | None = None
 
     def values(self) -> dict[str, Value]:
         """Return the values of all classes, by role."""
@@ -250,20 +252,25 @@ def statement({self._signature("statement", "heading")}):
 """
 
     def _migrate(self) -> str:
-        role = self._program.migrating_role()
-        if role is None:
+        if (role := self._program.migrating_role()) is not None:
+            body = _Writer(self._program, is_migration=True)._move(role)
+        elif self._program.deleted is not None:
+            role, name = self._program.deleted
+            body = f"del {self._holder(role)}.{name}\n"
+        else:
             return ""
-        return "def migrate(self, old_version):\n" + indent(
-            _Writer(self._program, is_migration=True)._move(role), "    "
-        )
+        return "def migrate(self, old_version):\n" + indent(body, "    ")
+
+    def _holder(self, role: str) -> str:
+        """Return an expression for the `Replicated` object that has an attribute, in a method of the `Book`."""
+        return "self" if role in self._program.classes["Book"].values else self._stored("self", "pocket")
 
     def _move(self, role: str) -> str:
         """Return the statements that move a value to its new name.  Records may be frozen, so they are replaced."""
         stored = self._stored
         pocket = stored("self", "pocket")
-        owner = self._program.owner(role)
-        if owner.form is Form.REPLICATED:
-            holder = "self" if owner is self._program.classes["Book"] else pocket
+        if self._program.owner(role).form is Form.REPLICATED:
+            holder = self._holder(role)
             return self._assignment(holder, role, stored(holder, role)) + "\n"
         price = self._new("Price", cents=stored("price", "cents"), tax=stored("price", "tax"))
         line_price = f"moved({stored('line', 'price')})"

@@ -1,4 +1,4 @@
-"""The edits of a `Program` that keep its meaning.  Each changes a copy in place, and returns what it has done."""
+"""The edits of a `Program` that keep its meaning.  Each changes a copy in place, and returns its `Terms`."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from raftplug.testing.simulation.deployments.programs import INSERTED, RECORD_FO
 
 _RECORDS: Final = ("Price", "Line")
 _STORED_CLASSES: Final = (*_RECORDS, "Pocket")
-_Edit = Callable[[Program, Random], str]
 
 
-class Refactoring(NamedTuple):
-    """An edited program.
+class Terms(NamedTuple):
+    """What the manual promises for an edit.
 
     Attributes:
         text: what was edited, for the trace.
         must_be_accepted: whether the manual allows the edit.  Nodes may refuse any other one.
+        can_be_withdrawn: whether the earlier code can load what the edit stores, before a new version takes effect.
+        pauses_calls: whether the edited code makes calls wait until its version is in effect.
     """
 
-    program: Program
     text: str
-    must_be_accepted: bool
+    must_be_accepted: bool = False
+    can_be_withdrawn: bool = True
+    pauses_calls: bool = False
 
 
-def refactor(program: Program, chance: Random) -> Refactoring:
-    """Choose the next edit of a program.  A rename by the manual's recipe is completed before any other edit."""
-    allowed, others = (_ALLOWED, _OTHERS) if program.migrating_role() is None else (_ALLOWED_ENDS, _OTHER_ENDS)
-    edit = chance.choice(allowed + others)
+def refactor(program: Program, chance: Random) -> tuple[Program, Terms]:
+    """Return an edited copy of a program.  A rename by the manual's recipe is completed before any other edit."""
+    edit = _end_recipe if program.migrating_role() else chance.choice(_EDITS)
     edited = deepcopy(program)
-    text = edit(edited, chance)
-    return Refactoring(edited, text, must_be_accepted=edit in allowed)
+    return edited, edit(edited, chance)
 
 
 def _another_name(program: Program, role: str, chance: Random) -> str:
@@ -50,109 +50,111 @@ def _choose_value(program: Program, chance: Random) -> tuple[str, Value]:
     return chance.choice([*program.values().items()])
 
 
-def _rename(program: Program, chance: Random) -> str:
+def _rename(program: Program, chance: Random) -> Terms:
     role, value = _choose_value(program, chance)
     old_name = value.name
     value.name = _another_name(program, role, chance)
-    return f"rename {program.owner(role).name}.{old_name} to {value.name}"
+    return Terms(f"rename {program.owner(role).name}.{old_name} to {value.name}")
 
 
-def _hide(program: Program, chance: Random) -> str:
+def _hide(program: Program, chance: Random) -> Terms:
     """Rename a value, and give its old name to a property or a method."""
     role, value = _choose_value(program, chance)
     old_name = value.name
     value.name = _another_name(program, role, chance)
-    return _add_accessor(program, role, old_name, chance)
-
-
-def _add_accessor(program: Program, role: str, name: str, chance: Random) -> str:
-    value = program.values()[role]
     value.access = chance.choice((Access.PROPERTY, Access.METHOD))
-    value.accessor = name
-    return f"hide {program.owner(role).name}.{name} behind a {value.access.name.lower()}"
+    value.accessor = old_name
+    return Terms(f"hide {program.owner(role).name}.{old_name} behind a {value.access.name.lower()}")
 
 
-def _begin_recipe(program: Program, chance: Random) -> str:
+def _begin_recipe(program: Program, chance: Random) -> Terms:
     """Add the new name beside the old one, and raise the version, so that `migrate` moves the value."""
     role, value = _choose_value(program, chance)
     value.former = replace(value)
     value.name = _another_name(program, role, chance)
     value.is_required = False
     program.version += 1
-    return f"migrate {program.owner(role).name}.{value.former.name} to {value.name}"
+    program.deleted = None
+    return Terms(f"migrate {program.owner(role).name}.{value.former.name} to {value.name}", must_be_accepted=True)
 
 
-def _drop_former_name(program: Program) -> tuple[str, str]:
-    """End the recipe with a further version.  Return the role, and the name that is dropped."""
+def _end_recipe(program: Program, chance: Random) -> Terms:
+    """Drop the old name in a further version, and perhaps give it to a property or a method."""
     role = program.migrating_role()
     assert role is not None
-    value = program.values()[role]
+    owner = program.owner(role)
+    value = owner.values[role]
     assert value.former is not None
-    name = value.former.name
+    old_name = value.former.name
     value.former = None
     program.version += 1
-    return role, name
+    text = f"drop {owner.name}.{old_name}"
+    access = chance.choice(list(Access))
+    if access is Access.DIRECT:
+        return Terms(text, must_be_accepted=True)
+    value.access = access
+    value.accessor = old_name
+    if access is Access.PROPERTY:
+        return Terms(f"{text} for a property", must_be_accepted=True)
+    # A stored attribute would hide the method, so the manual says to delete it.
+    if owner.form is Form.REPLICATED and chance.random() < 0.7:
+        program.deleted = (role, old_name)
+        return Terms(f"{text} for a method, and delete it", must_be_accepted=True, pauses_calls=True)
+    return Terms(f"{text} for a method")
 
 
-def _end_recipe(program: Program, chance: Random) -> str:
-    role, name = _drop_former_name(program)
-    return f"drop {program.owner(role).name}.{name}"
-
-
-def _end_recipe_with_accessor(program: Program, chance: Random) -> str:
-    role, name = _drop_former_name(program)
-    return f"drop and {_add_accessor(program, role, name, chance)}"
-
-
-def _insert_parameter(program: Program, chance: Random) -> str:
+def _insert_parameter(program: Program, chance: Random) -> Terms:
     method, names = chance.choice([*program.parameters.items()])
     names.insert(chance.randint(0, len(names)), f"{INSERTED}_{len(names)}")
-    return f"insert a parameter: {method}({', '.join(names)})"
+    return Terms(f"insert a parameter: {method}({', '.join(names)})", must_be_accepted=True)
 
 
-def _reorder_parameters(program: Program, chance: Random) -> str:
+def _reorder_parameters(program: Program, chance: Random) -> Terms:
     method, names = chance.choice([*program.parameters.items()])
     names.append(names.pop(chance.randrange(len(names) - 1)))
-    return f"reorder the parameters: {method}({', '.join(names)})"
+    return Terms(f"reorder the parameters: {method}({', '.join(names)})", must_be_accepted=True)
 
 
-def _reorder_values(program: Program, chance: Random) -> str:
+def _reorder_values(program: Program, chance: Random) -> Terms:
     declaration = chance.choice([*program.classes.values()])
     declaration.values = dict(reversed(declaration.values.items()))
-    return f"reorder the values of {declaration.name}"
+    return Terms(f"reorder the values of {declaration.name}")
 
 
-def _change_form(program: Program, chance: Random) -> str:
+def _change_form(program: Program, chance: Random) -> Terms:
+    """A frozen record must stay frozen, also in a rollback, and a mutable one cannot become a named tuple."""
     record = program.classes[chance.choice(_RECORDS)]
     old_form = record.form
     record.form = chance.choice([form for form in RECORD_FORMS if form is not old_form])
-    return f"change {record.name} from {old_form.name} to {record.form.name}"
+    was_mutable = old_form is Form.DATACLASS
+    is_allowed = record.form is Form.FROZEN_DATACLASS or (record.form is Form.NAMED_TUPLE and not was_mutable)
+    text = f"change {record.name} from {old_form.name} to {record.form.name}"
+    return Terms(text, must_be_accepted=is_allowed, can_be_withdrawn=not was_mutable)
 
 
-def _move_to_module(program: Program, chance: Random) -> str:
+def _move_to_module(program: Program, chance: Random) -> Terms:
     program.moved = chance.choice([count for count in range(len(program.classes)) if count != program.moved])
-    return f"move classes, so that a second module has {program.moved}"
+    return Terms(f"move classes, so that a second module has {program.moved}", must_be_accepted=True)
 
 
-def _move_to_base(program: Program, chance: Random) -> str:
+def _move_to_base(program: Program, chance: Random) -> Terms:
     declaration = chance.choice([*program.classes.values()])
     declaration.has_base = not declaration.has_base
-    return f"move the members of {declaration.name} {'into' if declaration.has_base else 'out of'} a base"
+    direction = "into" if declaration.has_base else "out of"
+    return Terms(f"move the members of {declaration.name} {direction} a base", must_be_accepted=True)
 
 
-def _rename_class(program: Program, chance: Random, *, keeps_stored_name: bool = False) -> str:
+def _rename_class(program: Program, chance: Random) -> Terms:
     declaration = program.classes[chance.choice(_STORED_CLASSES)]
     declaration.name += "Renamed"
-    declaration.is_aliased |= keeps_stored_name
-    return f"rename a class to {declaration.name}, {'with' if declaration.is_aliased else 'without'} an alias"
-
-
-def _rename_class_with_alias(program: Program, chance: Random) -> str:
-    return _rename_class(program, chance, keeps_stored_name=True)
+    if declaration.is_aliased or chance.random() < 0.5:
+        declaration.is_aliased = True
+        return Terms(f"rename a class to {declaration.name}, with an alias", must_be_accepted=True)
+    return Terms(f"rename a class to {declaration.name}")
 
 
 # An edit that is listed twice is chosen twice as often.
-_ALLOWED: Final[tuple[_Edit, ...]] = (
+_EDITS: Final[tuple[Callable[[Program, Random], Terms], ...]] = (
     _begin_recipe,
     _begin_recipe,
     _begin_recipe,
@@ -160,8 +162,12 @@ _ALLOWED: Final[tuple[_Edit, ...]] = (
     _reorder_parameters,
     _move_to_module,
     _move_to_base,
-    _rename_class_with_alias,
+    _rename_class,
+    _rename,
+    _hide,
+    _hide,
+    _change_form,
+    _change_form,
+    _reorder_values,
+    _rename_class,
 )
-_OTHERS: Final[tuple[_Edit, ...]] = (_rename, _hide, _hide, _change_form, _change_form, _reorder_values, _rename_class)
-_ALLOWED_ENDS: Final[tuple[_Edit, ...]] = (_end_recipe, _end_recipe)
-_OTHER_ENDS: Final[tuple[_Edit, ...]] = (_end_recipe_with_accessor,)

@@ -20,7 +20,7 @@ from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
 from raftplug.testing.simulation.deployments.load import Client
 from raftplug.testing.simulation.deployments.operator import Operator
 from raftplug.testing.simulation.deployments.programs import Program, first_program, modules_of
-from raftplug.testing.simulation.deployments.refactorings import Refactoring, refactor
+from raftplug.testing.simulation.deployments.refactorings import Terms, refactor
 from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.report import Violation
 
@@ -47,9 +47,9 @@ class Releases:
         try:
             self._found_group()
             for _ in range(_ROUNDS):
-                refactoring = refactor(self._program, self._author)
-                history.append(refactoring.text)
-                self._play_round(refactoring)
+                program, terms = refactor(self._program, self._author)
+                history.append(terms.text)
+                self._play_round(program, terms)
         except Violation as violation:
             raise Violation(f"{violation}; after: {'; '.join(history)}") from violation.__cause__
 
@@ -70,52 +70,53 @@ class Releases:
         self._callers.releases.append(self._release)
         self._callers.fill(partial(self._expect, "the first writes"))
 
-    def _play_round(self, refactoring: Refactoring) -> None:
-        release = self._install(refactoring.program)
-        self._stage.fault("refactoring", release, refactoring.text)
+    def _play_round(self, program: Program, terms: Terms) -> None:
+        release = self._install(program)
+        self._stage.fault("refactoring", release, terms.text)
         self._callers.is_on = True
-        if self._roll_out(release, refactoring):
-            self._program = refactoring.program
+        if self._roll_out(release, program, terms):
+            self._program = program
             self._release = release
             self._callers.releases.append(release)  # The manual says to deploy the callers after the nodes.
         else:
-            self._roll_back()
+            self._roll_back(terms)
         self._operator.expect("the version to take effect", self._is_migrated)
         self._expect_write()
         self._audit()
 
-    def _roll_out(self, release: str, refactoring: Refactoring) -> bool:
+    def _roll_out(self, release: str, program: Program, terms: Terms) -> bool:
         """Restart one node after another with a release.  Return False if it is refused or withdrawn."""
         chance = self._stage.random
-        raises_version = refactoring.program.version > self._program.version
+        raises_version = program.version > self._program.version
         for host in chance.sample(self._hosts, len(self._hosts)):
-            self._restart(host, release)
+            self._restart(host, release, expects_writes=not terms.pauses_calls)
             if refusal := self._await_verdict(host):
-                if refactoring.must_be_accepted:
+                if terms.must_be_accepted:
                     raise Violation(f"refused: {host.id} does not take an edit that the manual allows: {refusal}")
                 self._stage.fault("refusal", host.id)
                 self._expect_write_by_quorum()
                 return False
-            self._expect_write()
+            if not terms.pauses_calls:
+                self._expect_write()
             self._disturb()
             is_final = raises_version and all(replica.edition == release for replica in self._operator.replicas)
-            if not is_final and chance.random() < 0.2 / len(self._hosts):
+            if terms.can_be_withdrawn and not is_final and chance.random() < 0.2 / len(self._hosts):
                 return False
         return True
 
-    def _roll_back(self) -> None:
+    def _roll_back(self, terms: Terms) -> None:
         """Return to the release before, beginning with the node that refuses the new one."""
         self._stage.fault("rollback", self._release)
         edited = [host for host in self._hosts if host.edition != self._release]
         for host in sorted(edited, key=lambda host: not _refusal(host)):
-            self._restart(host, self._release)
+            self._restart(host, self._release, expects_writes=not terms.pauses_calls)
             self._require_start(host)
 
-    def _restart(self, host: Host, release: str) -> None:
+    def _restart(self, host: Host, release: str, *, expects_writes: bool) -> None:
         self._callers.write()
         self._stage.wait(self._stage.random.choice((0, 2, 20)))
         host.stop()
-        if self._stage.random.random() < 0.25:
+        if expects_writes and self._stage.random.random() < 0.25:
             self._expect_write_by_quorum()
         self._start(host, release)
 
