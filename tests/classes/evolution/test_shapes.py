@@ -322,3 +322,16 @@ def test_an_attribute_that_a_pending_upgrade_drops_is_not_taken_for_a_renamed_on
     driven.upgrade()
     driven.restart(app("s.fee = 5", version=2, migration="s.rows.append(s.old)"))
     assert driven.read("a", "ask", "[s.rows, s.fee]") == [[2], 5]
+
+
+def test_a_running_group_logs_the_usage_of_its_code_once_it_has_protocol_5(core):
+    def have_usage():
+        return ["usage" in fleet.driver(id).applier.machine.state.interface for id in IDS]
+
+    with patch("raftplug.wire.releases.SUPPORTED", 4):
+        fleet = Fleet(core, app())
+        fleet.add(["run", "s.rows.append(Row(1))"])
+        assert not any(have_usage())
+    fleet.deploy(app(), *fleet.followers, fleet.first)
+    fleet.run(5_000)
+    assert all(have_usage()) and not copies(fleet)
