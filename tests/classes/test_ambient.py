@@ -88,3 +88,24 @@ def test_a_migration_has_it_too_and_entries_before_protocol_4_keep_that_of_their
     with decimal.localcontext():
         till.call("", "charge")
     assert till.read("", "all") == ["0.12", "0.12", "0.13", "0.12"]
+
+
+def imported_with_rounding_up():
+    with decimal.localcontext(rounding=decimal.ROUND_UP):
+        return type("Till", (Till,), {})
+
+
+def test_the_constructor_gets_the_context_of_the_import_in_any_thread_and_a_warning(caplog):
+    kind = imported_with_rounding_up()
+    assert kind().all() == ["0.13", "0.12"]
+    with VirtualCluster(kind) as cluster:
+        assert raftplug.proxy(kind, cluster.client).all() == ["0.13", "0.12"]
+    assert caplog.text.count("differs in rounding") == 1
+
+
+@pytest.mark.parametrize(("protocol", "price"), [(4, "0.12"), (5, "0.13")])
+def test_new_keyed_objects_start_as_on_release_0_5_0_until_protocol_5(tmp_path, protocol, price):
+    till = Driven(imported_with_rounding_up(), tmp_path, logs_shapes=False)
+    till.machine.effects_for(True, protocol)
+    till.reshape(till.machine.own_shape())
+    assert till.read("a", "all") == [price, "0.12"]

@@ -2,15 +2,21 @@
 
 Each call begins with none set, as in a new thread, and what it sets ends with it.  So `decimal` makes its context from
 `decimal.DefaultContext`, and only for a call that uses it.
+
+The exception is the `__init__` of a machine's object.  It computes constants of the program, as the module's top level
+does, so it gets the decimal context that was set when its class was imported.
 """
 
 from __future__ import annotations
 
+import decimal
 import inspect
+import logging
 from collections.abc import Callable
-from contextvars import Context, ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import wraps
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from raftplug.classes import scratch
 from raftplug.classes.tracking.current import here
@@ -21,6 +27,57 @@ _START.run(_is_isolated.set, True)
 
 fresh: Final = _START.copy
 """Returns the context for one call, as in `fresh().run(work)`."""
+
+_PYTHONS_DEFAULT: Final = decimal.Context(
+    prec=28,
+    rounding=decimal.ROUND_HALF_EVEN,
+    Emin=-999_999,
+    Emax=999_999,
+    capitals=1,
+    clamp=0,
+    traps=[decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow],
+)
+_importers: Final[WeakKeyDictionary[type, decimal.Context]] = WeakKeyDictionary()
+_for_constructors: Final[WeakKeyDictionary[type, decimal.Context | None]] = WeakKeyDictionary()
+
+
+def note_import(kind: type) -> None:
+    """Remember the decimal context of the thread that defines a class.  The rest of the import may still change it."""
+    # `decimal.getcontext` would create one, which a later change of `DefaultContext` would no longer reach.
+    for value in copy_context().values():
+        if type(value) is decimal.Context:
+            _importers[kind] = value
+
+
+def for_constructor(kind: type) -> Context:
+    """Return the context for one run of a class's `__init__`.  The first use fixes it, so that all runs agree."""
+    if kind not in _for_constructors:
+        _for_constructors[kind] = _set_at_import(kind)
+    context = fresh()
+    if (decimals := _for_constructors[kind]) is not None:
+        context.run(decimal.setcontext, decimals.copy())
+    return context
+
+
+def _set_at_import(kind: type) -> decimal.Context | None:
+    """Return a copy of the importer's decimal context, unless it is untouched, or equal to that of the calls."""
+    imported = _importers.get(kind)
+    if imported is None or _settings(imported) in (_settings(_PYTHONS_DEFAULT), _settings(decimal.DefaultContext)):
+        return None
+    of_calls = _settings(decimal.DefaultContext)
+    differences = [name for name, value in _settings(imported).items() if value != of_calls[name]]
+    logging.getLogger("raftplug").warning(
+        "%s.__init__ uses the decimal context that was set at import, but calls use decimal.DefaultContext, which "
+        "differs in %s: set that too, or use decimal.localcontext in the methods",
+        kind.__name__,
+        " and ".join(differences),
+    )
+    return imported.copy()
+
+
+def _settings(context: decimal.Context) -> dict[str, Any]:
+    settings = {name: getattr(context, name) for name in ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")}
+    return settings | {"traps": dict(context.traps)}
 
 
 def isolated_read(member: Any) -> Any:

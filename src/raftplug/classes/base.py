@@ -12,7 +12,7 @@ from typing import Any, ClassVar, TypeVar
 from raftplug._compat.nested import APART
 from raftplug._machine.adapters import HOOK
 from raftplug.classes import definition, local, scratch
-from raftplug.classes.ambient import isolated_read
+from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
 from raftplug.classes.machine import ReplicatedMachine
@@ -47,6 +47,7 @@ class _Meta(ABCMeta):
             raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__")
         type.__setattr__(cls, HOOK, _adapter)
         definition.reserve(cls)
+        note_import(cls)
         for each in definition.marked(cls):
             method = getattr(cls, each)
             if not hasattr(method, "_raftplug_method") or method._raftplug_method is not method.__wrapped__:

@@ -6,12 +6,13 @@ import logging
 import weakref
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import Context
 from copy import deepcopy
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from raftplug._util.foreign import type_name
-from raftplug.classes.ambient import fresh
+from raftplug.classes.ambient import for_constructor, fresh
 from raftplug.classes.atomic import ATTRIBUTES_TAG, TIMERS_TAG, Atomic
 from raftplug.classes.definition import definition_of
 from raftplug.classes.evolution import edits, provisional
@@ -91,7 +92,7 @@ class State(Atomic):
         timers = self.timers = InitialTimers(late or {})
         self.at, here.state, self.is_initializing, self.version = None, self, True, version or self.definition.version
         try:
-            fresh().run(self._initialize)
+            self._context_of_constructor().run(self._initialize)
         finally:
             self.is_initializing = False
             object.__setattr__(subject, "__dict__", kept[0])
@@ -99,6 +100,12 @@ class State(Atomic):
         self._factories = Factories(self.types, attributes)
         self.initial_names, self.initial_timers = list(attributes), timers.ids
         return attributes, timers.table
+
+    def _context_of_constructor(self) -> Context:
+        # Only release 0.5.0 isolates `__init__` like a call, and a shape must equal that of its members.
+        if self.rules.isolates and not self.rules.guards_values:
+            return fresh()
+        return for_constructor(type(self.subject))
 
     @contextmanager
     def replacing(self, returns: bool = False) -> Iterator[None]:

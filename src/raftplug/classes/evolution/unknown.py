@@ -65,7 +65,7 @@ class Unknown:
         return repr(self)
 
     @property  # type: ignore[misc]
-    def __class__(self) -> NoReturn:
+    def __class__(self) -> Any:
         raise NeedsValue  # `isinstance` asks for it.
 
 
