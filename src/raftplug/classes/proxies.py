@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -249,14 +250,19 @@ class Calls:
                 is_ready = yield from awaiting_shapes(feature, self.client.waiting, left, self.key)
             elif error.kind == UpgradePending.__name__:
                 with suppress(QueryFailed):  # A member without the base class does not know the query.
-                    is_ready = yield from self.client.waiting(
-                        self.addressed({VERSION: self.definition.version}), left()
-                    )
+                    version = max(self.definition.version, _version_needed(error.message))
+                    is_ready = yield from self.client.waiting(self.addressed({VERSION: version}), left())
             elif self.key is None:
                 is_ready = yield from awaiting_seals(error, self.once is not None, self.client.waiting, left)
             if not is_ready:
                 raise
         return (yield from steps(request, left()))
+
+
+def _version_needed(refusal: str) -> int:
+    """Return the version that an `UpgradePending` names, or 0.  It may be later than that of the caller's class."""
+    found = re.search(r" needs version (\d+) of ", refusal)
+    return int(found[1]) if found else 0
 
 
 def _are_scalars(values: list[Any]) -> bool:
