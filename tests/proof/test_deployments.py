@@ -21,7 +21,7 @@ ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
-@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "refactorings"])
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
     report = Deployment(seed, scenario=scenario).run()
     assert report.violation is None, f"raftplug sim --deployments --scenario {scenario} --seed {seed}"
@@ -35,10 +35,27 @@ def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> 
     assert one.trace == other.trace
 
 
-@pytest.mark.parametrize("scenario", ["edits", "twins"])
+@pytest.mark.parametrize("scenario", ["edits", "twins", pytest.param("refactorings", marks=pytest.mark.slow)])
 def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
     one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
+
+
+@pytest.mark.parametrize(
+    ("seed", "edit"),
+    [
+        (25, "hide Book.pocket behind a property"),
+        (40, "change Price from FROZEN_DATACLASS to DATACLASS"),
+        (42, "reorder the parameters"),
+        (130, "drop Price.cents for a property"),
+        pytest.param(8, "migrate Price.tax", marks=pytest.mark.slow),
+        pytest.param(104, "for a method, and delete it", marks=pytest.mark.slow),  # Old callers wait for the version.
+    ],
+)
+def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) -> None:
+    report = Deployment(seed, scenario="refactorings", keep_trace=True).run()
+    assert report.violation is None, f"raftplug sim --deployments --scenario refactorings --seed {seed}"
+    assert any(" refactoring " in line and edit in line for line in report.trace), "choose a seed that has this edit"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 
-_WRITE_TIMEOUT_MS: Final = 120_000  # The model must learn the outcome of each write, so the client keeps asking.
+_PATIENCE_MS: Final = 120_000  # The model must learn the outcome of each write, even one that waits for a version.
 
 
 class _Reply(NamedTuple):
@@ -45,13 +45,13 @@ class _Connection:
         self._reader = reader
 
     def propose_async(self, transition: Any, timeout: float | None) -> _Reply:
-        return self._send(self._client.loop.propose, transition, _WRITE_TIMEOUT_MS)
+        return self._send(self._client.loop.propose, transition, _PATIENCE_MS)
 
     def read_async(self, query: Any, timeout: float | None, consistency: str) -> _Reply:
         return self._send(self._client.loop.read, query, TIMEOUT_MS, consistency, self._reader)
 
     def wait_async(self, query: Any, timeout: float | None) -> _Reply:
-        return self._send(self._client.loop.wait, query, TIMEOUT_MS)
+        return self._send(self._client.loop.wait, query, _PATIENCE_MS)
 
     def _send(self, method: Callable[..., None], request: Any, timeout_ms: int, *options: Any) -> _Reply:
         future = Future()

@@ -20,7 +20,7 @@ class Terms(NamedTuple):
     Attributes:
         text: what was edited, for the trace.
         must_be_accepted: whether the manual allows the edit.  Nodes may refuse any other one.
-        can_be_withdrawn: whether the earlier code can load what the edit stores, before a new version takes effect.
+        can_be_withdrawn: whether the group and its callers must carry on after a rollback in the middle of the rollout.
         pauses_calls: whether the edited code makes calls wait until its version is in effect.
     """
 
@@ -99,7 +99,8 @@ def _end_recipe(program: Program, chance: Random) -> Terms:
     # A stored attribute would hide the method, so the manual says to delete it.
     if owner.form is Form.REPLICATED and chance.random() < 0.7:
         program.deleted = (role, old_name)
-        return Terms(f"{text} for a method, and delete it", must_be_accepted=True, pauses_calls=True)
+        text += " for a method, and delete it"
+        return Terms(text, must_be_accepted=True, can_be_withdrawn=False, pauses_calls=True)
     return Terms(f"{text} for a method")
 
 
