@@ -40,9 +40,9 @@ class Rules:
     keeps_defaults: bool = True  # Kept outcomes and messages get a new field's default from the edit that added it.
     replaces_dict: bool = True  # A record's own `__setattr__` may replace its `__dict__`.
     explains_keys: bool = True  # The error for a pydantic model that cannot be a key names the model.
-    guards_values: bool = (
-        True  # A shape tells which names its code uses, and its defaults come from running `__init__`.
-    )
+    guards_values: bool = True  # A shape lists the names that its code uses, and gets defaults by running `__init__`.
+    drops_scratch: bool = True  # What a decorator of wrapt keeps for itself, such as a lock, is not state.
+    follows_keywords: bool = True  # A retry matches a receipt of release 0.4.0 although its parameters have moved.
     checks_objects: bool = True  # A keyed object that does not fit the code fails, also if it could be decoded.
     declares_everywhere: bool = True  # Called code declares types, whatever package it is in.
     ignores_licenses: bool = True  # What counts as a bug, or as a watched constant, is alike in every installation.

@@ -124,16 +124,15 @@ def is_unneeded_lock(name: str) -> bool:
 
     This covers `wrapt.synchronized` where no mark is near, as on a helper method or in a `with` statement.
     """
-    return name == WRAPT_LOCK and (not may_change() or here.state.rules.keeps_defaults)
+    return name == WRAPT_LOCK and (not may_change() or here.state.rules.drops_scratch)
 
 
 def _drops_scratch(is_above_mark: bool) -> bool:
     if here.state is None:
         return in_bare_request.get()  # Otherwise this is a direct call of an ordinary object.
-    # Scratch is dropped from protocol 5 on, as `keeps_defaults` tells.  Before protocol 4, a decorator above the mark
-    # did not run, so its lock failed no call either.
+    # Before protocol 4, a decorator above the mark did not run, so its lock failed no call either.
     rules = here.state.rules
-    return bool(rules.keeps_defaults or (is_above_mark and not rules.has_shapes))
+    return bool(rules.drops_scratch or (is_above_mark and not rules.has_shapes))
 
 
 def _is_scratch(name: str, value: Any) -> bool:

@@ -34,6 +34,7 @@ class Once:
         self._definition, self._keeps_bugs = definition, not options
         self._judges_as_050 = not rules.ignores_licenses
         self._has_free_marks = rules.has_free_marks
+        self._follows_keywords = rules.follows_keywords
         self.is_dated = rules.keeps_defaults
         self.marks: list[Marks] | None = None
         self.size = 0
@@ -64,7 +65,7 @@ class Once:
     def digests(self) -> Iterator[bytes]:
         """Those by which a receipt of release 0.4.0 may know it; by the rules of that release, only one."""
         name, args, kwargs = calls.call_in(self._request, self._definition.writes, (calls.CALL, calls.TYPED))
-        marks = self.marks if self._has_free_marks else None  # Release 0.5.0 does not follow keywords that moved.
+        marks = self.marks if self._follows_keywords else None
         every = digests_of(name, self._definition.writes[name], self._definition.types, args, kwargs, marks)
         return islice(every, 1 if self.marks is None else None)
 
