@@ -62,6 +62,11 @@ class Shaper:
         """The shape of this code under the state's rules; None if no snapshot could hold its initial state."""
         return self._own_shape(self._state.rules)
 
+    def reuse_analysis(self, other: Shaper) -> None:
+        """Take the shapes and the usage that the shaper of another instance of this class has worked out."""
+        self._own_shapes = dict(other._own_shapes)
+        self._usage = other._usage
+
     def _own_shape(self, rules: Rules) -> ClassShape | None:
         if rules.guards_values not in self._own_shapes:
             self._own_shapes[rules.guards_values] = self._try_shape(
