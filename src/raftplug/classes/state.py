@@ -18,6 +18,7 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.evolution import edits, provisional
 from raftplug.classes.evolution.additions import Additions
 from raftplug.classes.evolution.aside import Aside
+from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.shapes import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.rules import Rules
@@ -199,6 +200,9 @@ class State(Atomic):
         # An early attribute or field may hold any type, and a change does not tell to which one it belongs.
         has_early = self.interface.get("early") or "early_fields" in self.interface
         self.commit.known = self.interface["classes"] if self.rules.checks_classes and not has_early else None
+        if USAGE in self.interface and (shortened := edits.shortened_tuples(self.definition, self.interface)):
+            known = self.commit.known or self.definition.interface["classes"]
+            self.commit.known = {name: fields for name, fields in known.items() if name not in shortened}
         try:
             return self.atomically(work, *arguments)
         finally:

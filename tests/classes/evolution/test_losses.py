@@ -466,7 +466,6 @@ RECIPES = {
         ),
         rows("dataclass", "cents: int = 0", "Row(amount)", "self.rows[0].cents", version=3),
     ),
-    "remove a field of a named tuple": (rows("tuple", "amount: int = 0\nnote: str = ''"), rows("tuple", version=2)),
     "rename a stored class": (
         rows("dataclass"),
         rows("@dataclass\nclass Entry:", made="Entry(amount)", more="types = Types(Row=Entry)"),
@@ -516,3 +515,17 @@ def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_ta
             group.deploy(source, upgrades)
             group.driven.call("a", "deposit", 0)
             assert group.read() == 100
+
+
+def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_effect(group):
+    old = rows("tuple", "amount: int = 0\nnote: str = ''")
+    group.start(old)
+    for _ in range(2):
+        group.deploy(old)
+        group.deploy(rows("tuple", version=2), upgrades=False)
+        with pytest.raises(errors.UpgradePending):
+            group.driven.call("a", "deposit", 1)
+        assert group.read() == 100
+    group.driven.upgrade()
+    group.driven.call("a", "deposit", 1)
+    assert group.read() == 100

@@ -35,7 +35,8 @@ def check_interface(
     removed = [each for each in stored["attributes"] if each not in attributes and not hasattr(kind, each)]
     added = [each for each in attributes if each not in stored["attributes"]]
     _check_renaming(name, removed, added)
-    changes, refusals = [f"{name}.{each}" for each in removed], {}
+    changes = [f"{name}.{each}" for each in removed]
+    refusals: dict[type, InvalidArgument] = {}
     for title, old in stored["classes"].items():
         if title not in classes or issubclass(classes[title], enum.Enum | Exception):
             continue
@@ -76,6 +77,16 @@ def _refuse(error: InvalidArgument, kind: type, definition: Definition, refusals
     if narrower is None or narrower.name_of(kind) is not None:
         raise error
     refusals[kind] = error
+
+
+def shortened_tuples(definition: Definition, stored: Any) -> set[str]:
+    """Return the named tuples that have lost a field.  The stored class could not load one that this code makes."""
+    classes = definition.types.classes()
+    return {
+        name
+        for name, fields in stored["classes"].items()
+        if issubclass(classes.get(name, object), tuple) and {*fields}.difference(definition.interface["classes"][name])
+    }
 
 
 def check_inner(title: str, kind: type, had: list[str], names: list[str], defaults: Container[str]) -> None:
