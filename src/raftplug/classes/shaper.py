@@ -28,6 +28,7 @@ from raftplug.classes.rules import PRESENT, Rules
 from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
 from raftplug.classes.timers import Timers
+from raftplug.classes.tracking.carried import reached
 from raftplug.classes.tracking.nested import MACHINE, TIMER
 from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
@@ -181,7 +182,8 @@ class Shaper:
         if own is None:
             return False
         hidden = losses.hidden_methods(state.subject, own.interface)
-        return bool(hidden) or losses.needs_migrated_state(self._usage, state.interface)
+        turned = losses.fields_turned_methods(self._records, own.interface, state.interface)
+        return bool(hidden or turned) or losses.needs_migrated_state(self._usage, state.interface)
 
     def _check(self, loader: Loader, interface: Interface) -> None:
         """Raise, now or during the load, if this code would lose data of a state with this interface."""
@@ -258,10 +260,15 @@ class Shaper:
 
     def _require_visible_methods(self, shape: ClassShape) -> None:
         """Fail a migration that leaves a dropped attribute in place of a method of its version."""
-        hidden = losses.hidden_methods(self._state.subject, shape.interface) if history.USAGE in shape.interface else ()
-        for name in hidden:
-            if name in shape.methods:
-                raise InvalidArgument(f"the stored attribute {name} would hide the method of that name: delete it")
+        if history.USAGE not in shape.interface:
+            return
+        subject = self._state.subject
+        hidden = [name for name in losses.hidden_methods(subject, shape.interface) if name in shape.methods]
+        for kind, name in losses.fields_turned_methods(self._records, shape.interface, self._state.interface):
+            if any(isinstance(part, kind) and name in vars(part) for part in reached([vars(subject)], ()).values()):
+                hidden.append(f"{kind.__name__}.{name}")
+        if hidden:
+            raise InvalidArgument(f"the stored attribute {hidden[0]} would hide the method of that name: delete it")
 
     def describe(self, common: Interface) -> None:
         """Update the interface by parts that change no stored value."""

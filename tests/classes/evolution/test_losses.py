@@ -529,3 +529,19 @@ def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_eff
     group.driven.upgrade()
     group.driven.call("a", "deposit", 1)
     assert group.read() == 100
+
+
+def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_method(group):
+    def with_method(step):
+        body = "def __init__(self, amount): self.sum = amount\ndef amount(self): return self.sum"
+        more = "rows: list[Row]\n" + migrate(f"for row in self.rows: {step}")
+        return rows(NESTED, body, read="self.rows[0].amount()", version=2, more=more)
+
+    group.start(nested(["self.sum = amount"]))
+    group.deploy(with_method("row.sum = row.amount"), upgrades=False)
+    with pytest.raises(errors.UpgradePending):
+        group.read()
+    with pytest.raises(MigrationFailed, match=r"Row\.amount would hide"):
+        group.driven.upgrade()
+    group.deploy(with_method("del row.amount"))
+    assert group.read() == 100

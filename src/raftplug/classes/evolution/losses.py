@@ -21,7 +21,7 @@ from raftplug.classes.evolution.shapes import ClassShape, fields_of
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.tracking.current import warn
 from raftplug.errors import InvalidArgument
-from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, shape_of
 
 _ABSENT: Final = object()
 
@@ -251,6 +251,20 @@ def hidden_methods(subject: object, own: Interface) -> list[str]:
     """Return the methods of the machine's object that are hidden by a stored attribute which its class has dropped."""
     dropped = vars(subject).keys() - {*own["attributes"], *own[USAGE]["assigned"]}
     return sorted(name for name in dropped if inspect.isfunction(inspect.getattr_static(type(subject), name, None)))
+
+
+def fields_turned_methods(records: Mapping[str, Shape], own: Interface, stored: Interface) -> list[tuple[type, str]]:
+    """Return the class and the name of each stored field that is a method now, and would hide that method."""
+    found = []
+    for place in history.history_of(stored)["since"]:
+        owner, name = owner_of(place), name_of(place)
+        shape = records.get(owner)
+        if shape is None or name in own["fields"].get(owner, [name]):
+            continue
+        keeps_dropped_fields = shape.kind.__dictoffset__ and not issubclass(shape.kind, tuple)
+        if keeps_dropped_fields and inspect.isfunction(inspect.getattr_static(shape.kind, name, None)):
+            found.append((shape.kind, name))
+    return found
 
 
 def check_steps(title: str, own: ClassShape, stored: Interface, stored_version: int) -> None:
