@@ -262,6 +262,7 @@ def rows(form, body="amount: int = 0", made="Row(amount=amount)", read="self.row
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", RECORDS)
 def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
     group.start(rows(old))
