@@ -476,7 +476,10 @@ class Commit:
             else []
         )
         if name is not None and (name not in known or (aliases and set(aliases).isdisjoint(known[name]))):
-            raise UpgradePending(f"this {name} can be stored once every member runs the class's new version")
+            raise UpgradePending(
+                f"this {name} can be stored once every member runs the class's new version: the call needs version "
+                f"{type(self._subject).version} of {type_name(self._subject)}"
+            )
         return None if isinstance(value, Tracked) else immutable_form(value, self.types)
 
     def _form(self, value: Any) -> Any:
