@@ -9,7 +9,7 @@ from raftplug import codec
 from raftplug.classes.keyed.proxies import async_objects
 from raftplug.classes.proxies import async_proxy, idempotent
 from raftplug.core import Future
-from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired
+from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, UpgradePending
 from raftplug.testing.simulation.deployments import model
 from raftplug.testing.simulation.deployments.editions import Kind
 from raftplug.testing.simulation.deployments.host import TIMEOUT_MS
@@ -19,7 +19,7 @@ from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 
-_PATIENCE_MS: Final = 120_000  # The model must learn the outcome of each write, even one that waits for a version.
+_WRITE_TIMEOUT_MS: Final = 120_000  # The model must learn the outcome of each write, so the client keeps asking.
 
 
 class _Reply(NamedTuple):
@@ -45,13 +45,13 @@ class _Connection:
         self._reader = reader
 
     def propose_async(self, transition: Any, timeout: float | None) -> _Reply:
-        return self._send(self._client.loop.propose, transition, _PATIENCE_MS)
+        return self._send(self._client.loop.propose, transition, _WRITE_TIMEOUT_MS)
 
     def read_async(self, query: Any, timeout: float | None, consistency: str) -> _Reply:
         return self._send(self._client.loop.read, query, TIMEOUT_MS, consistency, self._reader)
 
     def wait_async(self, query: Any, timeout: float | None) -> _Reply:
-        return self._send(self._client.loop.wait, query, _PATIENCE_MS)
+        return self._send(self._client.loop.wait, query, TIMEOUT_MS)
 
     def _send(self, method: Callable[..., None], request: Any, timeout_ms: int, *options: Any) -> _Reply:
         future = Future()
@@ -196,6 +196,7 @@ class Callers:
     async def _make_call(self, subject: _Subject, call: _Call, reader: str | None) -> None:
         release = self._stage.random.choice(self.releases)
         text = f"{subject.key}.{call} by a caller with {release}"
+        deadline = self._stage.now + TIMEOUT_MS * MS
         try:
             answer = await call.on(idempotent(self._proxy(release, subject, reader), call.idempotency_key))
         except OutcomeUnknown as error:
@@ -203,7 +204,10 @@ class Callers:
         except (ClusterError, SessionExpired) as error:  # The call was not executed.
             self._stage.note(text, "->", type(error).__name__)
         except Exception as error:
-            raise Violation(f"model: {text} fails: {error}") from error
+            # A call may need a version that is not in effect, but its proxy must first wait for that.
+            if getattr(error, "kind", None) != UpgradePending.__name__ or self._stage.now < deadline:
+                raise Violation(f"model: {text} fails: {error}") from error
+            self._stage.note(text, "->", UpgradePending.__name__)
         else:
             self._stage.note(text, "->", answer)
             self._check(subject, call, answer, text)

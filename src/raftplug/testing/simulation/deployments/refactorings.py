@@ -20,7 +20,7 @@ class Terms(NamedTuple):
     Attributes:
         text: what was edited, for the trace.
         must_be_accepted: whether the manual allows the edit.  Nodes may refuse any other one.
-        can_be_withdrawn: whether the group and its callers must carry on after a rollback in the middle of the rollout.
+        can_be_withdrawn: whether the earlier code can load what the edit stores, before a new version takes effect.
         pauses_calls: whether the edited code makes calls wait until its version is in effect.
     """
 
@@ -89,19 +89,19 @@ def _end_recipe(program: Program, chance: Random) -> Terms:
     value.former = None
     program.version += 1
     text = f"drop {owner.name}.{old_name}"
+    is_tuple = owner.form is Form.NAMED_TUPLE  # The earlier code could not load a shorter one, so none is stored yet.
     access = chance.choice(list(Access))
     if access is Access.DIRECT:
-        return Terms(text, must_be_accepted=True)
+        return Terms(text, must_be_accepted=True, pauses_calls=is_tuple)
     value.access = access
     value.accessor = old_name
     if access is Access.PROPERTY:
-        return Terms(f"{text} for a property", must_be_accepted=True)
+        return Terms(f"{text} for a property", must_be_accepted=True, pauses_calls=is_tuple)
     # A stored attribute would hide the method, so the manual says to delete it.
     if owner.form is Form.REPLICATED and chance.random() < 0.7:
         program.deleted = (role, old_name)
-        text += " for a method, and delete it"
-        return Terms(text, must_be_accepted=True, can_be_withdrawn=False, pauses_calls=True)
-    return Terms(f"{text} for a method")
+        return Terms(f"{text} for a method, and delete it", must_be_accepted=True, pauses_calls=True)
+    return Terms(f"{text} for a method", pauses_calls=is_tuple)
 
 
 def _insert_parameter(program: Program, chance: Random) -> Terms:
