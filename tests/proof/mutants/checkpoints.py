@@ -21,7 +21,13 @@ MUTANTS = tuple(
         ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.sync()", "pass"),
         ("no snapshot follows an edit", VERIFIER, "Verifier.secure", "self._compaction.want(index)", "pass"),
         ("none before a capture", COMPACTION, "Compaction.begin", "checkpoint is not None", "False"),
-        ("none when idle", COMPACTION, "Compaction.turn", "self.due_from = 0", "pass"),
+        (
+            "none when idle",
+            COMPACTION,
+            "Compaction.turn",
+            "turn(now):\n            self.due_from = 0",
+            "turn(now): pass",
+        ),
         ("forgets its own seal", VERIFIER, "Verifier.checkpoint", "self._own_seal", "0"),
         ("forgets the last code", VERIFIER, "Verifier.checkpoint", "self.seals.code", "NO_CODE"),
     )
