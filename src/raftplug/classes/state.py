@@ -255,6 +255,10 @@ class State(Atomic):
         """Begin to read a snapshot."""
         return Loader(pieces, self.definition.types, self._factories, self._frozen, self.definition.version)
 
+    def part_loader(self) -> Loader:
+        """Return a loader for values that were dumped apart from the state, such as the defaults in a shape."""
+        return self.loader(iter([self._header()])).nested(is_whole=True)
+
     def read(self, loader: Loader, interface: dict[str, Any]) -> None:
         """Take the objects and the version of a snapshot."""
         roots = [TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG)]

@@ -8,7 +8,10 @@ import pytest
 
 import raftplug
 from raftplug import codec, errors
+from raftplug._machine.adapters import attached
 from raftplug.classes import calls
+from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.ledger import description
 from raftplug.testing import VirtualCluster
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.exceptions import as_declared
@@ -254,3 +257,25 @@ def test_a_message_outlasts_its_classes_but_waits_for_a_worker_that_is_as_new_as
         message = raftplug.outbox(source(old)).receive(1)
         with pytest.raises(errors.InvalidTransition, match="Bill"):
             _ = message.body
+
+
+class Fees(raftplug.Replicated):
+    def __init__(self):
+        self.rate = 1
+
+
+class Office(raftplug.Replicated):
+    def __init__(self):
+        self.fees = Fees()
+
+    @raftplug.replicated
+    def raise_rate(self):
+        self.fees.rate += 1
+
+
+def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(caplog):
+    machine = attached(Office())
+    machine.effects_for(False)  # As at a node's start, before the log is read.
+    shape = ClassShape.decode(machine.own_shape())
+    assert b"rate" in description.detached(shape)[1]
+    assert "cannot be logged" not in caplog.text

@@ -52,7 +52,7 @@ def _values(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
     """Return the values of the defaults that a shape has for one class."""
     if not bodies:
         return {}
-    decoder = state.loader(state.capture()).nested(is_whole=True)
+    decoder = state.part_loader()
     values = {field: decoder.part(body, state.subject, None)[0][""] for field, body in bodies.items()}
     decoder.finish()
     return values
