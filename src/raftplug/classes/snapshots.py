@@ -172,7 +172,7 @@ class Loader:
                 left -= count
                 if left:
                     grown(len(self._table))
-            if self.aside.names:
+            if total > 1:
                 self._check_size(target, total // 2 if isinstance(target, dict) else total)
 
     @cython.ccall
@@ -215,9 +215,15 @@ class Loader:
 
     @cython.cfunc
     def _check_size(self, made: Any, size: int) -> Any:
-        if self.aside.names and len(made) < size:
+        """Return a container that was given `size` entries.  It has fewer if this code finds some keys equal."""
+        if len(made) >= size:
+            return made
+        if self.aside.names:
             raise InvalidTransition("stored keys differ only in a new field: deploy its version, without migrate")
-        return made
+        raise InvalidTransition(
+            "stored keys of a dict or set are equal for this code, so entries would be lost: keep their Enum members "
+            "or compared fields as they were for this version, raise the version, and merge the entries in migrate"
+        )
 
     def check_carried(self, used: list[Any]) -> None:
         """Raise Undeclared if the values that this code uses hold one whose class it lacks."""
