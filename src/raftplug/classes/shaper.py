@@ -22,6 +22,7 @@ from raftplug.classes.evolution.aside import Aside, Names
 from raftplug.classes.evolution.fills import Fills, Use
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.other_classes import without_classes
+from raftplug.classes.evolution.plain import constructed_attributes, is_plain, slots_of
 from raftplug.classes.evolution.shapes import ClassShape, Defaults, Interface
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.rules import PRESENT, Rules
@@ -190,8 +191,7 @@ class Shaper:
         loader.refusals = self._state.check_interface(loader.header["version"], interface)
         for name, had in interface.get("fields", {}).items():
             if name in self._inner:
-                inner = self._inner[name]
-                edits.check_inner(name, self._records[name].kind, had, inner.names, inner.defaults)
+                edits.check_inner(name, self._records[name].kind, had, self._inner[name].names)
 
     def reshape(self, shape: ClassShape, time_us: int, checks: bool = False) -> None:
         """Give the state what it lacks of a shape, whose timers count from this time; `checks` is as for `load`."""
@@ -285,10 +285,14 @@ class Shaper:
         """Take the objects of a snapshot.  An upgrade sets these `early` fields aside, and has `additions`."""
         own, fields, taken = self.own, shapes.fields_of(interface), early_fields(self._types, interface, lacking=True)
         provisional = self._provisional(interface)
+        plain = history.plain_attributes(interface)
         for name, shape in self._records.items():
             if not shape.kind.__dictoffset__ or issubclass(shape.kind, tuple):  # It has no room for other fields.
                 stored = {*fields.get(name, ()), *(() if additions else interface["classes"].get(name, ()))}
+                stored.update(plain.get(name, ()))
                 taken[shape.kind] = taken.get(shape.kind, frozenset()) | (stored - {*shapes.field_names(shape)})
+            if shape.kind in taken and is_plain(shape.kind):  # It declares no fields, but may have room for these.
+                taken[shape.kind] -= constructed_attributes(shape.kind).union(slots_of(shape.kind))
         if own is not None and provisional:
             loader.completers.append(
                 self._fills(Use.PROVISIONAL, loader, own, shapes.lacking(own.defaults, fields, {}))
@@ -304,7 +308,12 @@ class Shaper:
         own, had, classes = self.own, shapes.fields_of(interface), self._types.classes()
         if own is None or own.is_outlined_in(interface):
             return {}
-        added = {name: {*each} - {*had[name], UNSET} for name, each in own.interface["fields"].items() if name in had}
+        plain = history.plain_attributes(interface)
+        added = {
+            name: {*each} - {*had[name], *plain.get(name, ()), UNSET}
+            for name, each in own.interface["fields"].items()
+            if name in had
+        }
         return {
             classes[name]: frozenset(PRIVATE if key.startswith("~_") else key for key in each)
             for name, each in added.items()
@@ -313,7 +322,11 @@ class Shaper:
 
     def _hide_fields(self) -> None:
         state, classes, known = self._state, self._types.classes(), self._state.definition.interface["classes"]
-        added = {name: frozenset(known.get(name, ())) - {*had} for name, had in state.interface["classes"].items()}
+        plain = history.plain_attributes(state.interface)
+        added = {
+            name: frozenset(known.get(name, ())).difference(had, plain.get(name, ()))
+            for name, had in state.interface["classes"].items()
+        }
         unsent = {classes[name]: each for name, each in added.items() if each}
         unstored = self._provisional(state.interface)
         unsent |= {kind: each for kind, each in unstored.items() if self._types.name_of(kind) in self._inner}

@@ -103,15 +103,12 @@ def node(request, edition, tmp_path):
         ("self.n = 0", "n", 0),
         ("self.n: Decimal = rate / Decimal(2)", "n", 2.5),
         ("self.__n = {}", "_Part__n", {}),
-        ("self.n = id + 1", "n", None),
-        ("self.n = logged.time()", "n", None),
-        ("if id: self.n = 1", "n", None),
     ],
 )
 def test_stored_nested_objects_gain_an_attribute_with_a_default(edition, node, statement, name, value):
     node.restart(edition("# attribute", statement))
     assert node.read("a", "of_parts", name) == [value] * 2
-    node.restart(edition("# attribute", f"self.{name} = 9" if value is not None else statement))
+    node.restart(edition("# attribute", f"self.{name} = 9"))
     assert node.read("a", "of_parts", name) == [value] * 2
 
 
@@ -135,9 +132,10 @@ def test_a_canary_neither_stores_nor_sends_a_nested_attribute(edition, node):
     assert node.read("a", "of_parts", "n") == [2, 2]
 
 
-def test_a_nested_attribute_without_a_default_is_reported(edition, node, caplog):
-    node.restart(edition("# attribute", "self.owner = id"))
-    assert "stored objects lack Part.owner" in caplog.text
+@pytest.mark.parametrize("statement", ["self.n = id + 1", "self.n = logged.time()", "if id: self.n = 1"])
+def test_a_nested_attribute_without_a_default_is_refused(edition, node, statement):
+    with pytest.raises(errors.RaftplugError, match=r"stored objects lack Part\.n"):
+        node.restart(edition("# attribute", statement))
 
 
 @pytest.mark.parametrize(

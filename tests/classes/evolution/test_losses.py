@@ -347,17 +347,112 @@ def nested(statements, signature="amount", body="", read="getattr(self.rows[0], 
         (["self.new = 1", "self.new += 1"], 2),
         (["if amount < 0: raise ValueError(f'{amount} is negative')", "self.new = 3"], 3),
         (["self.made = logged.now(), logged.uuid4(), logged.key(), logged.serial()", "self.new = 3"], 3),
-        (["self.new = []", "self.new.append(amount)"], "absent"),
-        (["self.new = []", "if amount > 1000: self.new.append(1)"], "absent"),
-        (["self.new = 0 if amount is None else 1"], "absent"),
-        (["self.new = logged.time() > 0"], "absent"),
-        (["self.new = logged.key() == 'a'"], "absent"),
+        (["other = Exception()", "other.new = amount"], "absent"),
     ],
 )
 def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_every_object(group, statements, default):
-    group.start(nested([]))
+    group.start(nested([line for line in statements if "self.made" in line]))
     group.deploy(nested(statements))
     assert group.read() == default
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ["self.new = amount"],
+        ["self.new = []", "self.new.append(amount)"],
+        ["self.new = []", "if amount > 1000: self.new.append(1)"],
+        ["self.new = 0 if amount is None else 1"],
+        ["self.new = logged.time() > 0"],
+        ["self.new = logged.key() == 'a'"],
+    ],
+)
+def test_a_nested_attribute_that_differs_between_objects_needs_a_default_or_a_migration(group, statements):
+    group.start(nested([]))
+    group.refuses(nested(statements), r"lack Row\.new.*default in the class body")
+    group.deploy(nested(statements, version=2, more=migrate("for row in self.rows: row.new = 7")))
+    assert group.read() == 7
+
+
+def listed(decorator, body, read="self.rows[0].amount", more="", version=1, base=""):
+    """Return the source of a class that keeps each deposit as a `Row` in a list."""
+    above = f"{decorator}\nclass Row{base}:\n" + textwrap.indent(body, "    ")
+    deposit = "self.rows.append(Row(amount=amount))" if base else "self.rows.append(Row(amount))"
+    return wallet("rows", "types = Types(Row)\n" + more, version, "self.rows = []", deposit, read, above)
+
+
+def plain(*names, body=""):
+    return body + "\ndef __init__(self, value):\n" + "".join(f"    self.{name} = value\n" for name in names)
+
+
+AS_PROPERTY = "\n@property\ndef amount(self): return self._amount\n"
+
+
+@pytest.mark.parametrize(
+    ("decorator", "old", "new"),
+    [
+        ("@attrs.define", "amount: int = 0", "total: int = 0"),
+        ("@attrs.define(slots=False)", "amount: int = 0", "total: int = 0"),
+        ("@attrs.define", "amount: int = 0", "_amount: int = 0" + AS_PROPERTY),
+        ("", plain("amount"), plain("total", body="total = 0")),
+        ("", plain("amount"), plain("_amount", body="_amount = 0" + AS_PROPERTY)),
+    ],
+)
+def test_the_renamed_attribute_of_a_plain_class_is_refused(group, decorator, old, new):
+    group.start(listed(decorator, old))
+    group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*instead")
+
+
+def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
+    group.start(listed("@attrs.define", "amount: int"))
+    group.refuses(listed("@attrs.define", "@property\ndef amount(self): return 0"), r"Row\.amount.*property")
+
+
+def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(group):
+    group.start(listed("", plain("amount")))
+    group.deploy(listed("", plain("amount", "fee", body="fee = 0")))
+    group.driven.call("a", "deposit", 5)
+    group.refuses(listed("", plain("amount", "tax", body="tax = 0")), r"Row\.fee.*tax instead")
+    group.deploy(listed("", plain("amount")))
+    assert group.read() == 100
+
+
+@pytest.mark.parametrize(
+    ("decorator", "old", "new"),
+    [("@attrs.define", "amount: int", "amount: int\nfee: int = 43"), ("", plain("amount"), plain("amount", "fee"))],
+)
+def test_an_attribute_that_plain_objects_lack_needs_a_migration(group, decorator, old, new):
+    group.start(listed(decorator, old))
+    group.refuses(listed(decorator, new), r"lack Row\.fee.*assign it in migrate")
+    source = listed(decorator, new, "self.rows[0].fee", migrate("for row in self.rows: row.fee = 43"), 2)
+    group.deploy(source, upgrades=False)
+    group.deploy(source)
+    group.deploy(source)
+    assert group.read() == 43
+
+
+def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(group):
+    source = listed("", plain("amount") + "    if value < 0: self.debt = True")
+    group.start(source, protocol=4)
+    for _ in range(2):
+        group.deploy(source)
+        assert group.read() == 100
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("other", [{"decorator": "@dataclass"}, {"decorator": "", "base": "(pydantic.BaseModel)"}])
+def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
+    parts = {"body": "amount: int\nfee: int = 0", "read": "[(row.amount, row.fee) for row in self.rows]"}
+    parts["more"] = "@replicated\ndef charge(self): self.rows[0].fee += 1\n"
+    group.start(listed(**other, **parts))
+    if version > 1:
+        parts["more"] += migrate("self.seen = [row.fee for row in self.rows]")
+    group.deploy(listed("@attrs.define", version=version, **parts))
+    group.driven.call("a", "charge")
+    group.driven.call("a", "deposit", 5)
+    for _ in range(2):
+        group.deploy(listed(version=2 * version - 1, **other, **parts))
+        assert group.read() == [(100, 1), (5, 0)]
 
 
 def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_tell(group):

@@ -9,6 +9,8 @@ from typing import Any
 
 from raftplug.classes.definition import Definition, definition_of, signature_in
 from raftplug.classes.evolution.additions import is_pure
+from raftplug.classes.evolution.history import plain_attributes
+from raftplug.classes.evolution.plain import constructed_attributes, is_plain
 from raftplug.classes.timers import Timers
 from raftplug.classes.tracking.current import warn
 from raftplug.classes.tracking.nested import TIMER, timer_name
@@ -41,8 +43,11 @@ def check_interface(
         if title not in classes or issubclass(classes[title], enum.Enum | Exception):
             continue
         shape = shape_of(classes[title])
-        removed = [each for each in old if each not in shape.names]
-        added = [each for each in shape.names if each not in old]
+        # `LossCheck` judges the attributes of a plain class, by those that the stored objects have.
+        kept = constructed_attributes(shape.kind) if is_plain(shape.kind) else shape.names
+        had = [*old, *plain_attributes(stored).get(title, ())]
+        removed = [each for each in old if each not in kept]
+        added = [each for each in shape.names if each not in had]
         try:
             _check_renaming(title, removed, added)
         except InvalidArgument as refusal:
@@ -89,12 +94,10 @@ def shortened_tuples(definition: Definition, stored: Any) -> set[str]:
     }
 
 
-def check_inner(title: str, kind: type, had: list[str], names: list[str], defaults: Container[str]) -> None:
-    """Refuse the renaming of an attribute of a nested class, and warn of a new one that has no default."""
+def check_inner(title: str, kind: type, had: list[str], names: list[str]) -> None:
+    """Refuse the renaming of an attribute of a nested class."""
     added = [each for each in names if each not in had]
     _check_renaming(title, [each for each in had if each not in names and not hasattr(kind, each)], added)
-    if lacking := [each for each in added if each not in defaults and not hasattr(kind, each)]:
-        warn("stored objects lack %s.%s: give it a default in the class body, or set it in migrate", title, lacking[0])
 
 
 def _check_renaming(owner: str, removed: list[str], added: list[str]) -> None:

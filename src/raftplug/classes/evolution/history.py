@@ -7,6 +7,7 @@ usage    describes the code of a shape:
          assigned  the names that its methods assign
          idle      the places that no method mentions
          migrated  the places that `migrate` mentions
+         plain     by plain class, the attributes that its constructor assigns; they are places too
          flags     by Flag class, the number of each member
 history  belongs to the state:
          since     for each place, the number of the edit that added it; 0 if the state began with it
@@ -22,6 +23,7 @@ import enum
 from typing import Any, Final
 from zlib import crc32
 
+from raftplug.classes.evolution.plain import constructed_attributes, is_plain
 from raftplug.classes.evolution.usage import Usage
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
 from raftplug.typed.types import Types
@@ -51,19 +53,35 @@ def places_of(interface: Interface) -> list[str]:
     places = [place_of("", name) for name in interface.get("attributes", ())]
     for owner, fields in interface.get("fields", {}).items():
         places += [place_of(owner, field) for field in fields if field not in (EXTRA, PRIVATE, UNSET)]
-    return places
+    return places + _plain_places(plain_attributes(interface))
+
+
+def plain_attributes(interface: Interface) -> dict[str, list[str]]:
+    """Return, by plain class, the attributes that an interface records; nothing before protocol 5."""
+    return dict(interface.get(USAGE, {}).get("plain", {}))
+
+
+def _plain_places(attributes: dict[str, list[str]]) -> list[str]:
+    return [place_of(owner, name) for owner, names in attributes.items() for name in names]
 
 
 def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[str, Any]:
     """Return the key `usage` for the interface of a shape."""
-    places = sorted(places_of(interface))
+    classes = types.classes()
+    plain = {
+        name: sorted(constructed_attributes(classes[name]))
+        for name in sorted(interface["fields"])
+        if is_plain(classes[name])
+    }
+    places = sorted([*places_of(interface), *_plain_places(plain)])
     return {
+        "plain": plain,
         "assigned": sorted(usage.assigned),
         "idle": [place for place in places if not usage.uses(name_of(place))],
         "migrated": [place for place in places if usage.migrates(name_of(place))],
         "flags": {
             name: {member: flag.value for member, flag in kind.__members__.items()}
-            for name, kind in sorted(types.classes().items())
+            for name, kind in sorted(classes.items())
             if issubclass(kind, enum.Flag)
         },
     }
@@ -71,7 +89,8 @@ def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[st
 
 def identity(interface: Interface) -> int:
     """Return a checksum of a shape's version, places, and public methods and properties."""
-    return crc32(repr([interface.get("shape"), sorted(interface["writes"]), sorted(interface["reads"])]).encode())
+    methods = [sorted(interface["writes"]), sorted(interface["reads"])]
+    return crc32(repr([interface.get("shape"), *methods, *sorted(_plain_places(plain_attributes(interface)))]).encode())
 
 
 def is_rollback(old: Interface, new: Interface) -> bool:
@@ -86,6 +105,8 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
     places = sorted(places_of(new))
     history = history_of(old) if "shape" in old else _first_history(places)
     had = history["since"]
+    if USAGE not in old:  # The attributes of plain classes were not recorded, so none is known to be new.
+        had = dict.fromkeys(_plain_places(plain_attributes(new)), 0) | had
     edit = max(had.values(), default=0) + 1
     dropped = set() if is_upgrade else set(history["dropped"])
     if not is_upgrade and not is_rollback(old, new):

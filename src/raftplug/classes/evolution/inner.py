@@ -20,6 +20,7 @@ from raftplug import codec
 from raftplug._machine.failures import stops
 from raftplug.classes.ambient import fresh
 from raftplug.classes.definition import definition_of, signature_in
+from raftplug.classes.evolution.plain import constructed_attributes
 from raftplug.classes.evolution.unknown import NeedsValue, Unknown, all_results
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.tracking.carried import reached
@@ -72,6 +73,8 @@ class InnerClass:
             # If only new attributes depend on the parameter, it is new too, and no stored object was given a value.
             if name in names and any(other in had for other in names):
                 return f"its value may depend on the argument {parameter} that they were made with"
+        if name not in self.defaults and name in constructed_attributes(self._kind):
+            return "__init__ does not give the same value to every object"
         return None
 
     @cached_property

@@ -15,7 +15,7 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from raftplug.classes.evolution import history
-from raftplug.classes.evolution.history import USAGE, Interface, name_of, owner_of, place_of
+from raftplug.classes.evolution.history import USAGE, Interface, name_of, owner_of, place_of, plain_attributes
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.shapes import ClassShape, fields_of
 from raftplug.classes.evolution.usage import Usage
@@ -52,13 +52,17 @@ class LossCheck:
         self._removed = {place for place in self._history["since"] if place not in self._declared}
         self._added = self._new_places()
         self._held: dict[str, set[str]] = {}  # By class, the fields that its stored objects have.
+        self._common: dict[str, set[str]] = {}  # Those that all of them have.
         self._model_dicts: list[tuple[str, str, Mapping[str, Any]]] = []
 
     def _new_places(self) -> list[str]:
         """Return the attributes and fields that the stored class lacked, also those that only a method assigns."""
         had = self._history["since"]
         # A new class needs a place itself, so its fields do not count.
-        owners = {"", *fields_of(self._stored)}
+        fields = fields_of(self._stored)
+        owners = {"", *fields}
+        if USAGE not in self._stored:  # Nothing records which attributes a plain class had.
+            owners -= {owner for owner in plain_attributes(self._own) if not fields.get(owner)}
         added = sorted(place for place in self._declared.difference(had) if owner_of(place) in owners)
         if self._was_assigned is None:
             return added
@@ -100,6 +104,7 @@ class LossCheck:
     def note(self, owner: str, fields: dict[str, Any], record: object = None) -> None:
         """Note the stored fields of one object, during the load."""
         self._held.setdefault(owner, set()).update(fields)
+        self._common.setdefault(owner, set(fields)).intersection_update(fields)
         for key in (EXTRA, PRIVATE):
             if key in fields:
                 self._model_dicts.append((owner, key, fields[key]))  # The load fills it later.
@@ -127,16 +132,34 @@ class LossCheck:
         """After the load: raise InvalidArgument if only the user can say what objects get for a new attribute."""
         for owner, inner in nested.items():
             had = self._stored.get("fields", {}).get(owner)
-            if had is None or owner not in self._held:
+            if had is None:
                 continue
             for name in inner.names:
-                if name in had or (self._is_newer and self._usage.migrates(name)):
+                if name in had or not self._stays_missing(owner, name):
                     continue
                 if (doubt := inner.doubt_about(name, had)) is not None:
                     raise InvalidArgument(
                         f"stored objects lack {owner}.{name}, and {doubt}: give it a default in the class body, or "
                         "raise the version and assign it in migrate"
                     )
+        for place in self._added:
+            owner = owner_of(place)
+            is_missing = owner in plain_attributes(self._own) and self._stays_missing(owner, name_of(place))
+            if is_missing and self._member(place) is _ABSENT:
+                raise self._lacking(place)
+
+    def _stays_missing(self, owner: str, name: str) -> bool:
+        """Whether a stored object lacks an attribute, and `migrate` will not assign it."""
+        is_lacking = owner in self._held and name not in self._common.get(owner, ())
+        return is_lacking and not (self._is_newer and self._usage.migrates(name))
+
+    def _lacking(self, place: str) -> InvalidArgument:
+        kind = self._classes[owner_of(place)]
+        remedy = "raise the version and assign it in migrate"
+        # Slots leave no room for a value in the class body, and attrs moves it into the constructor.
+        if not hasattr(kind, name_of(place)) and not hasattr(kind, "__attrs_attrs__"):
+            remedy = f"give it a default in the class body, or {remedy}"
+        return InvalidArgument(f"stored objects lack {place}, which only a new object gets from __init__: {remedy}")
 
     def _check_model(self, owner: str, key: str, values: Mapping[str, Any]) -> None:
         """A pydantic model holds its extra fields and private attributes where no other kind of class looks."""

@@ -120,8 +120,9 @@ def lacking(defaults: Defaults, had: dict[str, list[str]], required: dict[str, l
 def interface_ahead(old: Interface, shape: ClassShape, added: Iterable[str]) -> Interface:
     """Return the interface of a state that has gained these attributes from the shape of a later version."""
     new, had = shape.interface, old.get("early_fields", {})
+    plain = history.plain_attributes(old)
     early_fields = {
-        name: sorted({*had.get(name, ()), *new["classes"][name]}.difference(fields))
+        name: sorted({*had.get(name, ()), *new["classes"][name]}.difference(fields, plain.get(name, ())))
         for name, fields in old["classes"].items()
         if name in new["fields"]
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from raftplug.classes.evolution.history import plain_attributes
 from raftplug.classes.evolution.lineage import identities
 from raftplug.classes.evolution.shapes import ClassShape, Interface
 
@@ -66,6 +67,9 @@ class Steps:
             return True
         old, new = self.shape.interface, shape.interface
         had = self.common["fields"]
+        plain = plain_attributes(new)
+        if any(plain.get(name, names) != names for name, names in plain_attributes(old).items()):
+            return True  # Each object's history must record the edit.
         return (
             (self.shape.version, {*old["given"]}, identities(old)) != (shape.version, {*new["given"]}, identities(new))
             or any({*had[name]} != {*each} for name, each in new["fields"].items() if name in had)

@@ -1,0 +1,63 @@
+"""The attributes of plain classes, which include the classes of attrs that are not frozen.
+
+An instance is stored with whatever attributes it has, and a shape declares no fields for it and gives it no defaults.
+To notice an edit of such a class, a state records which attributes its constructor assigns (see `history.py`).
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from functools import cache
+from itertools import pairwise
+from types import FunctionType, MemberDescriptorType
+from typing import Final
+
+from raftplug.classes.tracking.nested import MACHINE
+from raftplug.typed.shapes import has_fields
+
+_CONSTRUCTORS: Final = ("__init__", "__attrs_post_init__")
+
+
+def is_plain(kind: type) -> bool:
+    """Whether a declared class has no declared fields, and is no nested `Replicated` class either."""
+    return not has_fields(kind) and not hasattr(kind, MACHINE)
+
+
+@cache
+def constructed_attributes(kind: type) -> frozenset[str]:
+    """Return the attributes that the constructors of a class may store in a new object."""
+    names = {field.name for field in getattr(kind, "__attrs_attrs__", ())}
+    for base in kind.__mro__:
+        for method in _CONSTRUCTORS:
+            constructor = inspect.unwrap(vars(base).get(method, object))
+            if isinstance(constructor, FunctionType):
+                names.update(_assigned_to_self(constructor))
+    return frozenset(name for name in names if not _has_setter(kind, name))
+
+
+def slots_of(kind: type) -> set[str]:
+    """Return the names of the slots of a class and its bases."""
+    return {
+        name for base in kind.__mro__ for name, member in vars(base).items() if type(member) is MemberDescriptorType
+    }
+
+
+def _assigned_to_self(method: FunctionType) -> set[str]:
+    """Return the attributes that a method assigns to its first parameter."""
+    receiver = method.__code__.co_varnames[:1]
+    instructions = [step for step in dis.get_instructions(method) if step.opname != "EXTENDED_ARG"]
+    names = set()
+    for load, store in pairwise(instructions):
+        if store.opname == "STORE_ATTR" and ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF"):
+            # Since Python 3.13, one instruction may handle two variables.
+            variables = load.argval if isinstance(load.argval, tuple) else (load.argval,)
+            if variables[-1:] == receiver:
+                names.add(store.argval)
+    return names
+
+
+def _has_setter(kind: type, name: str) -> bool:
+    """Whether an assignment goes to a property or a similar descriptor, which decides what is stored."""
+    member = inspect.getattr_static(kind, name, None)
+    return inspect.isdatadescriptor(member) and not isinstance(member, MemberDescriptorType)
