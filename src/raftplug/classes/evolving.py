@@ -8,6 +8,8 @@ from functools import cached_property
 
 from raftplug._compat.filling import Filling
 from raftplug._util.foreign import type_name
+from raftplug.classes.evolution.edits import timer_calls
+from raftplug.classes.evolution.parameters import PARAMETERS, check_parameters, public_parameters
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.shaper import Shaper
 from raftplug.classes.state import State
@@ -42,6 +44,7 @@ class EvolvingState(State):
                     f"the state has version {version}, and {type_name(self.subject)} has version "
                     f"{self.definition.version}"
                 )
+            parameters = loader.header.get(PARAMETERS, public_parameters(loader.header["interface"]))
             if by_shapes or "shape" in loader.header["interface"]:
                 self.shaper.load(loader, checks)
             elif here.key is None:
@@ -49,6 +52,8 @@ class EvolvingState(State):
                     Filling(self).load(loader)
             else:  # Without shapes, a row may date from before any number of edits, which were accepted in their time.
                 Filling(self).load(loader)
+            if checks and here.key is None:  # Keyed objects share one record, which `EditCheck` compares.
+                self.parameters = check_parameters(type(self.subject), timer_calls(self.timers.pending()), parameters)
         self.effects = self.changes = 0
 
     def upgrading(self, shape: ClassShape | None, time_us: int) -> AbstractContextManager[None]:

@@ -19,6 +19,7 @@ from raftplug.classes.evolution import edits, provisional
 from raftplug.classes.evolution.additions import Additions
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.evolution.history import USAGE
+from raftplug.classes.evolution.parameters import PARAMETERS, Parameters, own_parameters
 from raftplug.classes.evolution.shapes import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.rules import Rules
@@ -77,6 +78,11 @@ class State(Atomic):
     def members(self) -> frozenset[str]:
         """The names in the class."""
         return frozenset(dir(type(self.subject)))
+
+    @cached_property
+    def parameters(self) -> Parameters:
+        """Those for which the timers were set.  A load adds the methods that only a later version has."""
+        return own_parameters(type(self.subject))
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
@@ -210,7 +216,10 @@ class State(Atomic):
 
     def _header(self) -> bytes:
         interface = self.rules.stored(self.interface, self.types)
-        return packed_header({"version": self.version, "chain": self.chain, "interface": interface})
+        header: dict[str, Any] = {"version": self.version, "chain": self.chain, "interface": interface}
+        if any(self.timers.pending()):
+            header[PARAMETERS] = self.parameters
+        return packed_header(header)
 
     def reader(self) -> Callable[[int, bytes], bool]:
         """A quick `load` for the `chain` and the `dump` of states like this one; it returns False if it cannot."""

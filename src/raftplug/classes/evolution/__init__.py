@@ -2,6 +2,7 @@
 
 edits.py        refuses an edit that would lose stored data
 losses.py       refuses one that leaves a value out of reach, by what the state really holds
+parameters.py   whether stored timers still pass their arguments to the same parameters
 usage.py        the attribute names that a class's code mentions
 history.py      what a state remembers of earlier edits
 shapes.py       the data of a class that a log entry carries

@@ -7,6 +7,7 @@ when it is loaded, and then fails alone.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.failures import stops
 from raftplug._util.foreign import described, short, type_name
+from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.history import USAGE
+from raftplug.classes.evolution.parameters import Parameters, check_parameters, own_parameters, public_parameters
 from raftplug.classes.evolution.shapes import record_shapes
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.migration_steps import EMPTY
@@ -78,12 +81,38 @@ class EditCheck:
             if header["steps"] == self._steps.count and header["version"] == self._group.version:
                 self._editions.check_header(edition)
 
-    def check_object(self, key: str) -> None:
-        """Refuse code that could not run this object; the key "" stands for a new one."""
+    def check_timers(self, keys: Iterable[str], stored: Parameters | None) -> Parameters:
+        """Like `check_parameters`.  The objects are loaded only if the edit concerns a call that some timer has had.
+
+        Args:
+            keys: those of the objects that this code has not seen.
+            stored: the parameters of the previous code; None if an earlier release ran it.
+        """
+        state, shape = self._machine.state, self._steps.shape
+        kind = type(state.subject)
+        if stored is None:
+            interface = shape.interface if shape else self._editions.header(self._group.initial[0])["interface"]
+            stored = public_parameters(interface)
+        if self._group.version < state.definition.version and stored != own_parameters(kind):
+            self.check_object("", stored)  # Until the upgrade, new objects get the timers of the earlier `__init__`.
+        with suppress(InvalidArgument):  # Those timers may all have run.
+            return check_parameters(kind, self._editions.timer_calls(), stored)
+        for key in keys:
+            self.check_object(key, stored)
+        return stored | own_parameters(kind)
+
+    def check_object(self, key: str, parameters: Parameters | None = None) -> None:
+        """Refuse code that could not run this object; the key "" stands for a new one.
+
+        With `parameters`, also check its timers, which were set for those.
+        """
         row = self._machine._table.get(key)
         here.key = key
         try:
             self._load(key, row)
+            if parameters is not None:
+                state = self._machine.state
+                check_parameters(type(state.subject), timer_calls(state.timers.pending()), parameters)
             self._editions.check_loaded()
         except Exception as raised:
             if stops(raised) or row is None:

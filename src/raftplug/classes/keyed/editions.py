@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.evolution import edits
+from raftplug.classes.evolution.parameters import TimerCall
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.snapshots import packed_header
@@ -45,6 +46,10 @@ class Editions:
     def plain(self) -> list[Any]:
         timers = [[name, count, list(keywords)] for name, count, keywords in sorted(self._timers)]
         return [[*map(list, self._headers.items())], timers]
+
+    def timer_calls(self) -> set[TimerCall]:
+        """Return the calls of all timers that rows have had."""
+        return self._timers
 
     def current(self) -> int:
         """The edition of the carrier's state."""

@@ -23,6 +23,7 @@ from raftplug.arguments import whole
 from raftplug.classes import calls, changes
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
+from raftplug.classes.evolution.parameters import PARAMETERS
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.execution import ALL
 from raftplug.classes.keyed.cache import Cache
@@ -446,7 +447,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         alike = {changes.INDEX: index} if self._steps.passed() else {}
         needed = {"migrate": self._needed_steps()} if self._is_migrating() else {}
         kinds = record_kinds(self.state.definition.types)
-        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed, "kinds": kinds})
+        code = {"kinds": kinds} | ({PARAMETERS: self.state.parameters} if self._editions.timer_calls() else {})
+        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed, **code})
 
     def _is_migrating(self) -> bool:
         """Whether some objects may be stored at an earlier version than the group's."""
@@ -514,6 +516,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 else:
                     check.check_editions(in_use)
             group.code = self._code
+        self.state.parameters = EditCheck(self).check_timers(self.keys(), head.get(PARAMETERS))
         if group.version == definition.version and not self._steps.count:
             group.initial = self._initial()
 

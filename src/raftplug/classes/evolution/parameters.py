@@ -1,0 +1,121 @@
+"""Refuses an edit after which a stored timer would pass its arguments to other parameters.
+
+A timer stores its positional arguments without names.  A replica's timers fit its own code, which has either set or
+checked them.  So a snapshot records the parameters of the code that *wrote* it, and the next code compares its own
+with those.  The logged shape would not do: a canary, or a version that is not in effect, sets timers too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cache
+from inspect import Parameter, Signature
+from typing import Any, Final
+
+from raftplug.classes.definition import definition_of, signature_in
+from raftplug.classes.tracking.nested import MACHINE
+from raftplug.errors import InvalidArgument
+
+Parameters = dict[str, list[str]]
+"""By method, the names of its parameters.  That of a nested class follows the stored name of the class and a dot."""
+
+TimerCall = tuple[str, int, tuple[str, ...]]
+"""See `edits.timer_calls`."""
+
+PARAMETERS: Final = "parameters"
+_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
+def own_parameters(kind: type) -> Parameters:
+    """Return the parameters of the methods that the timers of a class could call."""
+    return {name: [*signature.parameters] for name, signature in _signatures(kind).items() if signature.parameters}
+
+
+def public_parameters(interface: Mapping[str, Any]) -> Parameters:
+    """Return what an interface tells.  Snapshots of earlier releases have no other record of parameters."""
+    if interface.get("is_ahead"):  # The interface describes an earlier version than the one that ran.
+        return {}
+    return {**(interface.get("reads") or {}), **(interface.get("writes") or {})}
+
+
+def check_parameters(kind: type, calls: Iterable[TimerCall], stored: Parameters) -> Parameters:
+    """Check timers that were set for the `stored` parameters.  Return those that the next snapshot must record.
+
+    Raises:
+        InvalidArgument: an argument would reach another parameter.
+    """
+    signatures = _signatures(kind)
+    held = {}
+    for name, count, keywords in sorted(calls):
+        method = _stored_name(kind, name)
+        if method not in stored:
+            continue
+        old = stored[method]
+        signature = signatures.get(method)
+        if signature is None:
+            held[method] = old  # The timer waits for a later version.
+        elif change := _moved_argument(old, signature, count) or _lost_keyword(old, signature, keywords):
+            title = name if "." in name else f"{kind.__name__}.{name}"
+            raise InvalidArgument(
+                f"pending timers call {title}({', '.join(old)}), and {change}: keep that method and its parameters "
+                "until they have run, and give the new form another name; failed timers count until they are retried "
+                "or discarded"
+            )
+    return held | own_parameters(kind)
+
+
+def _moved_argument(old: list[str], signature: Signature, count: int) -> str | None:
+    """Describe the first of `count` positional arguments that would change its meaning, if any."""
+    new = [*signature.parameters]
+    for position, (was, now) in enumerate(zip(old[:count], new, strict=False)):
+        if was != now and (was in new or now in old):
+            return f"their argument for {was} would go to {now}"
+        if signature.parameters[now].kind is Parameter.VAR_POSITIONAL:
+            break
+        # A parameter that has kept its name and its place shows that none was inserted or removed before it.
+        is_anchored = any(before == after for before, after in zip(old[position:], new[position:], strict=False))
+        if len(old) != len(new) and not is_anchored:
+            return (
+                f"their argument for {was} would go to {now} (if that is its new name, rename it in one deployment, "
+                "and add or remove parameters in another)"
+            )
+    return None
+
+
+def _lost_keyword(old: list[str], signature: Signature, keywords: Iterable[str]) -> str | None:
+    """Describe a keyword argument that had a parameter of its own, and would now end up in `**kwargs`."""
+    if all(parameter.kind in _VARIADIC for parameter in signature.parameters.values()):
+        return None  # A wrapper, which passes everything on.
+    for keyword in keywords:
+        if keyword in old and keyword not in signature.parameters:
+            return f"their argument {keyword} has no parameter any more"
+    return None
+
+
+@cache
+def _signatures(kind: type) -> dict[str, Signature]:
+    owners = {"": kind} | {f"{name}.": nested for name, nested in _nested_classes(kind).items()}
+    signatures = {}
+    for prefix, owner in sorted(owners.items()):
+        for name in dir(owner):
+            if name.endswith("__") or name.startswith("_raftplug"):
+                continue
+            member = getattr(owner, name, None)
+            if callable(member) and not isinstance(member, type):
+                with suppress(AttributeError, TypeError, ValueError):  # No timer can call what has no signature.
+                    signatures[prefix + name] = signature_in(owner, name)
+    return signatures
+
+
+def _nested_classes(kind: type) -> dict[str, type]:
+    return {name: stored for name, stored in definition_of(kind).types.classes().items() if hasattr(stored, MACHINE)}
+
+
+def _stored_name(kind: type, name: str) -> str:
+    """Return the key in `Parameters` of a `timer_name`.  They differ if a nested class was renamed."""
+    owner, _, method = name.rpartition(".")
+    for stored_name, nested in _nested_classes(kind).items():
+        if nested.__name__ == owner:
+            return f"{stored_name}.{method}"
+    return name
