@@ -7,6 +7,7 @@ usage.py        the attribute names that a class's code mentions
 history.py      what a state remembers of earlier edits
 shapes.py       the data of a class that a log entry carries
 inner.py        the attributes of a nested class, and their defaults
+plain.py        the attributes of a class without declared fields
 unknown.py      runs a function on unknown arguments, which tells those defaults
 lineage.py      follows the timers of `__init__` through edits
 fills.py        gives stored objects the defaults in such an entry

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.evolution import edits
+from raftplug.classes.evolution.history import plain_attributes
 from raftplug.classes.evolution.parameters import TimerCall
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.steps import Steps
@@ -104,7 +105,13 @@ class Editions:
             return None
         if steps.count:
             state.shaper.describe(steps.common)
-            is_current = (own := state.shaper.own) is not None and own.is_outlined_in(state.interface)
+            own = state.shaper.own
+            # A quick reader would drop a stored attribute for which a plain class has lost its slot.
+            is_current = (
+                own is not None
+                and own.is_outlined_in(state.interface)
+                and plain_attributes(own.interface) == plain_attributes(state.interface)
+            )
         else:
             is_current = stored == state.interface | _METHODS
         if is_current and state.version == state.definition.version and stored.keys().isdisjoint(_NOT_QUICK):
