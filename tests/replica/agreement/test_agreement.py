@@ -505,7 +505,7 @@ def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
 
 
 NUMBERS = st.integers(-1, 2**63 - 1)
-CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text(), st.none(), st.none())
+CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text(), st.none(), st.none(), st.none())
 
 
 @given(st.builds(Seal, st.sampled_from(Act), CODES, st.builds(Sums, *[NUMBERS] * 4), st.booleans()))
