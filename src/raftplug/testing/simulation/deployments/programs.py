@@ -65,6 +65,7 @@ class Declaration:
         values: by role, in the order of the source.
         has_base: whether its members stand in a base class.
         is_aliased: whether `Types` keeps the first name of the class as its stored name.
+        has_been_mutable: whether an earlier release had it as a mutable dataclass.
     """
 
     name: str
@@ -72,6 +73,7 @@ class Declaration:
     values: dict[str, Value]
     has_base: bool = False
     is_aliased: bool = False
+    has_been_mutable: bool = False
 
 
 @dataclass

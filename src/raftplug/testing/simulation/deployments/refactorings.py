@@ -128,7 +128,9 @@ def _change_form(program: Program, chance: Random) -> Terms:
     old_form = record.form
     record.form = chance.choice([form for form in RECORD_FORMS if form is not old_form])
     was_mutable = old_form is Form.DATACLASS
-    is_allowed = record.form is Form.FROZEN_DATACLASS or (record.form is Form.NAMED_TUPLE and not was_mutable)
+    record.has_been_mutable |= was_mutable  # Keyed objects that no call has changed still hold that form.
+    may_be_tuple = not record.has_been_mutable
+    is_allowed = record.form is Form.FROZEN_DATACLASS or (record.form is Form.NAMED_TUPLE and may_be_tuple)
     text = f"change {record.name} from {old_form.name} to {record.form.name}"
     return Terms(text, must_be_accepted=is_allowed, can_be_withdrawn=not was_mutable)
 

@@ -98,7 +98,7 @@ class Releases:
                 return False
             if not terms.pauses_calls:
                 self._expect_write()
-            self._disturb()
+            self._disturb(release, terms)
             is_final = raises_version and all(replica.edition == release for replica in self._operator.replicas)
             if terms.can_be_withdrawn and not is_final and chance.random() < 0.2 / len(self._hosts):
                 return False
@@ -129,7 +129,7 @@ class Releases:
             self._stage.wait(1_000, lambda: any(map(Host.leads, self._hosts)))
         host.start(release)
 
-    def _disturb(self) -> None:
+    def _disturb(self, release: str, terms: Terms) -> None:
         """Sometimes crash a node, which returns with the code that it had, or let another node lead."""
         chance = self._stage.random
         fault = chance.choice(("kill", "power_loss", "transfer", None, None, None, None, None))
@@ -148,6 +148,9 @@ class Releases:
         else:
             host.lose_power()
         self._start(host, host.edition)
+        if not terms.can_be_withdrawn and host.edition != release and self._await_verdict(host):
+            # The new code has stored what this one cannot load.  The manual's remedy is to complete the rollout.
+            self._restart(host, release, expects_writes=False)
         self._require_start(host)
 
     def _await_verdict(self, host: Host) -> str:
