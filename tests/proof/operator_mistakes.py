@@ -8,7 +8,8 @@ write.  A failure prints its seed and acts.
 
 That is one of the themes, which the seeds take in turn.  In the others (`operator_lives.py`) the cluster grows from one
 node to six, changes groups and roles, loses volumes during a full stop and is recovered, and nodes start in any order.
-In `operator_copies.py`, clones and restore drills are started beside it.
+In `operator_copies.py`, clones and restore drills are started beside it.  In `operator_links.py`, links are cut and
+return while applications keep writing, and options are mistyped and corrected.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from operator_copies import Drills
+from operator_links import Episodes
 from operator_lives import THEMES, Life
 from raftplug import Client
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, Unavailable
@@ -30,6 +32,7 @@ from support import seeded
 from support.deployment import Deployment, Ledger, Shredder
 
 ACTS = 14
+TURNS = ("mistakes", *THEMES, "copies", "copies", "links", "links", "links")
 
 
 class Operator:
@@ -216,9 +219,9 @@ class Operator:
 
 def search(seed: int, root: Path, theme: str | None = None) -> Counter[str]:
     """Run one seed; returns how its acts ended."""
-    theme = theme or ("mistakes", *THEMES, "copies", "copies")[seed % (len(THEMES) + 3)]
+    theme = theme or TURNS[seed % len(TURNS)]
     with Deployment(root, {"a": Ledger, "b": Ledger}, seed=seed, cluster="prod") as deployment:
-        kind = {"mistakes": Operator, "copies": Drills}.get(theme)
+        kind = {"mistakes": Operator, "copies": Drills, "links": Episodes}.get(theme)
         operator = kind(deployment, seed) if kind else Life(deployment, seed, theme)
         try:
             operator.run()

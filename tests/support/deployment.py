@@ -60,6 +60,10 @@ class Shredder(_Items):
 
 class _Node(Node):
     is_killed = False
+    connect = None
+
+    def _open_cluster(self, own_id, names):
+        return (self.connect or super()._open_cluster)(own_id, names)
 
     def _hand_over(self, loop):
         if not self.is_killed:
@@ -107,11 +111,13 @@ class Deployment:
                 node.is_killed = True
                 node.stop()
 
-    def launch(self, id, directory=None, **changes) -> Node:
-        """Start a process that is not one of `nodes`."""
+    def launch(self, id, directory=None, connect=None, **changes) -> Node:
+        """Start a process that is not one of `nodes`.  `connect(id, cluster)` opens its transports, if it is given."""
         options = {**self.file, **changes}
         options["groups"] = {group: each if type(each) is str else each() for group, each in options["groups"].items()}
-        node = _Node(id, data_dir=self.root / str(directory or id), **{"url": self.url, **options}).start()
+        node = _Node(id, data_dir=self.root / str(directory or id), **{"url": self.url, **options})
+        node.connect = connect
+        node.start()
         self._started = [each for each in self._started if not each.join(0)] + [node]
         return node
 
@@ -143,9 +149,13 @@ class Deployment:
         if not is_cut:
             self.cut.discard(id)
         self.hub.records.update(records)
-        (self.root / str(id) / "pid").write_text("1\n")
+        self.mark_as_killed(str(id))
+
+    def mark_as_killed(self, directory: str) -> None:
+        """Make the directory of a stopped node look as kill -9 leaves it."""
+        (self.root / directory / "pid").write_text("1\n")
         with contextlib.suppress(FileNotFoundError):
-            os.utime(self.root / str(id) / "residence")  # The files' times are real, and its last note was exact.
+            os.utime(self.root / directory / "residence")  # The files' times are real, and its last note was exact.
 
     def restart(self, id, **changes) -> None:
         if id in self.nodes:
