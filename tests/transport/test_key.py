@@ -145,11 +145,13 @@ def test_a_key_is_the_same_from_an_argument_a_file_or_the_environment(tmp_path: 
     assert len({key.secret for key in given}) == 2
     for between in (",", ", ", " ,\r\n", " ", "\t", "\n\n", ",\n"):
         assert given == cluster_keys(None, {VARIABLE: f"{words[0]}{between}{words[1]}\n"})
+        assert given == cluster_keys(f"{words[0]}{between}{words[1]}\n")
         (tmp_path / "key").write_text(f"{words[0]}{between}{words[1]},\n")
         assert given == cluster_keys(read_key_file(tmp_path / "key"))
     (tmp_path / "key").write_text(f"{words[0]}\n{words[1]}\n", encoding="utf-8-sig")
     assert given == cluster_keys(read_key_file(tmp_path / "key"))  # A byte-order mark is no part of the key.
     assert cluster_keys(None, {}) == ()
+    assert len(cluster_keys(",".join(words).encode())) == 1  # Random bytes may contain a comma.
     assert cluster_keys(f"{words[0]}\n", {VARIABLE: words[1]}) == given[:1]
     assert words[0] not in repr(given) and given[0].secret.hex() not in repr(given)
 
@@ -164,8 +166,9 @@ def test_a_key_is_the_same_from_an_argument_a_file_or_the_environment(tmp_path: 
         (["x" * 16, "short"], "5 bytes is too short"),
         (5, "bytes or text"),
         ([5], "bytes or text, not int"),
-        ("x" * 16 + " " + "y" * 16, "whitespace"),
-        ("x" * 16 + "," + "y" * 16, "pass two as a list"),
+        (["x" * 16 + " " + "y" * 16], "whitespace"),
+        ("x" * 16 + ",short", "5 bytes is too short"),
+        (",".join(["x" * 16] * 3), "not 3"),
         ("x" * 16 + ":" + "y" * 16, "not contain ':'.*with a comma"),
         ("x" * 16 + ";" + "y" * 16, "not contain ';'"),
         (["x" * 16 + "|" + "y" * 16], r"not contain '\|'"),

@@ -7,7 +7,7 @@ from the file of a command's `--key-file`, or from the environment::
     RAFTPLUG_CLUSTER_KEY=$(cat cluster.key) raftplug node …
 
 To rotate it, give every process both keys, the old one first; then to each the new one first; then the new one alone.
-In a file or the environment a comma, white space or a line's end separates two keys.  A text with a colon, a semicolon
+In any text a comma, white space or a line's end separates two keys.  A text with a colon, a semicolon
 or a bar is refused: two keys with the wrong separator would be read as one, which no other process accepts.
 """
 
@@ -36,7 +36,7 @@ _SEPARATOR: Final = re.compile(r"[,\s]+")
 _WRONG_SEPARATOR: Final = re.compile(r"[:;|]")
 
 KeyInput = bytes | str | Sequence[bytes | str]
-"""A key, or two during a rotation: the first signs, both verify.  Text is encoded as UTF-8."""
+"""A key, or two during a rotation: the first signs, both verify.  Text, such as "old,new", is encoded as UTF-8."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +65,15 @@ def cluster_keys(given: KeyInput | None = None, environ: Mapping[str, str] = os.
     """Return the keys of a process, the signing one first; none if it has none.
 
     Args:
-        given: a key, at least 16 bytes, or a sequence of two; None reads RAFTPLUG_CLUSTER_KEY, where a comma, white
-            space or a line's end separates two.
+        given: a key, at least 16 bytes, or a sequence of two; None reads RAFTPLUG_CLUSTER_KEY.  In a text, a comma,
+            white space or a line's end separates two.  Bytes are always one key.
         environ: the environment.
 
     Raises:
         InvalidArgument: a key is too short or invalid; the text does not repeat it.
     """
+    if isinstance(given, str) and len(words := _split(given)) > 1:
+        return _keys(words, "key")
     if given is not None:
         several = [given] if isinstance(given, bytes | str) else given
         if not isinstance(several, Sequence):
@@ -116,7 +118,7 @@ def _key(given: bytes | str, where: str) -> Key:
     if isinstance(given, str):
         given = given.strip()
         if len(_split(given)) > 1:  # A key file would give two keys for this text.
-            raise InvalidArgument(f"{where}: a key must not contain a comma or whitespace; pass two as a list; {HINT}")
+            raise InvalidArgument(f"{where}: a key in a list must not contain a comma or whitespace; {HINT}")
         found = _WRONG_SEPARATOR.search(given)
         if found is not None:
             raise InvalidArgument(
