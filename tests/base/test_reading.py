@@ -140,3 +140,12 @@ def test_what_redis_py_ignores_in_a_url_is_a_warning(rest, caplog):
     redis_url._warn.cache_clear()
     assert redis_url.parse(f"redis://:s3cret@h{rest}").arguments == redis_url.parse("redis://:s3cret@h").arguments
     assert "ignored" in caplog.text and "s3cret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("rest", "database", "warns"), [("/3", 0, True), ("/0", 0, False), ("?db=3", 3, False), ("/3?db=3", 3, False)]
+)
+def test_a_database_in_the_path_of_a_clusters_url_is_never_ignored_in_silence(rest, database, warns, caplog):
+    redis_url._warn.cache_clear()
+    assert redis_url.parse(f"valkey+cluster://h{rest}").arguments.get("db", 0) == database
+    assert ("?db=3 instead" in caplog.text) == warns

@@ -102,8 +102,14 @@ def parse(text: str) -> RedisURL:
             raise _invalid("the database must be a number")
         _warn("the database is not a number, and is ignored; write /0")  # As in redis-py.
         database = ""
-    if database and scheme != "redis+cluster":  # A Redis Cluster has only database 0.
+    if database and scheme != "redis+cluster":
         arguments.setdefault("db", int(database))
+    elif database and int(database) != arguments.get("db", 0):
+        # Selecting it would fail on Redis, and on Valkey 9 it would part this process from those of earlier releases.
+        _warn(
+            f"the database number in the path of a Cluster's URL is ignored, so database {arguments.get('db', 0)} is "
+            f"used; remove it, or on Valkey 9 or later give every node and client ?db={int(database)} instead"
+        )
     if "+" in scheme and not all(host for host, _ in url.hosts):
         raise _invalid(f"a host is missing; {_FORMS}")
 
