@@ -29,6 +29,7 @@ _STATUS_S: Final = 3.0
 @click.option("--id", type=options.NODE_ID, metavar="ID", help="Node to take the backup from. Default: the leaders.")
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option("--stale", is_flag=True, help="Work without a quorum; the backup may lack the newest writes.")
+@click.option("--no-record", is_flag=True, help="Do not count it as the last backup, for a copy that you discard.")
 @options.redis
 @options.only_groups("Back up only this group; repeatable. Default: all groups of the cluster, or of the node --id.")
 @options.prefix
@@ -40,6 +41,7 @@ def command(
     id: Id | None,
     force: bool,
     stale: bool,
+    no_record: bool,
     url: str,
     only: tuple[str, ...],
     prefix: str,
@@ -55,6 +57,9 @@ def command(
 
     With --stale, no leader is needed: each group is taken from the running node that has applied the most, or from
     --id. Such a backup may lack the newest writes, even acknowledged ones.
+
+    If the nodes have max_backup_age_ms, each group records the time of the backup. For a drill or a test, add
+    --no-record, so that the copy does not hide that the scheduled backups fail.
 
     With - as FILE, the backup is streamed to standard output, and the report goes to standard error.
 
@@ -92,7 +97,7 @@ def command(
         output.note("warning: no quorum has confirmed this backup, so it may lack the newest writes")
     _warn_of_conflicts(cluster, groups, placement if id is None else {})
     unwatched = set()  # Groups on the same nodes share their settings.
-    for group in () if stale else groups:
+    for group in () if stale or no_record else groups:
         if (nodes := frozenset(placement.get(group, ()))) and nodes in unwatched:
             continue
         try:

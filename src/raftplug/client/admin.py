@@ -224,6 +224,7 @@ class Admin:
         timeout: float | None = 600.0,
         progress: Callable[[int, int], None] | None = None,
         stale: bool = False,
+        record: bool = True,
     ) -> dict[str, Any]:
         """See `Client.backup`."""
         until = self._until(timeout)
@@ -231,7 +232,7 @@ class Admin:
             with Archive(file, overwrite=overwrite) as archive:
                 done = self.backup(archive, id=id, timeout=timeout, progress=progress, stale=stale)
             with suppress(RaftplugError):  # The backup is good; at worst the nodes report `backup_old`.
-                if not stale:
+                if record and not stale:
                     self.record_backup(min(_RECORD_S, self._left(until)))
             return done
         if progress is not None and not callable(progress):

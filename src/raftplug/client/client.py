@@ -527,6 +527,7 @@ class Client(forks.OfOneProcess):
         timeout: float | None = 600.0,
         progress: Callable[[int, int], None] | None = None,
         stale: bool = False,
+        record: bool = True,
     ) -> dict[str, Any]:
         """Write the group's state into a file, with every write that was acknowledged before the call.
 
@@ -539,6 +540,7 @@ class Client(forks.OfOneProcess):
             progress: called in the calling thread with two numbers: the bytes written, and all bytes.
             stale: work without a quorum, from `id` or the running node that has applied the most.  The backup may lack
                 the newest writes, and is not recorded.
+            record: whether it counts as the last backup, for `max_backup_age_ms`.  Pass False for a drill's copy.
 
         Returns: {"file", "group", "index", "term", "bytes", "digest"}.  `raftplug restore` takes it.
 
@@ -547,7 +549,9 @@ class Client(forks.OfOneProcess):
             Unavailable: the backup did not end in time.
             StorageFailed, DiskFull: the file cannot be written.
         """
-        return self._admin().backup(file, id=id, overwrite=overwrite, timeout=timeout, progress=progress, stale=stale)
+        return self._admin().backup(
+            file, id=id, overwrite=overwrite, timeout=timeout, progress=progress, stale=stale, record=record
+        )
 
     def record_backup(self, timeout: float | None = 10.0) -> bool:
         """Record that the group was backed up now, so that its nodes do not report `backup_old`.

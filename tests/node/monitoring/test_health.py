@@ -81,6 +81,7 @@ def test_the_time_of_a_backup_survives_restarts_and_lost_volumes(tmp_path):
         assert all(cluster.codes(id) == {"backup_old"} for id in IDS)
         with Archive(io.BytesIO()) as archive:  # It may fail yet.
             cluster.client().backup(archive)
+        cluster.client().backup(io.BytesIO(), record=False)
         assert cluster.client().status()["backup_ms"] is None
         cluster.client().backup(io.BytesIO())
         made = cluster.client().status()["backup_ms"]
