@@ -41,7 +41,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }}, group {{ $labels.group }}: only {{ $value }} voters are reachable"
+          summary: "{{ $labels.node }}, group {{ $labels.group }}: only {{ $value }} voters acknowledge writes; see raftplug status"
       - alert: RaftplugDataAtRisk
         expr: max by (job, node, code) (raftplug_problem{code=~"disk_full|disk_stuck|disk_read_only|diverged|entries_lost"}) == 1
         labels: {severity: critical}

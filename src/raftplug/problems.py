@@ -45,6 +45,11 @@ CODES: Final = {
         "This node does not hear a voter; the others do, or have not confirmed its loss.",
         "Check that the voter runs, and the connections of both nodes.",
     ),
+    "not_acknowledging": _Code(
+        "A voter runs, but its acknowledgements do not reach the leader or are far behind, so it counts for no quorum.",
+        "Stop no other node meanwhile. If it is catching up, wait. Otherwise check its disk, its cluster key, and its "
+        "connection to the leader in both directions.",
+    ),
     "no_leader": _Code(
         "The node hears no leader, so it can serve neither writes nor linearizable reads.",
         "If this outlasts an election, check that a majority of the voters run and reach each other.",

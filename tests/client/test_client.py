@@ -432,6 +432,8 @@ def test_status_asks_everybody_and_has_exactly_the_documented_fields() -> None:
         "leader": "n1",
         "term": 3,
         "quorum": {"needed": 2, "reachable": 3},
+        "voters_running": 3,
+        "survives": 1,
         "obstacle": None,
         "nodes": [
             {

@@ -392,7 +392,8 @@ def test_a_load_without_standard_input_is_refused() -> None:
 
 # -- status ----------------------------------------------------------------------------------------------------------
 
-STATUS = ["group", "leader", "term", "machine", "machine_version", "protocol", "epoch", "quorum", "obstacle", "nodes"]
+STATUS = ["group", "leader", "term", "machine", "machine_version", "protocol", "epoch", "quorum"]
+STATUS += ["voters_running", "survives", "obstacle", "nodes"]
 NODE = ["id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version"]
 NODE += ["liveness", "problems"]
 

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from raftplug.cli import options, output
 from raftplug.cli.status_search import Search
-from raftplug.client.status import COLUMNS, own_problems
+from raftplug.client.status import COLUMNS, has_quorum, own_problems
 from raftplug.client.status_groups import unavailable
 from raftplug.errors import RaftplugError
 from raftplug.problems import problems_in
@@ -48,6 +48,9 @@ def command(
 
     The first line and the first two tables describe one group: --group, or the configured one. If there is neither, and
     no group is named default, they describe the cluster's first group, and --all-groups is implied.
+
+    A voter counts as up only if its acknowledgements reach the leader. "Survives" is the number of nodes that may fail
+    now, whichever they are; with --json it is "survives", or null if the group cannot write.
 
     Works without a leader. Unknown values are shown as a dash, or as null with --json. LAST, COMMIT and APPLIED are log
     indexes. LAG is the number of entries that a node is behind the leader. CONTACT_MS is the time since a follower
@@ -252,11 +255,11 @@ def headline(status: dict[str, Any]) -> str:
         return f"group {status['group']}: state unknown, no node is reachable from this client: {ours[0]}"
     if needed is None:
         return f"group {status['group']}: waiting for quorum: {up}"
-    if reachable < needed:
+    if not has_quorum(status):
         return f"group {status['group']}: waiting for quorum: {up}, {needed} needed"
     if obstacle := status.get("obstacle"):
         return f"group {status['group']}: {_OBSTACLES.get(obstacle['code'], obstacle['text'])}, {up}"
-    more = reachable - needed
+    more = status["survives"]
     survives = "survives no more failures" if not more else f"survives {more} more failure{'s' if more > 1 else ''}"
     return (
         f"group {status['group']}: leader {status['leader']}, term {status['term']}, quorum {needed}, {up}, {survives}"

@@ -10,11 +10,19 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
-from raftplug._base.ids import Id
+from raftplug._base.ids import Id, listed
 from raftplug.client.status_conflicts import conflict_in, with_conflicts
 from raftplug.client.status_groups import merge_groups, summaries_in, views_of_groups
 from raftplug.problems import Problem, coded, columns, fitted, problems_in
-from raftplug.wire.obstacle import OF_DISK, WAITING, judge
+from raftplug.wire.obstacle import (
+    NOT_ACKNOWLEDGING,
+    OF_DISK,
+    OF_VOTER,
+    WAITING,
+    acknowledging,
+    failures_survived,
+    judge,
+)
 from raftplug.wire.overview import GroupRow
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
@@ -37,6 +45,10 @@ _LOST_WITH_QUORUM: Final = Problem(
     _LOST,
     "Start it on its own data directory. If that is lost, so is the quorum: use `raftplug members recover` on the node "
     "with the longest log, or restore a backup.",
+)
+_OTHER_KEY: Final = (
+    "Give it the key with which the others sign, and send it SIGHUP or restart it. It may have missed a step of a key "
+    "rotation."
 )
 
 
@@ -75,7 +87,8 @@ def merge_status(
         if name is not None and name not in rows and count >= needed:
             leader_id = name
     nodes, empty = [], set(empty).difference(rows)
-    missing = {id for id in voters if not (id in rows or is_heard(rows, id))}
+    outgoing = members_in(reference, "outgoing")
+    missing = {id for id in (*voters, *outgoing) if not (id in rows or is_heard(rows, id))}
     like = {**reference, "no_quorum": needed is not None and len(set(voters) - missing - empty) < needed}
     for id in sorted({*rows, *voters} if rows else silent, key=_order):
         row = rows.get(id)
@@ -112,13 +125,22 @@ def merge_status(
     if any("peer_states" in row for row in rows.values()):  # Release 892cfac has no failure detector.
         for node in nodes:
             node["liveness"] = _state(rows, node["id"])
-    # A node that at least one other node hears counts as reachable, unless its replica has stopped.
-    codes = {node["id"]: {each.code for each in problems_in(node)} for node in nodes}
+    unacknowledging = _unacknowledging(rows, leader).intersection([*voters, *outgoing]) - missing
+    for node in nodes:
+        _add_key_refusal(node, rows)
+        if node["id"] in unacknowledging:
+            _add_missing_acknowledgements(node, leader_id)
+    codes = {id: {NOT_ACKNOWLEDGING} for id in unacknowledging}  # A silent outgoing voter has no row.
+    codes |= {node["id"]: {each.code for each in problems_in(node)} for node in nodes}
+    # A node that at least one other node hears counts as running, unless its replica has stopped.
     running = [id for id in voters if id not in missing | empty and "group_failed" not in codes.get(id, ())]
-    reachable = len(running) if voters or not rows else None
+    are_voters_known = bool(voters) or not rows
+    up = acknowledging(voters, missing, codes)
     obstacle = judge(voters, leader_id, missing, codes) or _obstacle_at(leader)
     if rows and all(row.get("waiting") for row in rows.values()):
         obstacle = WAITING
+    witnesses = members_in(reference, "witnesses") or [id for id, row in rows.items() if row.get("witness")]
+    unheard = {id: _unheard_by(row) for id, row in rows.items()}
     # What keeps a node from voting in this group does so in all of them.
     of_nodes = {id: each.intersection(OF_DISK) for id, each in codes.items()} | {id: {_LOST.code} for id in empty}
     summaries = summaries_in(rows)
@@ -127,7 +149,9 @@ def merge_status(
         "leader": leader_id,
         "term": term,
         **{name: reference[name] for name in INFO if name in reference},
-        "quorum": {"needed": needed, "reachable": reachable},
+        "quorum": {"needed": needed, "reachable": len(up) if are_voters_known else None},
+        "voters_running": len(running) if are_voters_known else None,
+        "survives": None if obstacle else failures_survived(voters, outgoing, witnesses, missing, codes, unheard),
         "obstacle": obstacle and obstacle.plain(),
         "nodes": nodes,
         **_cluster(rows, reference, merge_groups(rows, summaries, missing, of_nodes)),
@@ -137,6 +161,37 @@ def merge_status(
         status["silent_learners"] = [_learner_row(id, rows, (ages_ms or {}).get(id)) for id in absent]
     views = views_of_groups(summaries) | {group: {id: _view(group, id, row) for id, row in rows.items()}}
     return with_conflicts(status, filter(None, (conflict_in(name, views[name]) for name in sorted(views))))
+
+
+def _unacknowledging(rows: Mapping[Id, dict[str, Any]], leader: Mapping[str, Any] | None) -> set[Id]:
+    """Return the members whose acknowledgements do not reach the leader, whose answer is `leader`."""
+    if leader is None:
+        return set()
+    if "unacknowledging" in leader:
+        return set(members_in(leader, "unacknowledging"))
+    # A leader of release 0.5.0 or earlier does not say.  The answers still show a link that fails in either direction.
+    found = _unheard_by(leader)
+    for id, row in rows.items():
+        found.update(members_in(row, "key_refused_by"))
+        if any(each.code == "no_leader" for each in problems_in(row)):
+            found.add(id)
+    return found
+
+
+def _add_key_refusal(node: dict[str, Any], rows: Mapping[Id, dict[str, Any]]) -> None:
+    """Add to a node's row that it refuses its peers' key, if it has told them so."""
+    refused = [str(id) for id in sorted(rows, key=_order) if node["id"] in members_in(rows[id], "key_refused_by")]
+    if refused:
+        text = f"refuses frames that its cluster key did not sign, and does not hear {listed(refused)}"
+        node.update(columns([Problem("frames_refused", text, _OTHER_KEY), *problems_in(node)]))
+
+
+def _add_missing_acknowledgements(node: dict[str, Any], leader: Id | None) -> None:
+    """Add to a voter's row that it is not counted, unless one of its problems says so already."""
+    problems = problems_in(node)
+    if not any(each.code in OF_VOTER for each in problems):
+        text = f"does not count as up: its acknowledgements do not reach the leader {leader}, or are far behind"
+        node.update(columns([*problems, Problem(NOT_ACKNOWLEDGING, text)]))
 
 
 def _joining_row(group: str, id: Id, told: Mapping[str, Any]) -> dict[str, Any]:
@@ -217,9 +272,9 @@ def is_heard(rows: Mapping[Id, dict[str, Any]], id: Id) -> bool:
 
 
 def has_quorum(status: Mapping[str, Any]) -> bool:
-    """Whether a quorum of the voters is reachable, by the result of `merge_status`."""
-    needed, reachable = status["quorum"]["needed"], status["quorum"]["reachable"]
-    return needed is not None and reachable is not None and reachable >= needed
+    """Whether a quorum of the voters runs, even if it acknowledges nothing now, by the result of `merge_status`."""
+    needed, running = status["quorum"]["needed"], status["voters_running"]
+    return needed is not None and running is not None and running >= needed
 
 
 def needs_code(status: Mapping[str, Any]) -> bool:
@@ -271,6 +326,11 @@ def _peer_states(row: Mapping[str, Any]) -> list[dict[str, Any]]:
     if not isinstance(peers, list):
         return []
     return [peer for peer in peers if isinstance(peer, dict) and isinstance(peer.get("id"), int | str)]
+
+
+def _unheard_by(row: Mapping[str, Any]) -> set[Id]:
+    """Return the peers that the node with this answer does not hear."""
+    return {peer["id"] for peer in _peer_states(row) if not peer.get("reachable")}
 
 
 def _state(rows: Mapping[Id, dict[str, Any]], id: Id) -> str:

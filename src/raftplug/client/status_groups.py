@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug.problems import Problem, fitted
-from raftplug.wire.obstacle import judge, state_of
+from raftplug.wire.obstacle import acknowledging, judge, state_of
 from raftplug.wire.overview import MOST_ROWS, STATES, UNAVAILABLE, GroupRow, rank, read_row
 
 
@@ -70,9 +70,8 @@ def merge_groups(
                 continue  # Only the nodes that listed it are cut off.
         elif best.state == "ok" and (problems or any(views[id].state != "ok" for id in best.voters if id in views)):
             best = best._replace(state="degraded")
-        if best.up is not None:  # A node with a failed replica is still heard.
-            running = [id for id in best.voters if {"group_failed", "directory_empty"}.isdisjoint(codes.get(id, ()))]
-            best = best._replace(up=min(best.up, len(running)))
+        if best.up is not None:  # The other nodes' problems may be news to the one that counted.
+            best = best._replace(up=min(best.up, len(acknowledging(best.voters, (), codes))))
         merged.append((best, problems))
     merged.sort(key=lambda each: rank(each[0]))
     count = max([len(merged), *(summary.total for summary in summaries.values())]) if summaries else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,7 +14,7 @@ from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.wire.obstacle import WAITING, judge
+from raftplug.wire.obstacle import NOT_ACKNOWLEDGING, WAITING, Codes, acknowledging, failures_survived, judge
 
 if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
@@ -158,29 +158,73 @@ def own_problems(driver: Driver) -> list[Problem]:
     return list(_problems(driver, _sizes(driver)))
 
 
-def obstacle_of(
-    driver: Driver, problems: list[Problem], misses: Callable[[Id], bool], disks: Mapping[Id, list[str]]
-) -> Problem | None:
-    """Why the group cannot acknowledge a write, as far as this replica can tell; None if it can.
+class Assessment(NamedTuple):
+    """How a group stands, as far as one replica can tell.  Only the leader sees the acknowledgements.
+
+    Attributes:
+        obstacle: why it cannot acknowledge a write; None if it can.
+        up: the voters that count for a quorum.
+        survives: how many more nodes may fail; None unless this replica leads.
+        unacknowledging: the members that this leader does not hear, or whose acknowledgements are overdue.
+    """
+
+    obstacle: Problem | None
+    up: set[Id]
+    survives: int | None
+    unacknowledging: list[Id]
+
+
+def assess(
+    driver: Driver,
+    problems: list[Problem],
+    misses: Callable[[Id], bool],
+    disks: Mapping[Id, list[str]],
+    unheard: Mapping[Id, list[Id]],
+) -> Assessment:
+    """Judge a group from what one of its replicas knows.
 
     Args:
         driver, problems: the replica, and its problems.
         misses: whether this node does not hear another.
         disks: the codes of the disks that take no writes, by node.
+        unheard: the nodes that each peer does not hear.  It affects only the failures that are survived.
     """
-    raft, own = driver.raft, [each.code for each in problems]
-    if "group_failed" in own:
-        return Problem("group_failed", "it has failed on this node")
-    if "group_waiting" in own:
-        return WAITING
-    # A joining replica knows only its leader, to which it forwards writes.
-    voters = raft.configuration.voters or ([] if raft.leader is None else [raft.leader])
-    missing = set(filter(misses, raft.configuration.members() or voters))
-    leader = None if raft.leader in missing else raft.leader
+    raft = driver.raft
+    members = raft.configuration
+    missing = set(filter(misses, members.members() or _known_voters(driver)))
     if raft.role == LEADER and not raft.quiesced:  # A node is still heard after its replica has failed or was lost.
         oldest = raft.now - 2000 * driver.settings.election_timeout_ms
         missing.update(id for id, progress in raft.progress.items() if progress.contact < oldest)
-    codes = {**disks, driver.id: [*own, *disks.get(driver.id, ())]}
+    codes = {id: set(each) for id, each in disks.items()}
+    codes.setdefault(driver.id, set()).update(each.code for each in problems)
+    overdue = set(driver.membership.acknowledgements.overdue()) - missing
+    for id in overdue:
+        codes.setdefault(id, set()).add(NOT_ACKNOWLEDGING)
+
+    obstacle = _obstacle(driver, missing, codes)
+    up = acknowledging(members.voters, missing, codes)
+    if raft.role != LEADER:
+        return Assessment(obstacle, up, None, [])
+    survives = 0
+    if obstacle is None:
+        survives = failures_survived(members.voters, members.outgoing, members.witnesses, missing, codes, unheard)
+    return Assessment(obstacle, up, survives, [id for id in raft.progress if id in missing or id in overdue])
+
+
+def _known_voters(driver: Driver) -> Sequence[Id]:
+    """A joining replica knows only its leader, to which it forwards writes."""
+    raft = driver.raft
+    return raft.configuration.voters or ([] if raft.leader is None else [raft.leader])
+
+
+def _obstacle(driver: Driver, missing: set[Id], codes: Codes) -> Problem | None:
+    raft = driver.raft
+    if "group_failed" in codes[driver.id]:
+        return Problem("group_failed", "it has failed on this node")
+    if "group_waiting" in codes[driver.id]:
+        return WAITING
+    voters = _known_voters(driver)
+    leader = None if raft.leader in missing else raft.leader
     obstacle = judge(voters, leader, missing, codes)
     obstacle = obstacle or judge(raft.configuration.outgoing or voters, leader, missing, codes)
     return obstacle or _lack_of_state(driver, missing)
@@ -231,11 +275,14 @@ def status(driver: Driver) -> dict[str, Any]:
     if not (more.get("waiting") or has_failed):
         problems += _connectivity(driver, more.get("peer_states", []))
     missing = {peer["id"] for peer in more.get("peer_states", []) if not peer["reachable"]}
-    obstacle = obstacle_of(driver, problems, missing.__contains__, more.pop("disks", {}))
+    assessment = assess(driver, problems, missing.__contains__, more.pop("disks", {}), more.pop("unheard", {}))
     snapshot = driver.snapshots.current
     return {
         **more,
-        "obstacle": obstacle and obstacle.plain(),
+        "obstacle": assessment.obstacle and assessment.obstacle.plain(),
+        "voters_up": len(assessment.up),
+        "survives": assessment.survives,
+        "unacknowledging": assessment.unacknowledging,
         "id": driver.id,
         "role": ROLE_NAMES[FOLLOWER if has_failed and raft.role != LEADER else raft.role],
         "leader": leader,
@@ -256,6 +303,8 @@ def status(driver: Driver) -> dict[str, Any]:
         "replica": driver.standing.statuses[0].name.lower(),
         "ready": driver.agreement.is_ready(),
         "voters": list(raft.configuration.voters),
+        "outgoing": list(raft.configuration.outgoing),
+        "witnesses": list(raft.configuration.witnesses),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
         "sizes": sizes,

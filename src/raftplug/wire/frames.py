@@ -28,6 +28,10 @@ from raftplug.wire.framing import HEADER, MAGIC, VERSION
 from raftplug.wire.outbox import address as address
 from raftplug.wire.outbox import addressed as addressed
 
+OTHER_KEY: Final = (
+    "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
+)
+NO_KEY: Final = "a signed frame, and no cluster key is here: give the others' RAFTPLUG_CLUSTER_KEY"
 _BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096
 
@@ -78,11 +82,9 @@ def decode_frame(data: bytes, keys: Sequence[Key] = ()) -> Frame:
         raise MalformedMessage("not a frame of this version")
     # One text for every sender: an unverified frame proves nothing about its sender, and status shows one line.
     if keys and not core.has_mac(data, keys):
-        raise MalformedMessage(
-            "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
-        )
+        raise MalformedMessage(OTHER_KEY)
     if not keys and data[3]:
-        raise MalformedMessage("a signed frame, and no cluster key is here: give the others' RAFTPLUG_CLUSTER_KEY")
+        raise MalformedMessage(NO_KEY)
     if not keys and not data.endswith(NO_MAC):
         raise MalformedMessage("a frame whose MAC is wrong")
     return _frame(core.split_frame(data, len(data) - MAC_BYTES, _read_id, _item))

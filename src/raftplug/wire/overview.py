@@ -18,7 +18,7 @@ class GroupRow(NamedTuple):
     """A node that does not run the group knows only the first three fields.
 
     Attributes:
-        up: the number of voters that the node hears, itself included.
+        up: the number of voters that count for a quorum, as far as the node can tell.
         problems: the code, text and remedy of those that concern only this group.
     """
 

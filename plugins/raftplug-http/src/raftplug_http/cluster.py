@@ -183,6 +183,7 @@ class Cluster:
             "group": found["group"],
             "term": found["term"],
             "quorum": found["quorum"],
+            "survives": found.get("survives"),
             "obstacle": found["obstacle"],
             "nodes": [{**row, "url": self.urls.get(row["id"])} for row in found["nodes"]],
             "problems": [*problems.values(), *islice(others, _MOST_PROBLEMS)],

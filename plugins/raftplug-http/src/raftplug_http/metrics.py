@@ -49,7 +49,9 @@ METRICS: Final = {
     "backup_timestamp_seconds": "Unix time of the group's last backup, rounded down to the minute, or to 1% of "
     "max_backup_age_ms if that is less; it is recorded only with that setting.",
     "problem": "1 for each `code` among the node's problems.",
-    "reachable_voters": "Voters that the node hears, itself included.",
+    "reachable_voters": "Voters whose acknowledgements reach the leader, itself included; a follower counts those "
+    "that it hears and whose disks take writes.",
+    "survivable_failures": "How many more nodes may fail before the group stops; only the leader reports it.",
     "gauges_failed": "1 if some of the state machine's own gauges are missing; /status has the reason.",
     "leader_changes_total": "Number of leader changes that the node has seen.",
     "proposals_failed_total": "Proposals that the node refused for overload, or that ended without a result.",
@@ -114,7 +116,6 @@ class _Scrape(Collector):
     def add_group(self, group: str, row: dict[str, Any], reading: Reading) -> None:
         """Add what describes one group."""
         measured, codes = row["metrics"], {each.code for each in problems_in(row)}
-        reachable = {row["id"], *(peer["id"] for peer in row["peer_states"] if peer["reachable"])}
         values = {
             **{f"{name}_bytes": size for name, size in row["sizes"].items()},
             **{name: row[name] for name in ("term", "commit", "applied", "last", "lag")},
@@ -125,7 +126,8 @@ class _Scrape(Collector):
             "writable": row["obstacle"] is None,
             "problems": len(row["problems"]),
             "voters": len(row["voters"]),
-            "reachable_voters": len(reachable.intersection(row["voters"])),
+            "reachable_voters": row["voters_up"],
+            "survivable_failures": row["survives"],
             "snapshot_timestamp_seconds": measured["snapshot_ms"] and measured["snapshot_ms"] / 1000,
             "backup_timestamp_seconds": row["backup_ms"] and row["backup_ms"] / 1000,
             "gauges_failed": reading.error is not None,

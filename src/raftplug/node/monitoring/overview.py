@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftplug._base.ids import Id
 from raftplug.problems import Problem
 from raftplug.replica.driver import Driver
-from raftplug.replica.status import obstacle_of, own_problems
+from raftplug.replica.status import assess, own_problems
 from raftplug.wire.obstacle import state_of
 from raftplug.wire.overview import MOST_PROBLEMS, MOST_ROWS, GroupRow, rank
 
@@ -81,11 +81,10 @@ class Overview:
             return None if state == "removed" else GroupRow(group, state, machine)
         raft, problems = driver.raft, [*self._problems(group), *own_problems(driver)]
         voters = list(raft.configuration.voters)
-        up = {id for id in voters if id == driver.id or not self._misses(id)}
         leader = raft.leader if raft.leader is not None and not self._misses(raft.leader) else None
-        disks = self._disks()
-        if (obstacle := obstacle_of(driver, problems, self._misses, disks)) is None:
-            state = "degraded" if problems or len(up) < len(voters) or any(map(disks.get, voters)) else "ok"
+        obstacle, up, _, _ = assess(driver, problems, self._misses, self._disks(), unheard={})
+        if obstacle is None:
+            state = "degraded" if problems or len(up) < len(voters) else "ok"
         elif obstacle.code == "group_failed":
             state, leader = "failed", None
         else:

@@ -44,6 +44,7 @@ class Probes:
 
     Attributes:
         nearest_us: the shortest round trip to any peer; 0 if it is unknown.
+        unheard: the nodes that each peer did not hear when it last asked.
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class Probes:
         self._questions: dict[Id, tuple[int, int, list[Id]]] = {}  # Nonce, its clock less ours, and suspects.
         self._round_trips: dict[Id, deque[int]] = {}
         self._ask_at = self.nearest_us = 0
+        self.unheard: dict[Id, list[Id]] = {}
 
     def suspect(self, id: Id, now: int) -> bool:
         """Suspect a peer.  Returns whether that is news."""
@@ -116,6 +118,7 @@ class Probes:
             case ["ping", int(nonce), int(sent), list(suspects)] if source in self._peers.heard and abs(sent) < NEVER:
                 ids = [id for id in suspects[:_MOST] if isinstance(id, int | str)]
                 self._questions[source] = nonce, sent - now, ids
+                self.unheard[source] = ids
             case ["ack", self._nonce, int(sent), list(ages)] if source in self._round_trips:
                 self._round_trips[source].append(min(max(0, now - sent), NEVER))
                 self._take_answers(source, sent, ages[:_MOST])

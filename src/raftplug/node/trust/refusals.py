@@ -8,6 +8,7 @@ from typing import Final
 
 from raftplug._base.ids import Id, group_number
 from raftplug.problems import LASTS_S, Problem
+from raftplug.wire.frames import NO_KEY, OTHER_KEY
 
 _logger = logging.getLogger("raftplug")
 _MOST_REASONS: Final = 100
@@ -55,6 +56,10 @@ class Refusals:
         now = self._now()
         self._late_until = {number: until for number, until in self._late_until.items() if now < until}
         self._late_until[group_number(group)] = now + _LATE_US
+
+    def refuses_key(self, now: int) -> bool:
+        """Whether a frame was refused in the last few seconds because of the key that signed it."""
+        return any(now < self._shown_until.get(reason, 0) for reason in (OTHER_KEY, NO_KEY))
 
     def problems(self, now: int) -> list[str]:
         """One line for each reason of the last few seconds."""

@@ -6,5 +6,6 @@ cluster_identity.py  to which cluster a frame belongs
 replacement.py       admits a new data directory, step by step
 live_quorum.py       refuses a change that leaves no quorum
 liveness.py          which members answer, for the two above
+acknowledgements.py  which voters keep up with the log, for the status
 backups.py           the time of the last backup, which is logged beside the members
 """

@@ -12,6 +12,7 @@ from raftplug._base.statuses import Status
 from raftplug.core.error_texts import no_state
 from raftplug.errors import ChangeRefused, InvalidArgument, NotLeader, Overloaded, WrongDirectory
 from raftplug.replica.environment import Context
+from raftplug.replica.members.acknowledgements import Acknowledgements
 from raftplug.replica.members.backups import Backups
 from raftplug.replica.members.live_quorum import LiveQuorum
 from raftplug.replica.members.liveness import Liveness
@@ -76,11 +77,13 @@ class Membership:
         differing: the members whose state is known to be wrong.
 
     Attributes:
+        acknowledgements: which members keep up with this leader.
         backups: the group's record of its last backup.
         waiting: the index of the first entry of each change, and its caller.
     """
 
     def __init__(self, context: Context, differing: Container[Id]) -> None:
+        self.acknowledgements = Acknowledgements(context)
         self._differing = differing
         self._standing = context.standing
         self.waiting: list[tuple[int, RemoteCaller]] = []

@@ -157,7 +157,7 @@ function showPlot(plot) {
 function showSummary(now) {
   const { needed, reachable } = now.quorum;
   const { obstacle } = now;
-  const spare = reachable - needed;
+  const spare = now.survives;
   const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failure";
   write($("#group"), now.cluster ? `${now.cluster} · ${now.group}` : now.group);
   write($("#headline"), obstacle ? (HEADLINES[obstacle.code] ?? "Writes have stopped") : `${now.leader.id} leads`);
