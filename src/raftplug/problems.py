@@ -62,6 +62,11 @@ CODES: Final = {
         "A round trip to a voter takes more than half the election timeout, so elections may fail.",
         "Raise election_timeout_ms on every node to ten round trips, or shorten the network path.",
     ),
+    "clock_differs": _Code(
+        "The wall clocks of two members differ by more than a second. Unless most voters agree, a wrong time may be "
+        "logged.",
+        "Synchronize the clocks of the hosts, for example with NTP. The nodes need no restart.",
+    ),
     "redis_unreachable": _Code(
         "There is no working connection to Redis.", "Check the Redis server; the nodes resume once they reach it."
     ),

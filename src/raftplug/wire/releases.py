@@ -2,7 +2,7 @@
 
 A node asks each new process of a peer in the body of a node heartbeat, until it answers.  A process of protocol 1
 ignores that body, so its silence identifies it.  A client repeats its own version once a second while it sends.
-The version may be followed by a note, a hint in plain data: see `probes` and `leader_news`.
+The version may be followed by a note, a hint in plain data: see `probes`, `clocks` and `leader_news`.
 """
 
 from __future__ import annotations

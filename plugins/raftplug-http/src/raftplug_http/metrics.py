@@ -68,6 +68,7 @@ METRICS: Final = {
     "reachable_peers": "Peers that the node hears directly.",
     "peer_state": "1 for the present `state` of each `peer`: alive, suspect or dead.",
     "peer_round_trip_seconds": "The minimum of the last three round trips, by `peer`.",
+    "peer_clock_offset_seconds": "How far the wall clock of a `peer` is ahead of the node's; negative if it is behind.",
     "redis_round_trip_seconds": "A recent round trip to the transport's server, by `server`.",
     "turn_seconds": "Duration of the iterations of the node's event loop.",
     "disk_seconds": "Duration of the data directory's transactions, mostly the disk's sync.",
@@ -161,6 +162,8 @@ class _Scrape(Collector):
                 self.add(group, "peer_state", peer["state"] == state, peer=str(peer["id"]), state=state)
             if peer["round_trip_us"] is not None:
                 self.add(group, "peer_round_trip_seconds", peer["round_trip_us"] / 1e6, peer=str(peer["id"]))
+        for id, ahead_us in measured.get("clocks", ()):
+            self.add(group, "peer_clock_offset_seconds", ahead_us / 1e6, peer=str(id))
         for server, seconds in measured["round_trips"].items():
             self.add(group, "redis_round_trip_seconds", seconds, server=server)
         for name in ("turn", "disk"):
