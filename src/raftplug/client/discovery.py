@@ -11,7 +11,8 @@ from itertools import permutations
 from typing import Any, Final
 
 from raftplug._base.ids import NO_CLUSTER, Id, listed
-from raftplug.identity.lineage import Ground, is_copy, prevails, restored_mark, split_ids
+from raftplug.identity.lineage import is_copy, restored_mark, split_ids
+from raftplug.identity.rivalry import REPLACEMENTS, prevails
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
@@ -20,7 +21,6 @@ _DEAD_MS: Final = 30_000
 """A cluster whose newest record is so much older than another cluster's does not run any more."""
 _RENEWED_MS: Final = 5_000
 """A node whose record is so much older than another node's has stopped renewing it."""
-_REPLACES: Final = (Ground.DESCENT, Ground.ORDER)
 
 _Cluster = tuple[bytes, bytes]  # `NodeRecord.names` and `NodeRecord.cluster_id`.
 
@@ -167,7 +167,7 @@ class Discovery:
         # A restored cluster has no id until its first election, but its records already name the one that it replaces.
         sides = {key: [*clusters[key].values()] for key in alive}
         pairs = [(a, b) for a, b in permutations(sides, 2) if a[1] and (b[1] or is_copy(sides[b], sides[a]))]
-        parents = {old for old, new in pairs if prevails(sides[new], sides[old]) in _REPLACES}
+        parents = {old for old, new in pairs if prevails(sides[new], sides[old]) in REPLACEMENTS}
         alive = [key for key in alive if key not in parents]
         # A node that knows no cluster id belongs to a founded cluster of its names, or holds no acknowledged data.
         alive = [key for key in alive if key[1]] or alive

@@ -3,46 +3,51 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from raftplug._base.ids import listed, names_digest
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.identity.facts import Arrival, Declared, Disk, Life, Observed, Place, Stage
-from raftplug.identity.lineage import Ground, Side, is_copy, is_outlived, is_replaced, is_sibling, prevails, seniority
+from raftplug.identity.lineage import Side, is_copy, is_outlived, is_replaced, is_sibling
 from raftplug.identity.observer import SKEW_MS
+from raftplug.identity.rivalry import REPLACEMENTS, Ground, prevails, seniority
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
 from raftplug.wire.description import other_name
-from raftplug.wire.directory_record import NodeRecord
+from raftplug.wire.directory_record import NodeRecord, Tenure
 
 _WATCH: Final = Wait("it waits to see which nodes are running", is_brief=True)
 ID_IN_USE: Final = "node {} is running with another data directory: stop it, or give this node another id"
 _COPY: Final = (
-    "node {} is running, and this data directory is a copy of its own, or another one with its id: to clone a "
-    "cluster, restore a backup with another Redis or prefix=; to run the node from this directory, stop the other "
-    "process, then start it once with take_over=True"
+    "node {} is running, and this data directory is a copy of its own, or another one with its id: to run the node "
+    "from this directory, stop the other process, then start it once with take_over=True"
 )
-_FORK: Final = "this data directory has worked under another prefix, and its cluster went on here: stop that one first"
+_FORK: Final = "this data directory has worked under another prefix while its cluster went on here, so one is a copy"
 _BARRED: Final = "this data directory has given way to another cluster under this prefix, and stays refused"
-_KEEP: Final = (
-    "Keep this data directory: it may hold the only copy of writes, or of whole groups. To serve them or back them "
-    "up, start this cluster's nodes with another prefix=. If this is the cluster that must serve here, start its "
-    "nodes once with take_over=True, and the other one stops; see 'Rival clusters' in the manual"
-)
-_SIBLINGS: Final = (
-    ". Both are copies of one cluster, from different backups or with different peers. If they should be one cluster, "
+_DISPLACES_TWIN: Final = (Ground.ORDER, Ground.NAME, Ground.SUCCESSION, Ground.ORIGINAL)
+_RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped"
+
+# A node that gives way is told one of these remedies.
+_TAKE_OVER: Final = "If this is the cluster that must serve here, start its nodes once with take_over=True"
+_JOIN: Final = "To join that cluster, move this data directory away and start the node on an empty one"
+_GO_BACK: Final = "Start the node with the prefix= and the URL that it had before"
+_RESTORE_ALIKE: Final = (
+    "Both are copies of one cluster, from different backups or with different peers: "
     "move the wrong directories away, and restore the same backup with the same peers on every host"
 )
-_RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped: start it"
+_KEEP: Final = (
+    "Keep this data directory: it may hold the only copy of writes, or of whole groups. Note that take_over=True "
+    "stops the other cluster, and gives up that one's writes; see 'Rival clusters' in the manual"
+)
 
 
 def decide(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
     """What a node does, at its start or while it runs."""
+    observed = _without_own_past(disk, observed)
     founded = [node for node in observed.nodes if node.cluster_id]
     if disk.stage is Stage.NEW:
         return _new(declared, observed, founded)
-    if disk.place is not None and (verdict := _copy(disk, observed)):
-        return verdict
-    if disk.place is not None and disk.stage is Stage.USED and (verdict := _newcomer(disk, declared, observed)):
+    if disk.place is not None and (verdict := _start(disk, declared, observed)):
         return verdict
     if disk.own.cluster_id:
         return _member(disk, declared, observed)
@@ -59,6 +64,27 @@ def decide(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
     else:
         verdict = None
     return verdict or (_founder(disk, declared, observed, here) if disk.founders else Restart())
+
+
+def _without_own_past(disk: Disk, observed: Observed) -> Observed:
+    """A directory's own earlier record is no rival, also if it names the cluster from before a recovery."""
+    nodes = {node: life for node, life in observed.nodes.items() if node.nonce not in disk.past}
+    return replace(observed, nodes=nodes)
+
+
+def _start(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
+    """The checks of an existing directory that are made only at its start."""
+    if verdict := _copy(disk, declared, observed):
+        return verdict
+    if disk.stage is not Stage.USED:
+        return None
+    fellows = [node for node in observed.nodes if node.cluster_id and node.names == disk.own.names]
+    fellows = [node for node in fellows if disk.own.cluster_id in (b"", node.cluster_id)]
+    if disk.away and (verdict := _fork(disk.away, declared, observed, fellows)):
+        return verdict
+    if declared.take_over:
+        return Restart(has_rivals=True)  # Even if none is seen: a refused start may have withdrawn a rival's record.
+    return _newcomer(disk, declared, observed, fellows)
 
 
 def _new(declared: Declared, observed: Observed, founded: Side) -> Verdict:
@@ -111,15 +137,14 @@ def _find(declared: Declared, observed: Observed, founded: Side) -> Verdict:
     return Wait(text) if declared.auto_join and not observed.other_key else Refuse(text, Unavailable)
 
 
-def _copy(disk: Disk, observed: Observed) -> Verdict | None:
+def _copy(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
     """Refuse a start beside another process with this id.  A restart in place waits for nothing."""
     twins = [node for node in observed.nodes if (node.names, node.id) == (disk.own.names, disk.own.id)]
     for theirs in _rivals(disk.own, observed) if disk.own.cluster_id else ():
-        if prevails([disk.own], theirs) in (Ground.ORDER, Ground.ORIGINAL):  # A recovered copy has this node's id.
+        # A recovered copy has this node's id.  If that rival must give way, it is no reason to refuse this node.
+        if declared.take_over or prevails([disk.own], theirs) in _DISPLACES_TWIN:
             twins = [node for node in twins if node not in theirs]
-    if disk.place is Place.SAME:  # Its lock proves that its own earlier processes have ended.
-        twins = [node for node in twins if node.nonce not in disk.past]
-    elif disk.place is Place.MOVED_IN_USE and not twins and observed.missing is Life.UNKNOWN:
+    if disk.place is Place.MOVED_IN_USE and not twins and observed.missing is Life.UNKNOWN:
         return _WATCH
     is_home = disk.place is Place.SAME and disk.arrival is Arrival.HOME and not (twins and is_copy([disk.own], twins))
     return _if_running(observed, twins, Refuse(_COPY.format(disk.own.id), lasts=not is_home))
@@ -153,17 +178,13 @@ def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
     unfounded = [node for node in observed.nodes if not node.cluster_id and is_copy([node], [own])]
     waits = disk.place is not None and bool(observed.having(Life.UNKNOWN, unfounded))  # It may serve already.
     fellows = [node for node in observed.nodes if node.cluster_id == own.cluster_id and node.id != own.id]
-    if is_replaced([own, *fellows], observed.recovered, observed.wall_ms):
-        return _give_way(_RECOVERED)
     for theirs in _rivals(own, observed):
         running, ground = observed.having(Life.RUNNING, theirs), prevails(theirs, [own, *fellows])
         if ground and (running or _is_proven(disk, observed, theirs, ground)):
             if declared.auto_join and disk.may_move and own.claim.is_empty and not _misnamed(declared, theirs):
                 return Join(theirs[0].names)
             text = f"the cluster of {_ids(theirs)} claims {_what(declared)}: {ground}"
-            if ground is Ground.DESCENT:
-                text += ". To join that cluster, move this data directory away and start the node on an empty one"
-            return _give_way(text + _sibling_hint(own, theirs), lasts=ground not in (Ground.DATA, Ground.GROWTH))
+            return _give_way(text, _remedy(own, theirs, ground), lasts=ground not in (Ground.DATA, Ground.GROWTH))
         if observed.having(Life.SILENT, theirs) == theirs:
             continue
         ours = [own, *observed.having(Life.RUNNING, fellows)]
@@ -172,9 +193,11 @@ def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
         elif prevails([own, *fellows], theirs) or (running and seniority(ours) < seniority(running)):
             has_rivals = True
         elif running and not observed.having(Life.UNKNOWN, fellows):
-            return _served(declared, running, disk.stage, is_copy([own], theirs), _sibling_hint(own, theirs))
+            return _served(declared, running, disk.stage, is_copy([own], theirs), _remedy(own, theirs))
         else:
             waits = True
+    if is_replaced([own, *fellows], observed.recovered, observed.wall_ms):
+        return _give_way(_RECOVERED, f"Start that node. {_JOIN}")
     return _WATCH if waits else Restart(has_rivals)
 
 
@@ -194,49 +217,61 @@ def _is_proven(disk: Disk, observed: Observed, theirs: Side, ground: Ground) -> 
     if ground is Ground.DESCENT:
         age_ms = observed.wall_ms - max(node.when_ms for node in theirs)
         return age_ms > -SKEW_MS and (age_ms < SKEW_MS or not observed.having(Life.UNKNOWN, theirs))
-    return disk.place is not None and ground is Ground.ORIGINAL and is_outlived([disk.own], theirs)
+    return disk.place is not None and ground in (Ground.NAME, Ground.ORIGINAL) and is_outlived([disk.own], theirs)
 
 
-def _newcomer(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
+def _fork(away: Tenure, declared: Declared, observed: Observed, fellows: Side) -> Verdict | None:
+    """Refuse a directory whose cluster has had a leader here and under another prefix at the same time.
+
+    Two quorums of the same directories would share a node.  So unless a node has come back from there, the directories
+    were copied, and their logs have diverged.  After a mere slip, the nodes that stayed behind have had no leader.
+    """
+    if any(node.tenure.arrived_ms > max(0, away.arrived_ms - SKEW_MS) for node in fellows):
+        return None
+    elected_ms = min(away.resumed_ms, away.led_ms)
+    stayed = [node for node in fellows if node.id not in observed.stalled]
+    led = [node for node in stayed if node.claim.is_led]
+    # A node that is left behind believes in its leader for a few seconds, and its clock may differ.
+    went_on = [node for node in stayed if node.tenure.led_ms > elected_ms + (0 if node in led else SKEW_MS)]
+    if (led or went_on) and observed.missing is Life.UNKNOWN:
+        return _WATCH
+    if observed.having(Life.RUNNING, led) or (went_on and not declared.take_over):
+        return _give_way(_FORK, _GO_BACK)
+    return None
+
+
+def _newcomer(disk: Disk, declared: Declared, observed: Observed, fellows: Side) -> Verdict | None:
     """Refuse a used directory that comes to a prefix that is not free, or was refused here."""
-    own = disk.own
-    fellows = [node for node in observed.nodes if node.cluster_id and node.names == own.names]
-    fellows = [node for node in fellows if own.cluster_id in (b"", node.cluster_id)]
     others = [node for node in observed.nodes if node.cluster_id and node not in fellows]
-    if disk.arrival is Arrival.RETURNED and all(node.tenure.origin != own.tenure.origin for node in fellows):
-        others += fellows  # They have stayed, so this is a copy whose log has diverged from theirs.
-        if verdict := _if_running(observed, fellows, _give_way(_FORK)):
-            return verdict
-    elif fellows and disk.arrival is not Arrival.HOME and not disk.is_barred:
-        return None
-    if declared.take_over:
-        return None
-    if others and disk.arrival is not Arrival.HOME:
+    if disk.arrival is Arrival.MOVED and others and (disk.is_barred or not fellows):
         text = f"a running or killed cluster, with node {_ids(others)}, already serves {_what(declared)}"
-        return _give_way(f"this data directory last ran under another prefix or Redis, and here {text}")
-    led = [node for node in fellows if node.claim.is_led and node.id != own.id]
+        return _give_way(f"this data directory last ran under another prefix or Redis, and here {text}", _GO_BACK)
+    led = [node for node in fellows if node.claim.is_led and node.id != disk.own.id]
     if disk.is_barred and not observed.having(Life.RUNNING, led):
-        return _WATCH if observed.having(Life.UNKNOWN, led) else _give_way(_BARRED)
+        return _WATCH if observed.having(Life.UNKNOWN, led) else _give_way(_BARRED, _TAKE_OVER)
     return None
 
 
 def _restored(disk: Disk, declared: Declared, observed: Observed, rivals: Side) -> Verdict | None:
     """A directory with entries, whose cluster has had no election yet."""
-    own, hint = disk.own, _sibling_hint(disk.own, rivals)
+    own, remedy = disk.own, _remedy(disk.own, rivals)
     if own.tenure.taken_ms > max((node.tenure.taken_ms for node in rivals), default=0):
         return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
     if outlived := [node for node in rivals if is_outlived([own], [node])]:
-        return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}{hint}")
+        return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}", remedy)
     running = observed.having(Life.RUNNING, rivals)
-    return _if_running(observed, rivals, _served(declared, running, disk.stage, bool(own.replaces), hint))
+    return _if_running(observed, rivals, _served(declared, running, disk.stage, bool(own.replaces), remedy))
 
 
-def _sibling_hint(own: NodeRecord, theirs: Side) -> str:
-    return _SIBLINGS if any(is_sibling(own, node) for node in theirs) else ""
+def _remedy(own: NodeRecord, theirs: Side, ground: Ground | None = None) -> str:
+    """What the operator of a node that gives way most likely needs."""
+    if any(is_sibling(own, node) for node in theirs):
+        return _RESTORE_ALIKE
+    return _JOIN if ground in REPLACEMENTS else _TAKE_OVER
 
 
-def _give_way(reason: str, lasts: bool = True) -> Refuse:
-    return Refuse(f"{reason}. {_KEEP}", lasts=lasts)
+def _give_way(reason: str, remedy: str, lasts: bool = True) -> Refuse:
+    return Refuse(f"{reason}. {remedy}. {_KEEP}", lasts=lasts)
 
 
 def _if_running(observed: Observed, nodes: Side, refusal: Refuse | None) -> Verdict | None:
@@ -252,10 +287,10 @@ def _misnamed(declared: Declared, members: Side) -> Refuse | None:
     return Refuse(other_name(next(iter(declared.groups)), names, declared.name))
 
 
-def _served(declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, hint: str = "") -> Refuse:
+def _served(declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, remedy: str = _TAKE_OVER) -> Refuse:
     text = f"a running cluster, with node {_ids(nodes)}, already serves {_what(declared)}"
     if stage is Stage.USED:
-        return _give_way(text + hint, lasts)
+        return _give_way(text, remedy, lasts)
     return Refuse(f"{text}: to join it, start with auto_join=True; to run a second cluster, use another prefix=")
 
 

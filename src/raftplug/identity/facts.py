@@ -8,12 +8,12 @@ from enum import Enum
 
 from raftplug._base.ids import Id, names_digest
 from raftplug.errors import InvalidArgument
-from raftplug.wire.directory_record import NodeRecord
+from raftplug.wire.directory_record import NodeRecord, Tenure
 
 Stage = Enum("Stage", "NEW BLANK USED")  # No directory yet; neither entries nor a cluster id; either of them.
 Place = Enum("Place", "SAME MOVED MOVED_IN_USE")  # See `storage.place`.
-# Whether it last ran under this prefix and server; RETURNED is from a prefix where it worked after a move.
-Arrival = Enum("Arrival", "HOME MOVED RETURNED")
+# HOME if it last ran under this prefix and server, or if nothing was written since it left.
+Arrival = Enum("Arrival", "HOME MOVED")
 Life = Enum("Life", "UNKNOWN RUNNING SILENT")  # Whether a record is renewed: it outlives a killed process.
 
 
@@ -24,10 +24,11 @@ class Disk:
     stage: Stage
     own: NodeRecord  # As the node announces itself.
     place: Place | None = None  # None once the node runs.
-    past: Collection[int] = ()  # The nonces of its earlier processes.
+    past: Collection[int] = ()  # The nonces of its earlier processes, if its lock proves that they have ended.
     founders: Collection[Id] = ()  # The first voters, while a group of a running node may still be founded.
     may_move: bool = False  # Whether the running node can start again with empty groups, at any address.
     arrival: Arrival = Arrival.HOME
+    away: Tenure | None = None  # Under the prefix that it comes from, if it was moved there and had a leader.
     is_barred: bool = False  # Whether a lasting refusal was its last verdict here.
 
 
@@ -70,6 +71,7 @@ class Observed:
     heard: Collection[Id] = ()  # The first voters whose frames arrive.
     founded: Collection[Id] = ()  # The nodes whose frames have a cluster id.
     wall_ms: int = 0  # The observer's clock.
+    stalled: Collection[Id] = ()  # The nodes that know no leader of one of the node's groups, but of another group.
 
     def having(self, life: Life, nodes: Iterable[NodeRecord]) -> list[NodeRecord]:
         return [node for node in nodes if self.nodes[node] is life]

@@ -30,6 +30,7 @@ class Observer:
         """Take in the directory as it is at `now`, µs.  A record that was renewed gets the times of `wall_ms`."""
         before, self._seen, self.carried = self._seen, {}, {}
         nodes, strangers, recovered = {}, "", b""
+        stalled: set[Id] = set()
         for record in directory:
             if not isinstance(record, dict) or not isinstance(record.get("groups"), list | tuple):
                 continue
@@ -40,6 +41,8 @@ class Observer:
             if not is_authentic(record, self._keys):
                 strangers = other_key(shared[0], self._keys)
                 continue
+            if node.claim.is_led and _lacks_leader(record, shared):
+                stalled.add(node.id)
             when_ms, at, life, skew = before.get(key := (node.names, node.id), (None, now, Life.UNKNOWN, 0))
             if node.nonce != self._nonce:  # The own record may take turns with that of a rival with this id.
                 if when_ms is not None and node.when_ms > when_ms:
@@ -55,10 +58,15 @@ class Observer:
         self.carried = {_aligned(node, skews, wall_ms): groups for node, groups in self.carried.items()}
         self._began = now if self._began is None else self._began
         missing = self._aged(Life.UNKNOWN, now - self._began, self._groups)
-        return Observed(nodes, missing, strangers, recovered, wall_ms=wall_ms)
+        return Observed(nodes, missing, strangers, recovered, wall_ms=wall_ms, stalled=stalled)
 
     def _aged(self, life: Life, age_us: int, groups: Collection[str]) -> Life:
         return life if age_us < self._interval_us(len(groups)) + LATE_US else Life.SILENT
+
+
+def _lacks_leader(record: dict[str, Any], groups: Iterable[str]) -> bool:
+    leaders = record.get("leader")
+    return isinstance(leaders, dict) and any(leaders.get(group, "") is None for group in groups)
 
 
 def _aligned(node: NodeRecord, skews: dict[bytes, int], wall_ms: int) -> NodeRecord:

@@ -41,7 +41,9 @@ from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.monitoring.health import DISK_FULL, Health
 from raftplug.node.monitoring.overview import Overview
 from raftplug.node.peers.balance import Balance
+from raftplug.node.registry.announcements import interval_us
 from raftplug.node.registry.registry import Declared
+from raftplug.node.start.lookout import Lookout
 from raftplug.node.trust.incarnations import incarnations_item
 from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.driver import Driver
@@ -162,6 +164,7 @@ class NodeLoop:
         self.registry = parts.make_registry(machines, declared)
         self._outcomes = parts.open_groups(machines, is_watched, self.registry)
         self.joining = parts.make_joining(declared.cluster, self.registry)
+        self._lookout = Lookout(cluster, self._turn, self.joining, self._announcements, self.announce)
         self._election_us = 1000 * settings.election_timeout_ms
         self._balance = Balance(self.id, settings, self.drivers, self.mark_ready)
         self._balance.begin(clock())
@@ -301,7 +304,8 @@ class NodeLoop:
             self._verify_at = NEVER
             self._executors.commit(self._storage.verify, lambda error: self.call(None, self._verified, error))
         peers_due = min(self._peers.check_at, self._peers.expires_at, self._succession.due())
-        return min(peers_due, self._announcements.due(len(self.drivers)), self._verify_at, self._offline_at)
+        look_at = self._lookout.run(now)
+        return min(peers_due, self._announcements.due(len(self.drivers)), self._verify_at, self._offline_at, look_at)
 
     def sleep(self) -> None:
         """Wait until there is something to do.  Only the thread that has the loop."""
@@ -391,6 +395,7 @@ class NodeLoop:
 
     def notice_pause(self, before: int, now: int) -> None:
         """Let no deadline of a state machine pass between two turns that are far apart: nobody could renew a lease."""
+        self._lookout.begin_turn(before, now)
         if (paused_us := now - before - self._election_us) > 0:
             for driver in self.drivers.values():
                 if driver.ticks is not None and driver.raft.role == LEADER and driver.idle_until() <= now:
@@ -428,6 +433,9 @@ class NodeLoop:
     def _notice_step(self, now: int) -> None:
         """If the wall clock was set, the groups that wait for it compute their deadlines again."""
         offset_us = 1000 * self._wall_ms() - now
+        if self._offset_us and offset_us - self._offset_us > interval_us(len(self.drivers)):
+            self._announcements.announce_at_once()
+            self._lookout.look(now)  # The host may have been suspended, which stops the monotonic clock.
         if abs(offset_us - self._offset_us) > _STEP_US:
             self._offset_us = offset_us
             for driver in self.drivers.values():
@@ -469,7 +477,9 @@ class NodeLoop:
         self._on_event("raftplug_peer_state", node=self.id, peer=id, state=state)
 
     def report_peer(self, id: Id, reachable: bool) -> None:
-        """Tell the hooks whether a peer is reachable."""
+        """A peer is lost, or is about to count as reachable again.  Tell the hooks."""
+        if reachable and 2 * len(self._peers.lost) > len(self._peers.heard):
+            self._lookout.look(self.now)  # This node was cut off from the majority.
         self._on_event("raftplug_peer", node=self.id, peer=id, reachable=reachable)
 
     def wake(self, id: Id) -> None:

@@ -370,6 +370,7 @@ class Node(forks.OfOneProcess):
             declared=self._declared,
         )
         loop.joining.declared, loop.joining.residence = self._founding.declared, self._residence
+        loop.joining.past = self._founding.past
         loop.joining.own()  # Marks the ends of the logs.
         if self._founding.declared.auto_join:
             loop.joining.automate()

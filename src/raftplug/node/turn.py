@@ -31,6 +31,7 @@ if not cython.compiled:
 
 _REPLY_BYTES: Final = 64  # The most that a reply has besides the result in it.
 _NAP_S: Final = 20e-6
+_HELD_BYTES: Final = 4 << 20  # Further frames are lost while the turns hold items back.
 
 
 @cython.final
@@ -53,6 +54,7 @@ class Turn:
         drivers: by the group's name.
         ready: the drivers to visit next, in order.  While a turn runs its jobs: those that it has not finished.
         to_self: group number, kind and body of the items that this node has sent to itself.
+        is_holding: whether received items and calls wait, while the node looks for rivals: see `Lookout`.
     """
 
     now: int = cython.declare(cython.longlong, visibility="readonly")
@@ -61,6 +63,9 @@ class Turn:
     drivers: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
     ready: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
     to_self: list[Any] = cython.declare(list, visibility="readonly")
+    is_holding: bool = cython.declare(cython.bint, visibility="public")
+    _held: list[Any]  # The arguments of `_deliver`.
+    _held_bytes: cython.longlong
     _node: "NodeLoop"
     _cluster: Cluster
     _clock: Callable[[], int]
@@ -105,6 +110,9 @@ class Turn:
         self.now = self.visited_at = self._arrived = self._timer_at = self._answered = 0
         self._gathering = Gathering()
         self._answered_all = self._knows_cluster = self._is_fast = False
+        self.is_holding = False
+        self._held = []
+        self._held_bytes = 0
 
     # ---------------------------------------------------------------- groups
 
@@ -175,8 +183,12 @@ class Turn:
         self.now = self._clock()  # After the input: leases and logged time must not be older than a request.
         if self.now >= self._timer_at:
             self._node.notice_pause(before, self.now)
+        if self._held and not self.is_holding:
+            self._deliver_held()
         for data in frames:
             self.receive(data)
+        if self.is_holding:
+            self._arrived = 0
         if self._gathering.due() <= self.now:
             self._deliver_gathered()
         self._is_fast = bool(self.ready) or self._arrived > 0
@@ -194,11 +206,32 @@ class Turn:
         sender: Process | None = self._admission.admit(data, self.now)
         if sender is None:
             return
+        if self.is_holding:
+            self._hold(sender, len(data))
+            return
         try:
             for number, kind, body in self._admission.items:
                 self._deliver(sender.source, sender.nonce, number, kind, body, sender.directory_id)
         except MalformedMessage as error:
             self._admission.refuse(str(error))
+
+    @cython.cfunc
+    def _hold(self, sender: Process, size: cython.longlong) -> None:
+        """Keep the items of the frame that was just admitted.  Dropping them would cost an election timeout."""
+        if self._held_bytes < _HELD_BYTES:
+            for number, kind, body in self._admission.items:
+                self._held.append((sender.source, sender.nonce, number, kind, body, sender.directory_id))
+            self._held_bytes += size if self._admission.items else 0
+
+    @cython.cfunc
+    def _deliver_held(self) -> None:
+        held, self._held = self._held, []
+        self._held_bytes = 0
+        for source, nonce, number, kind, body, directory_id in held:
+            try:
+                self._deliver(source, nonce, number, kind, body, directory_id)
+            except MalformedMessage as error:
+                self._admission.refuse(str(error))
 
     @cython.cfunc
     def _deliver(self, source: Id, nonce: Any, number: Any, kind: Any, body: bytes, directory_id: bytes) -> None:
@@ -412,7 +445,7 @@ class Turn:
     @cython.ccall
     def due(self) -> cython.longlong:
         """When the next turn is due if nothing arrives: microseconds of the clock; 0 is at once."""
-        if len(self.calls) or self.to_self or self.ready:
+        if self.to_self or self.ready or (not self.is_holding and (len(self.calls) or self._held)):
             return 0
         return min(self._agenda.due_at, self._timer_at, self._commit.retry_at, self._gathering.due())
 

@@ -16,10 +16,11 @@ from raftplug.wire.cluster_key import Key, is_signed
 from raftplug.wire.description import texts_in
 
 _PURPOSE: Final = b"raftplug record"
+MOST_OUTAGES: Final = 4
 
 
 class Claim(NamedTuple):
-    """What a node says of itself, for `identity.lineage`.  Releases up to 0.3.0 say nothing."""
+    """What a node says of itself, for `identity.rivalry`.  Releases up to 0.3.0 say nothing."""
 
     is_led: bool = False  # One of its groups has a leader.
     since_ms: int = 0  # That of its `Tenure`; in 0.4.0, when its process started.
@@ -34,20 +35,50 @@ class Tenure(NamedTuple):
 
     since_ms: int = 0  # When it first ran here.
     led_ms: int = 0  # When one of its groups last had a leader.
-    written_ms: int = 0  # When it last stored a write.
+    written_ms: int = 0  # When a write was last committed; up to 0.5.0, when one was stored.
     paused_ms: int = 0  # When its last outage began …
     resumed_ms: int = 0  # … and ended.
     taken_ms: int = 0  # When it last started with `take_over`.
     origin: str = ""  # A digest of the prefix at which it ran before, if it was moved.
     name: str = ""  # The cluster's name when it first ran here.
+    arrived_ms: int = 0  # When it last came here from another prefix or server.
+    outages: tuple[tuple[int, int], ...] | None = None  # Start and end of some earlier ones; None up to 0.5.0.
+
+    def had_leader(self, at_ms: int) -> bool:
+        """Whether it has had a leader after a time that lies in none of its known outages."""
+        outages = [(self.paused_ms, self.resumed_ms), *(self.outages or ())]
+        return self.led_ms > at_ms and not any(start < at_ms < end for start, end in outages)
+
+    def shifted(self, skew_ms: int) -> Tenure:
+        """The tenure by a clock that is so much ahead."""
+        times = {name: at + skew_ms for name, at in self._asdict().items() if name.endswith("_ms") and at}
+        outages = self.outages and tuple((start + skew_ms, end + skew_ms) for start, end in self.outages)
+        return self._replace(**times, outages=outages)
+
+    def plain(self) -> list[Any]:
+        """The input of `read_tenure`."""
+        return [*self[:-1], [list(outage) for outage in self.outages or ()]]
 
 
 def read_tenure(fields: Any) -> Tenure | None:
     """Parse a `Tenure`, which later releases may extend; None if it is invalid."""
     match fields:
-        case [int(), int(), int(), int(), int(), int(), str(), str(), *_]:
-            return Tenure._make(fields[: len(Tenure._fields)])
-    return None
+        case [int(), int(), int(), int(), int(), int(), str(), str(), *more]:
+            tenure = Tenure(*fields[:8])
+        case _:
+            return None
+    match more:
+        case [int(arrived_ms), [*outages], *_] if all(map(_is_outage, outages)):
+            kept = tuple((start, end) for start, end in outages[:MOST_OUTAGES])
+            return tenure._replace(arrived_ms=arrived_ms, outages=kept)
+    return tenure._replace(arrived_ms=tenure.since_ms if tenure.origin else 0)  # Of 0.5.0.
+
+
+def _is_outage(plain: object) -> bool:
+    match plain:
+        case [int(), int()]:
+            return True
+    return False
 
 
 class NodeRecord(NamedTuple):
@@ -81,8 +112,7 @@ class NodeRecord(NamedTuple):
 
     def shifted(self, skew_ms: int) -> NodeRecord:
         """The record for a reader whose clock is so much ahead of the node's."""
-        times = {name: at + skew_ms for name, at in self.tenure._asdict().items() if name.endswith("_ms") and at}
-        return self._replace(when_ms=self.when_ms + skew_ms, tenure=self.tenure._replace(**times), skew_ms=skew_ms)
+        return self._replace(when_ms=self.when_ms + skew_ms, tenure=self.tenure.shifted(skew_ms), skew_ms=skew_ms)
 
 
 def read_record(record: Any, group: str) -> NodeRecord | None:

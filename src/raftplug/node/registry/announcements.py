@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from raftplug._base.ids import Id
@@ -37,6 +38,7 @@ class Announcements:
 
     Attributes:
         has_news: whether the last record is out of date.
+        announced_at: when the last record was made, µs; long ago if the next one is due at once.
     """
 
     def __init__(
@@ -56,18 +58,19 @@ class Announcements:
         self._core = core
         self._keys = keys
         self._wall_ms = wall_ms
-        self._announced_at = -_EVERY_MANY_US
+        self.announced_at = -_EVERY_MANY_US
+        self._recent: deque[tuple[int, int]] = deque(maxlen=32)  # When records were made, and the wall time in each.
         self._problems: set[str] = set()  # Those that the log names.
 
     def announce_at_once(self) -> None:
         """Make the next record due."""
-        self.has_news, self._announced_at = True, -_EVERY_MANY_US
+        self.has_news, self.announced_at = True, -_EVERY_MANY_US
 
     def due(self, groups: int) -> int:
         """When the next record is due, µs, of a node that carries so many groups."""
         if groups > _FEW_GROUPS:
-            return self._announced_at + _EVERY_MANY_US
-        return self._announced_at + (_NEWS_US if self.has_news else _EVERY_US)
+            return self.announced_at + _EVERY_MANY_US
+        return self.announced_at + (_NEWS_US if self.has_news else _EVERY_US)
 
     def announce(self, leaders: Mapping[str, Id | None], now: int, without: Collection[str], own: NodeRecord) -> None:
         """Announce the node `own` at `now`, µs: its groups with their leaders, `without` some."""
@@ -75,14 +78,14 @@ class Announcements:
             leaders = {group: leader for group, leader in leaders.items() if group not in without}
         if self.has_news:
             self._cluster.register_leader(next(iter(leaders.values()), None))
-        self._announced_at, self.has_news, self._is_moved = now, False, bool(own.tenure.origin)
+        self.announced_at, self.has_news, self._is_moved = now, False, bool(own.tenure.origin)
         record = {
             "id": self._sender.source,
             "cluster": own.names.hex(),
             "founded": own.cluster_id.hex() or None,
             "replaces": own.replaces.hex(),
             "claim": [*own.claim[:-1], *own.claim.removed],
-            "tenure": list(own.tenure),
+            "tenure": own.tenure.plain(),
             "groups": list(leaders),
             "leader": dict(leaders) if len(leaders) <= _FEW_GROUPS else {},
             "core": self._core,
@@ -96,8 +99,14 @@ class Announcements:
         if (address := self._cluster.own_address()) is not None:
             record["address"] = address
         self._record = sign_record(record, self._keys)
+        self._recent.append((now, record["at"]))
         self._cluster.announce(self._record)
         self._log_problems()
+
+    def is_listed(self, directory: Iterable[Any], since: int) -> bool:
+        """Whether the directory has a record that this process made at `since`, µs, or later."""
+        own = [(self._sender.nonce, wall_ms) for made_at, wall_ms in self._recent if made_at >= since]
+        return any(isinstance(record, dict) and (record.get("nonce"), record.get("at")) in own for record in directory)
 
     def leave(self) -> None:
         """Leave word of the clusters that this one replaces.  A transport withdraws only its last record."""

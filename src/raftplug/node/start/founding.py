@@ -61,6 +61,7 @@ class Founding:
     connect: Callable[[Id, bytes], Cluster]  # Opens a transport under an id and a digest of names.
     verdict: Restart | Found | Join = Restart()  # noqa: RUF009
     blind_s: float = 0.0  # How long a rival with this node's id may run unseen, since its own record hides that one's.
+    past: Collection[int] = ()  # See `Disk`.
 
     def __post_init__(self) -> None:
         warn_of_case(self.declared)
@@ -87,7 +88,7 @@ class Founding:
         id = storage.identity.cluster_id
         stage = Stage.USED if id != NO_CLUSTER or any(map(storage.has_entries, storage.groups())) else Stage.BLANK
         takes_over = self.declared.take_over and stage is Stage.USED
-        residence.load(id, self.declared.name, takes_over)
+        residence.load(id, self.declared.name, takes_over, is_copy=bool(storage.identity.replaced))
         if not isinstance(self.verdict, Restart):
             return
         claim = Claim(peers=self.declared.peers_digest())
@@ -96,15 +97,18 @@ class Founding:
         place = Place.SAME
         if path is not None and not is_in_place(path):
             place = Place.MOVED_IN_USE if was_in_use(path) else Place.MOVED
-        disk = Disk(stage, own, place, storage.identity.past, arrival=residence.arrival, is_barred=residence.is_barred)
+        self.past = storage.identity.past if place is Place.SAME else ()
+        disk = Disk(
+            stage, own, place, self.past, arrival=residence.arrival, away=residence.away, is_barred=residence.is_barred
+        )
         try:
             self.verdict, nodes = self._decide(disk, lambda: residence.bar(id))
-            if takes_over:  # The refused start before it may have withdrawn the record of a rival with this id.
-                self.verdict = Restart(has_rivals=True)
+            if takes_over:
+                residence.outbid(nodes)
             if takes_over or any(node.id == own.id and node.cluster_id != own.cluster_id for node in nodes):
                 self.blind_s = (interval_us(len(self.declared.groups)) + LATE_US) / 1e6
         except TransportError:  # For a plain restart, opening the node's own transport tells whether it matters.
-            if disk.is_barred or disk.arrival is not Arrival.HOME:
+            if disk.is_barred or disk.away or disk.arrival is not Arrival.HOME:
                 raise
 
     def _decide(

@@ -79,6 +79,7 @@ class Joining:
     obstacle: Callable[[str], str | None]  # Why a group is not founded yet.
     may_move: bool = False  # Whether the owner handles `ClusterFound`.
     renewable: Container[str] = ()  # The groups that then get a new state machine.
+    past: Collection[int] = ()  # See `Disk`.
 
     def __post_init__(self) -> None:
         storage, drivers = self.storage, self.drivers
@@ -159,7 +160,7 @@ class Joining:
         verdict, self._is_read_due = self.read(now), False
         if isinstance(verdict, Join) and not self._give_up_founding() and is_between_commits:
             raise ClusterFound(verdict.names)
-        if self.declared.auto_join and not self._is_watching():
+        if self.declared.auto_join and not self.is_watching():
             for node in self._recorded if self.identity.id is None else ():
                 self.greet(node.id)
             for group in list(islice(self._applications, _AT_ONCE)):
@@ -167,7 +168,8 @@ class Joining:
                 self._ask(self.drivers[group], application, now)
         self._log(now)
 
-    def _is_watching(self) -> bool:
+    def is_watching(self) -> bool:
+        """Whether the verdict depends on the next records of other nodes."""
         return isinstance(self._verdict, Wait) and self._verdict.is_brief
 
     def _frames(self) -> tuple[list[Id], list[Id]]:
@@ -179,7 +181,7 @@ class Joining:
         as_new = (_is_as_new(each, each.group in self.renewable) for each in drivers)
         may_move = self.may_move and self._is_empty and (stage is Stage.BLANK or all(as_new))
         self._observed = replace(self._observed, heard=heard, founded=founded)
-        disk = Disk(stage, own, founders=self._founders, may_move=may_move)
+        disk = Disk(stage, own, past=self.past, founders=self._founders, may_move=may_move)
         # Only `auto_join` requires this method of a storage: without it, a founder with `join` stays a founder.
         can_forget = type(self.storage).forget_founders is not Storage.forget_founders
         declared = self.declared if can_forget else replace(self.declared, join=False)
@@ -208,7 +210,7 @@ class Joining:
             return False
         if isinstance(self._verdict, Found) or not self._is_founder(driver):
             return True
-        if self._is_watching():
+        if self.is_watching():
             return False
         if kind in (PRE_VOTE, VOTE):  # All but what helps to elect an empty log, outside any founded cluster.
             return bool(driver.core.Message.decode(body).index) or source in self._observed.founded

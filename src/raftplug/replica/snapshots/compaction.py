@@ -106,13 +106,23 @@ class Compaction:
         self._doubted_index = -1  # A snapshot as large as the one there does not fit.
         self._tell_until = 0  # Until then, the next client that asks learns that its snapshot did not fit.
         self._empty_index = 0  # The snapshot there covers no transition.
-        self._looked = self._writes = 0  # The end of the log at the last `count_writes`, and its result.
+        self._writes = 0  # The last result of `count_writes` …
+        self._looked = self._raft.log.last_index  # … and up to where it has looked.
+        self._first_term = self._raft.term + 1  # Entries of earlier terms were written before that call.
 
     def count_writes(self) -> int:
-        """A number that grows if the log has got a transition since the last call, also one that is compacted."""
-        log = self._raft.log
-        at, self._looked = max(self._looked, log.base_index), log.last_index
-        self._writes += at < log.last_index and any(log.find(kind, at + 1) for kind in (TRANSITION, SESSION_TRANSITION))
+        """Return a number that grows if a new transition was committed since the last call, also a compacted one.
+
+        A transition that is only stored was never acknowledged.  Nor does it count if the replica catches up on one
+        from before an outage.
+        """
+        raft, log = self._raft, self._raft.log
+        committed = range(max(self._looked, log.base_index) + 1, min(raft.commit, log.last_index) + 1)
+        new = committed[bisect_left(committed, min(self._first_term, raft.term), key=log.term_at) :]
+        if new and any(log.find(kind, new.start) in new for kind in (TRANSITION, SESSION_TRANSITION)):
+            self._writes += 1
+        self._looked = min(max(self._looked, raft.commit), log.last_index)
+        self._first_term = raft.term + 1 if raft.leader is None else raft.term
         return self._writes
 
     def is_empty(self) -> bool:
