@@ -40,6 +40,7 @@ from raftplug.node.assembly import Parts
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.monitoring.health import DISK_FULL, Health
 from raftplug.node.monitoring.overview import Overview
+from raftplug.node.monitoring.refused_keys import RefusedKeys
 from raftplug.node.peers.balance import Balance
 from raftplug.node.registry.announcements import interval_us
 from raftplug.node.registry.registry import Declared
@@ -169,6 +170,7 @@ class NodeLoop:
         self._balance = Balance(self.id, settings, self.drivers, self.mark_ready)
         self._balance.begin(clock())
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
+        self._refused_keys = RefusedKeys(self.refusals, self.releases.send_note, self._election_us)
         self.overview = Overview(
             drivers=self.drivers,
             machines=self.machine_names,
@@ -328,6 +330,7 @@ class NodeLoop:
     def visit_due(self, now: int) -> None:
         """Have this turn visit the groups whose deadline has come."""
         for name in self._agenda.take(now, self._deadline_of):
+            self.drivers[name].membership.acknowledgements.observe(now)
             if self._may_visit(self.drivers[name], now):
                 self._turn.visit_soon(self.drivers[name])
 
@@ -416,6 +419,7 @@ class NodeLoop:
         self._find_lost(now)
         self._notice_step(now)
         self.lanes.tick()
+        self._refused_keys.tell(self._peers.lost, now)
         self.health.tick(now, self._peers.heard, self.releases.send_note)
         if self._cluster_identity.id is None:
             self.health.tell_joining(self.drivers.values(), now, self._peers.heard, self.releases.send_note)
@@ -470,6 +474,7 @@ class NodeLoop:
             self._succession.receive(note, self.now)
             self.registry.receive(source, note)
             self.health.receive(source, note, self.now)
+            self._refused_keys.receive(source, note, self.now)
         self._rest.receive(source, note, self.now)
 
     def report_state(self, id: Id, state: str) -> None:
@@ -600,6 +605,8 @@ class NodeLoop:
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
         own |= {"peer_states": self._probes.plain(), "disks": self.health.disks(self.id, now)}
         own |= {"address": self.cluster.own_address(), **self.health.fields(), **self.health.joining(now)}
+        own["unheard"] = self._probes.unheard
+        own["key_refused_by"] = self._refused_keys.refusing(now)
         problems += self.health.problems(now)
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
