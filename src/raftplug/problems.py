@@ -121,6 +121,10 @@ CODES: Final = {
         "The disk of the data directory has less than min_free_disk_bytes free, and less than a tenth of its size.",
         "Enlarge the disk, or free space outside the data directory.",
     ),
+    "disk_slow": _Code(
+        "The disk's syncs keep taking over 100 ms. The node hands its groups over if a quorum is clearly faster.",
+        "Check the volume's load and limits, and the kernel's log, or move the data directory to a faster disk.",
+    ),
     "disk_stuck": _Code(
         "The disk has not answered for eight election timeouts, so the node acknowledges nothing.",
         "Check the volume and the kernel's log. If the disk does not recover, and the others have a quorum, stop "
