@@ -95,6 +95,7 @@ nav:
       - internals/failure-detection.md
       - internals/protocol.md
       - internals/formats.md
+      - internals/rivals.md
       - internals/departures.md
       - internals/features.md
   - Contributing: CONTRIBUTING.md

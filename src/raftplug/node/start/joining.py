@@ -91,6 +91,7 @@ class Joining:
         self._founders = {id for driver in self._screened.values() for id in driver.raft.configuration.voters}
         self._is_empty = not any(storage.has_entries(group) for group in storage.groups() if group not in drivers)
         self._is_read_due = False
+        self.has_directory = False  # Whether the transport has ever listed a record.
         self._logged: set[str] = set()
         self._log_at = 0
         for driver in self._screened.values():
@@ -133,7 +134,10 @@ class Joining:
 
     def read(self, now: int) -> Verdict:
         """Read the directory, and again at the next heartbeat, when the transport has fetched it.  Raises a refusal."""
-        self._is_read_due, self._observed = True, self._observer.read(self.cluster.directory(), now, self.wall_ms())
+        records = self.cluster.directory()
+        self.has_directory = self.has_directory or bool(records)
+        self._is_read_due = True
+        self._observed = self._observer.read(records, now, self.wall_ms())
         here = [node for node in self._observed.nodes if node.cluster_id and node.names == self.identity.names]
         self._recorded = [node for node in here if node.id != self._id]
         for node in self._recorded:

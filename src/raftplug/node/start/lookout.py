@@ -101,6 +101,8 @@ class Lookout:
         records = self._cluster.directory()
         if not (self._cluster.directory_is_complete() or (records and passed_us >= _PARTIAL_US)):
             return False
-        if self._phase is Phase.STARTING or not records:  # A new transport has no cache; some have no directory.
+        if self._phase is Phase.STARTING:
+            return True  # A new transport has nothing stale in its cache.
+        if not (records or self._joining.has_directory):
             return True
         return self._announcements.is_listed(records, self._fresh_from)

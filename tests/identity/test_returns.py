@@ -1,0 +1,199 @@
+"""Nodes that return after an outage or a slip do not stop the cluster that should serve."""
+
+import contextlib
+from unittest import mock
+
+import pytest
+
+from raftplug.client.restore import restore
+from raftplug.errors import WrongDirectory
+from raftplug.node.start.recovery import recover
+from raftplug.transport.memory import MemoryCluster
+from support.deployment import IDS, Deployment
+
+OLD = ("n2", "n3")
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Deployment(tmp_path) as deployment:
+        write(deployment.start(), "n1", "before")
+        deployment.sleep(4)
+        yield deployment
+
+
+def write(site, id, item):
+    site.nodes[id].propose(item, timeout=30).result()
+
+
+def items(site, id):
+    assert site.nodes[id].failure is None
+    return site.nodes[id].read(None, timeout=30)
+
+
+def stopped(site, *ids):
+    return all(isinstance(site.nodes[id].failure, WrongDirectory) for id in ids)
+
+
+@contextlib.contextmanager
+def cached_directories(site):
+    """As over a network: `directory` answers with what an earlier call has fetched, and a cut node fetches nothing."""
+    directory, announce, fetched = MemoryCluster.directory, MemoryCluster.announce, {}
+
+    def cached(cluster):
+        if str(cluster._id).startswith("~"):
+            return directory(cluster)
+        known, coming, due = fetched.get(cluster, ([], [], 0))
+        if cluster._id not in site.cut and site.clock.monotonic() >= due:
+            known, coming, due = fetched[cluster] = coming, directory(cluster), site.clock.monotonic() + 0.5
+        return known
+
+    def announce_unless_cut(cluster, record):
+        if cluster._id not in site.cut:
+            announce(cluster, record)
+
+    with mock.patch.multiple(MemoryCluster, directory=cached, announce=announce_unless_cut):
+        yield
+
+
+def recover_n1(site, **options):
+    site.stop("n1")
+    site.sleep(1)
+    recover(site.root / "n1", "n1")
+    write(site.start("n1", **options), "n1", "recovered")
+
+
+# -- a node looks before it acts ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("take_over", [False, True])
+def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site, take_over):
+    with cached_directories(site):
+        site.sleep(4)
+        site.cut.update(OLD)
+        site.sleep(5)
+        recover_n1(site, take_over=take_over)
+        site.sleep(4)
+        futures = [site.nodes[id].propose("stray", timeout=20) for id in OLD]
+        site.cut.clear()
+        site.until(lambda: stopped(site, *OLD))
+        assert all(future.exception() for future in futures)
+        assert items(site, "n1") == ["before", "recovered"]
+
+
+def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_path):
+    with Deployment(tmp_path, peers=["n1"]) as site:
+        write(site.start("n1"), "n1", "before")
+        site.client().backup(tmp_path / "backup")
+        site.sleep(4)
+        old = site.nodes["n1"]
+        with mock.patch.object(type(old._loop), "turn", autospec=True) as turn:
+            turn.side_effect = lambda loop: site.sleep(0.1) if loop is old._loop else loop._turn.run()
+            site.sleep(5)
+            restore(tmp_path / "backup", tmp_path / "c1", id="c1", peers=["c1"])
+            write(site.start("c1", peers=["c1"]), "c1", "restored")
+            future = old.propose("stray", timeout=20)
+        assert future.exception() and site.until(lambda: stopped(site, "n1"))
+
+
+@pytest.mark.parametrize(("is_complete", "seconds"), [(True, 2.5), (False, 7)], ids=["none", "unreadable"])
+def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
+    with mock.patch.multiple(MemoryCluster, directory=lambda _: [], directory_is_complete=lambda _: is_complete):
+        site.stop()
+        write(site.start(), "n1", "started")
+        site.cut.update(IDS)
+        site.sleep(5)
+        site.cut.clear()
+        site.nodes["n1"].propose("after", timeout=seconds).result()
+
+
+def test_a_failover_does_not_wait_for_the_directory(site):
+    leader = site.nodes["n1"].status("a")["leader"]
+    with mock.patch.object(MemoryCluster, "directory_is_complete", return_value=False):
+        site.kill(leader)
+        next(iter(site.nodes.values())).propose("after", timeout=2.5).result()
+
+
+# -- only serving counts -----------------------------------------------------------------------------------------------
+
+
+def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
+    leader = site.nodes[site.nodes["n1"].status("a")["leader"]]
+    written_ms = leader._residence.tenure.written_ms
+    site.cut.update(IDS)
+    assert leader.propose("stray", timeout=5).exception()
+    assert leader._residence.tenure.written_ms == written_ms > 0
+
+
+def test_catching_up_on_old_writes_does_not_count(site):
+    site.stop("n3")
+    write(site, "n1", "missed")
+    site.stop()
+    site.sleep(1)
+    recover(site.root / "n1", "n1")
+    assert items(site.start(*OLD), "n3") == ["before", "missed"]
+    site.sleep(4)
+    assert items(site.start("n1"), "n1") == ["before", "missed"] and stopped(site, *OLD)
+
+
+# -- a successor keeps its place ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [0, 6])
+def test_a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down(site, restarts):
+    site.stop(*OLD)
+    recover_n1(site)
+    site.sleep(30)
+    site.stop()
+    site.hub.records.clear()
+    write(site.start(*OLD), "n2", "stray")
+    for _ in range(restarts):
+        site.sleep(1)
+        site.stop()
+        items(site.start(*OLD), "n2")
+    site.sleep(4)
+    assert items(site.start("n1"), "n1") == ["before", "recovered"] and stopped(site, *OLD)
+
+
+# -- a slip can be taken back ------------------------------------------------------------------------------------------
+
+
+def slip(site, ids, *prefixes):
+    for prefix in prefixes:
+        for id in ids:
+            site.restart(id, **site.elsewhere(prefix))
+        site.sleep(5)
+
+
+@pytest.mark.parametrize("ids", [IDS[:1], IDS[:2], IDS], ids=len)
+@pytest.mark.parametrize("prefixes", [["wrong"], ["wrong", "worse"]], ids=["once", "twice"])
+def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):
+    slip(site, ids, *prefixes)
+    for id in reversed(ids):
+        site.restart(id)
+        site.sleep(2)
+    assert [items(site, id) for id in IDS] == [["before"]] * 3
+
+
+def test_a_wrong_prefix_can_be_taken_back_beside_the_records_of_killed_nodes(site):
+    for id in IDS:
+        site.kill(id)
+    slip(site, IDS, "wrong")
+    site.stop()
+    assert items(site.start(), "n1") == ["before"]
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+def test_a_slip_does_not_cost_a_recovered_cluster_its_place(site, has_served):
+    for id in IDS:
+        site.kill(id)
+    site.sleep(1)
+    recover(site.root / "n1", "n1")
+    if has_served:
+        write(site.start("n1"), "n1", "recovered")
+    slip(site, ["n1"], "wrong")
+    site.restart("n1")
+    site.sleep(1)
+    with pytest.raises(WrongDirectory, match="recovered or restored"):
+        site.start("n2")
+    assert items(site, "n1") == ["before"] + ["recovered"] * has_served
