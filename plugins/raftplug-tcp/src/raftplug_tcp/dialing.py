@@ -29,12 +29,14 @@ class Dial:
     pause: float = 0.0
     is_up: bool = False
     failure: str = ""
+    has_failed: bool = False  # In the present search.
     is_rejected: bool = False
     reached: Identity | None = None  # The last process there, until it is reported gone.
 
     def fail(self, reason: str, is_rejected: bool, now: float) -> None:
         """Plan the next attempt: at once after a connection that had lasted, then with exponential backoff."""
         self.is_up, self.failure, self.is_rejected = False, reason, is_rejected
+        self.has_failed = True
         self.due = now + (_LONGEST_PAUSE_S if is_rejected else self.pause) * random.uniform(0.5, 1)
         self.pause = min(max(2 * self.pause, _FIRST_PAUSE_S), _LONGEST_PAUSE_S)
 
@@ -82,10 +84,16 @@ class Dialing:
             if dial.due < math.inf:
                 dial.due = 0.0
 
+    def search_again(self) -> None:
+        """Try every address without a connection again, at once."""
+        for dial in self._dials.values():
+            dial.has_failed = False
+        self.hurry()
+
     def has_tried_all(self) -> bool:
         """Whether every address has answered or failed."""
         is_resolved = all(host.dials or host.failure for host in self._hosts.values())
-        return is_resolved and all(dial.is_up or dial.failure for dial in self._dials.values())
+        return is_resolved and all(dial.is_up or dial.has_failed for dial in self._dials.values())
 
     def failures(self) -> list[str]:
         """Each address without a connection, and the reason."""

@@ -335,6 +335,12 @@ class Tcp(Sockets):
                 raise Rejected("the node has too many clients: raise its limit of open files")
             del self._unproven[link]
             self._note(link, "proof", *link.handshake.proofs(self._secrets))
+        if self._has_searched and not (self._own.is_client or peer.is_client or peer.id in self._proven):
+            # The network may have been down, and nodes that are still unconnected may have newer records.
+            self._has_searched = False
+            self._search_until = math.inf
+            self._dialing.search_again()
+            self._tend_soon()
         link.is_proven = True
         self._proven.setdefault(peer.id, []).append(link)
         self._tell(link)
