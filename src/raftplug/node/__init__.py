@@ -6,6 +6,7 @@ turn.py          one turn: receive, visit, commit, apply
 deadlines.py     which group is due
 gathering.py     requests that share a round of replication
 group_commit.py  one transaction for all groups
+disk_speed.py    whether the disk is slow
 machines.py      creates and closes the state machines; offline.py tells them that clients cannot reach the node
 services.py      the servers of plugins
 shutdown.py      the snapshots of a clean stop

@@ -43,6 +43,7 @@ class GroupCommit:
         postponed: replicas that were visited while they could not write; visit them after the commit.
         includes_incarnations: whether the commit writes these, too.
         executor_here: as given while commits are fast, else None.
+        slow_bytes: the bytes of entries and snapshots in all commits that were not fast, which may explain their time.
         was_full: whether the last attempt found the disk full.
         retry_at: when to call `collect` again if nothing else happens, µs; NEVER while no commit waits for space.
     """
@@ -53,6 +54,7 @@ class GroupCommit:
     includes_incarnations: bool = cython.declare(cython.bint, visibility="readonly")
     durations: Durations = cython.declare(Durations, visibility="readonly")
     executor_here: Executor | None = cython.declare(object, visibility="readonly")
+    slow_bytes: int = cython.declare(cython.longlong, visibility="readonly")
     was_full: bool = cython.declare(cython.bint, visibility="readonly")
     retry_at: int = cython.declare(cython.longlong, visibility="readonly")
     _storage: Storage
@@ -80,6 +82,7 @@ class GroupCommit:
         self.postponed = {}
         self.includes_incarnations = self.was_full = False
         self.durations = durations
+        self.slow_bytes = 0
         self._storage = storage
         self._incarnations = incarnations
         self._clock = clock
@@ -156,4 +159,12 @@ class GroupCommit:
         self._storage.commit(writes, heard)
         ended: cython.longlong = self._clock()
         self.executor_here = self._executor_here if ended - began <= FAST_US else None
+        if ended - began > FAST_US:
+            self._count_bytes(writes)
         self.durations.add(ended - began)
+
+    def _count_bytes(self, writes: list[Write]) -> None:
+        for write in writes:
+            self.slow_bytes += len(write.block)
+            for piece in write.pieces:
+                self.slow_bytes += len(piece.data)

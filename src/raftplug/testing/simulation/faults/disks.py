@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from raftplug.core import Configuration
 from raftplug.errors import StorageFailed
+from raftplug.node.disk_speed import SLOW_US
 from raftplug.testing.simulation.disk import SimulatedRows, current_pieces, fetched_pieces, flipped
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS
@@ -16,12 +17,19 @@ from raftplug.testing.simulation.process import NodeProcess
 class DiskFaults(Kind):
     """Faults of a disk that its node continues to use."""
 
+    _slow_leader_until = 0
+
     def do_slow_disk(self) -> None:
         node = self.world.some_node()
-        if node is not None:
+        if node is not None and self.world.now >= self._slow_leader_until:
             self.world.fault("slow_disk", node.id)
             node.disk_us = self.random.choice((20, 200, 1_500)) * MS
-            self.world.after(self.for_a_while(), setattr, node, "disk_us", 300)
+            lasts_us = self.for_a_while()
+            if node is self.world.leading() and node.disk_us > SLOW_US:
+                # A leader hands over only if its disk stays slow while the others are fast.
+                lasts_us *= 5
+                self._slow_leader_until = self.world.now + lasts_us
+            self.world.after(lasts_us, setattr, node, "disk_us", 300)
 
     def do_write_error(self) -> None:
         node = self.world.some_node()

@@ -1,0 +1,144 @@
+"""Measures how long the node's disk takes to sync, and decides whether it is slow.
+
+The commits are averaged over *periods*.  A period lasts two election timeouts, or until a commit has ended if that is
+later.  The disk becomes slow, and recovers, only when several periods in a row agree, so a single slow sync changes
+nothing.
+
+An idle node makes no commits, and would keep its last verdict for ever.  So while the verdict is in doubt, or a peer
+wants to know it, the node *probes* its disk with a small commit.  A healthy cluster makes no probes.
+
+All of this runs once a heartbeat, on totals that the group commit keeps anyway.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftplug._base.settings import Settings
+from raftplug.node.group_commit import IDLE
+from raftplug.problems import Problem
+
+if TYPE_CHECKING:
+    from raftplug.core import GroupCommit
+
+SLOW_US: Final = 100_000
+"""A sync that takes longer is slow.  Even a spinning disk needs only about a fifth of this."""
+_BYTES_PER_US: Final = 10  # 10 MB/s: a large commit may take as much longer as its bytes need at this rate.
+_PERIOD_TIMEOUTS: Final = 2
+_PERIODS: Final = 4  # So many in a row must agree.
+_SLOW_PROBE_PERIODS: Final = 5  # A probe of a slow disk delays the writes behind it, so such probes are rare.
+
+
+class _Totals(NamedTuple):
+    """The commits since the start: their number, their time, and the part of it that is not the disk's fault."""
+
+    commits: int
+    time_us: int
+    excused_us: int
+
+
+class _Period(NamedTuple):
+    """Bounds of the mean time of a sync.  The lower one leaves out what large commits and a busy host may explain."""
+
+    least_us: int
+    most_us: int
+
+
+class DiskSpeed:
+    """The speed of this node's disk.  Only the thread that has the loop uses it.  Times are µs.
+
+    Args:
+        settings: the node's.
+        commit: the node's group commit.
+        probe: has a small commit made in this turn.
+        now: the present time.
+
+    Attributes:
+        is_slow: whether the node reports its disk as slow.
+        period_us: the least length of a period.
+    """
+
+    def __init__(self, settings: Settings, commit: GroupCommit, probe: Callable[[], None], now: int) -> None:
+        self.is_slow = False
+        self.period_us = _PERIOD_TIMEOUTS * 1000 * settings.election_timeout_ms
+        self._commit = commit
+        self._probe = probe
+        self._periods: deque[_Period] = deque(maxlen=_PERIODS)
+        self._period_began = now
+        self._totals_before = _Totals(0, 0, 0)  # When the present period began.
+        self._commits = 0  # At the last heartbeat.
+        self._ticked_at = now
+        self._progress_at = now  # The last heartbeat at which the disk was idle, or had just ended a commit.
+        self._held_up_us = 0  # For how long the whole process has been held up during commits.
+        self._wanted_until = 0
+
+    def tick(self, now: int, is_punctual: bool) -> None:
+        """Update the verdict, once a heartbeat; `is_punctual` says whether the loop got to this heartbeat in time."""
+        commits = sum(self._commit.durations.counts)
+        is_idle = self._commit.state == IDLE
+        has_committed = commits > self._commits
+        if not is_punctual and (has_committed or not is_idle):
+            # The loop does not wait for a slow disk.  What held it up has also held up the thread that commits.
+            self._held_up_us += now - self._ticked_at
+        if is_idle or has_committed:
+            self._progress_at = now
+        self._commits = commits
+        self._ticked_at = now
+
+        if now < self._period_began + self.period_us:
+            return
+        if commits > self._totals_before.commits:
+            self._end_period(now)
+        elif is_idle and self._needs_probe(now):
+            self._probe()
+
+    def _end_period(self, now: int) -> None:
+        excused_us = self._held_up_us + self._commit.slow_bytes // _BYTES_PER_US
+        totals = _Totals(self._commits, self._commit.durations.total_us, excused_us)
+        commits = totals.commits - self._totals_before.commits
+        most_us = (totals.time_us - self._totals_before.time_us) // commits
+        least_us = most_us - (totals.excused_us - self._totals_before.excused_us) // commits
+        self._periods.append(_Period(least_us, most_us))
+        self._totals_before = totals
+        self._period_began = now
+
+        slow_periods = sum(period.least_us > SLOW_US for period in self._periods)
+        if slow_periods == _PERIODS:
+            self.is_slow = True
+        elif slow_periods == 0:
+            self.is_slow = False
+
+    def _was_last_period_slow(self) -> bool:
+        return bool(self._periods) and self._periods[-1].least_us > SLOW_US
+
+    def _needs_probe(self, now: int) -> bool:
+        if self.is_slow and self._was_last_period_slow():
+            return now >= self._period_began + _SLOW_PROBE_PERIODS * self.period_us
+        return self.is_slow or self._was_last_period_slow() or now < self._wanted_until
+
+    def may_be_slow(self) -> bool:
+        """Return whether the disk is slow, or has just been slow and is not judged yet."""
+        return self.is_slow or self._was_last_period_slow() or self._ticked_at - self._progress_at > SLOW_US
+
+    def best_us(self) -> int:
+        """Return the time that a sync has taken at least, in each of the recent periods."""
+        return min((period.least_us for period in self._periods), default=0)
+
+    def worst_us(self, now: int) -> int | None:
+        """Return the time that a sync has taken at most, in each of the recent periods and in the present commit.
+
+        Returns None if there is no recent measurement; the next heartbeats then make one.
+        """
+        self._wanted_until = now + 2 * self.period_us
+        if not self._periods or now > self._period_began + 2 * self.period_us:
+            return None
+        return max(self._ticked_at - self._progress_at, *(period.most_us for period in self._periods))
+
+    def problems(self) -> list[Problem]:
+        """Return the problem `disk_slow`, if the node has it."""
+        if not self.is_slow:
+            return []
+        sync_ms = max(period.most_us for period in self._periods) // 1000
+        return [Problem("disk_slow", f"the disk is slow: recent syncs took about {sync_ms:,} ms")]

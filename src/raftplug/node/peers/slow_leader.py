@@ -1,0 +1,154 @@
+"""A leader with a slow disk hands its groups over to a quorum that is clearly faster.
+
+A leader answers a write only when its own disk has it, so that disk sets the pace of the group.  A follower's disk does
+not, as long as the others are a quorum.
+
+While its disk is slow, a node that leads asks its peers how fast theirs are.  It compares its own best time with their
+worst ones, so disks that become slow together, or recover together, cause no handover.  A peer that does not answer,
+such as one of release 0.5.0, does not count as fast.
+
+No vote, commit or read depends on this.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftplug._base.constants import LEADER, TIMEOUT_NOW
+from raftplug._base.ids import Id, group_number
+from raftplug._base.settings import Settings
+from raftplug.node.disk_speed import DiskSpeed
+from raftplug.replica.driver import Driver
+from raftplug.replica.leader.stuck import heard
+
+_logger = logging.getLogger("raftplug")
+_CLEARLY: Final = 4  # A disk is clearly faster if it syncs so many times as fast.
+_AT_ONCE: Final = 50  # Handovers that begin with one heartbeat.
+_MOST_DOUBLINGS: Final = 9  # Of the pause between two handovers of a group: to 8.5 minutes by default.
+
+
+class _Answer(NamedTuple):
+    """What a peer has said about itself, and when."""
+
+    sync_us: int
+    should_lead: bool
+    lead_reluctance: int
+    received_at: int
+
+
+class _Attempts(NamedTuple):
+    """How often a group was handed over since the disk became slow, and when it may be again."""
+
+    number: int = 0
+    next_at: int = 0
+
+
+class SlowLeader:
+    """Hands over this node's groups while its disk is slow, and answers peers that want to do so.
+
+    Only the thread that has the loop uses it.  Times are µs.
+
+    Args:
+        settings: the node's.
+        disk: the speed of its disk.
+        drivers: by group.
+        should_lead: says whether this node is fit to take over a group.
+        mark_ready: has this turn visit a driver.
+        send: queues a note for a node.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        disk: DiskSpeed,
+        drivers: Mapping[str, Driver],
+        *,
+        should_lead: Callable[[], bool],
+        mark_ready: Callable[[Driver], None],
+        send: Callable[[Id, list[Any]], None],
+    ) -> None:
+        self._settings = settings
+        self._disk = disk
+        self._drivers = drivers
+        self._should_lead = should_lead
+        self._mark_ready = mark_ready
+        self._send = send
+        self._ask_at = 0
+        self._answers: dict[Id, _Answer] = {}
+        self._attempts: dict[str, _Attempts] = {}
+        self._successors: dict[Driver, Id] = {}  # Of the transfers that were begun here and are under way.
+
+    def receive(self, source: Id, note: object, now: int) -> None:
+        """Take a note of a peer; an invalid or unknown one is ignored."""
+        match note:
+            case ["ask_disk_speed", *_] if (own_us := self._disk.worst_us(now)) is not None:
+                self._send(source, ["disk_speed", own_us, self._should_lead(), self._settings.lead_reluctance])
+            case ["disk_speed", int(sync_us), bool(should_lead), int(reluctance), *_] if self._disk.is_slow:
+                self._answers[source] = _Answer(sync_us, should_lead, reluctance, now)
+
+    def tick(self, now: int, peers: Collection[Id]) -> None:
+        """Ask the peers, and hand over the groups for which they are fast enough.  Call it once a heartbeat."""
+        self._complete_transfers()
+        if not self._disk.is_slow:
+            self._answers.clear()
+            self._attempts.clear()
+            return
+        if now >= self._ask_at:
+            self._ask_at = now + self._disk.period_us
+            if any(driver.raft.role == LEADER for driver in self._drivers.values()):
+                for id in peers:
+                    self._send(id, ["ask_disk_speed"])
+
+        oldest = now - self._disk.period_us
+        self._answers = {id: answer for id, answer in self._answers.items() if answer.received_at >= oldest}
+        own_us = self._disk.best_us()
+        fast = {id for id, answer in self._answers.items() if _CLEARLY * answer.sync_us < own_us}
+        if not fast:
+            return
+        for driver in self._drivers.values():
+            if driver.raft.role == LEADER and driver.raft.transferee is None and len(self._successors) < _AT_ONCE:
+                self._begin_transfer(driver, fast, now)
+
+    def _begin_transfer(self, driver: Driver, fast: set[Id], now: int) -> None:
+        attempts = self._attempts.get(driver.group, _Attempts())
+        if now < attempts.next_at:
+            return
+        # A fast disk is of no use to a group while its replica there lacks committed entries.
+        raft = driver.raft
+        up_to_date = {id for id in fast if id in raft.progress and raft.progress[id].match >= raft.commit}
+        if not raft.configuration.has_quorum(up_to_date):
+            return
+        self._mark_ready(driver)
+        candidates = self._candidates(driver, up_to_date, now)
+        if not candidates:
+            return
+        # Groups get different successors, and each attempt another one: a candidate may be unable to win.
+        successor = candidates[(group_number(driver.group) + attempts.number) % len(candidates)]
+        _logger.warning("group %s: the disk of this node is slow: it hands leadership to %s", driver.group, successor)
+        raft.transfer(successor)
+        self._successors[driver] = successor
+        # Leadership may come back, for example while only this node has the code that the group needs.
+        pause_us = self._disk.period_us << min(attempts.number + 1, _MOST_DOUBLINGS)
+        self._attempts[driver.group] = _Attempts(attempts.number + 1, now + pause_us)
+
+    def _candidates(self, driver: Driver, fast: set[Id], now: int) -> list[Id]:
+        """Return the fast voters that are fit to lead the group, and of those the least reluctant."""
+        voters = heard(driver.raft, now - 1000 * self._settings.election_timeout_ms, driver.divergences.known)
+        fit = [id for id in voters if id in fast and self._answers[id].should_lead]
+        least = min((self._answers[id].lead_reluctance for id in fit), default=0)
+        return [id for id in fit if self._answers[id].lead_reluctance == least]
+
+    def _complete_transfers(self) -> None:
+        """Ask each successor that has the whole log to campaign.
+
+        The rules would also wait until this disk has it, which may take longer than a transfer is allowed to.  The
+        successor needs neither this node's copy of the log nor its vote, since the fast voters are a quorum.
+        """
+        for driver, successor in list(self._successors.items()):
+            raft = driver.raft
+            if raft.transferee != successor or successor not in raft.progress:
+                del self._successors[driver]  # It has succeeded or timed out.
+            elif raft.progress[successor].match == raft.log.last_index:
+                driver.send_item(successor, TIMEOUT_NOW, driver.core.Message(TIMEOUT_NOW, raft.term).encode())
