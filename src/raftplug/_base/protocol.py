@@ -27,6 +27,8 @@ HAS_SHAPES: Final = 4
 KEEPS_VALUES: Final = 5
 CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES)
 """The versions that begin new rules for `Replicated` classes, in ascending order."""
+COMPARES_CLOCKS: Final = 5
+"""A process of this version answers notes about its wall clock.  No entry depends on that."""
 NO_MACHINE_VERSION: Final = (1 << 32) - 1
 """In the place of the machine version of a TICK that carries a `Protocol`."""
 FENCED: Final = 2

@@ -21,11 +21,13 @@ from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import GroupCommit
 from raftplug.node.monitoring.measurements import Measurements
 from raftplug.node.peers.campaigns import Campaigns
+from raftplug.node.peers.clocks import Clocks
 from raftplug.node.peers.lateness import Lateness
 from raftplug.node.peers.peers import Peers
 from raftplug.node.peers.probes import Probes
 from raftplug.node.peers.rest import Rest
 from raftplug.node.peers.succession import Succession
+from raftplug.node.peers.timekeeper import Timekeeper
 from raftplug.node.registry.announcements import Announcements
 from raftplug.node.registry.group_list import GroupList
 from raftplug.node.registry.outsiders import Outsiders
@@ -194,6 +196,23 @@ class Parts:
         )
         is_metered = getattr(cluster, "is_metered", False) is True
         self.rest = Rest(settings, self.peers, self.probes, turn.drivers, self.releases.send_note, is_metered)
+        self.clocks = Clocks(
+            self.peers,
+            nonce=identity.nonce,
+            timeout_us=timeout_us,
+            clock=clock,
+            wall_ms=wall_ms,
+            protocol_of=self.releases.protocol_of,
+            send=self.releases.send_note,
+        )
+        self.timekeeper = Timekeeper(
+            self.clocks,
+            self.peers,
+            turn.drivers,
+            timeout_us=timeout_us,
+            mark_ready=loop.mark_ready,
+            end_rest=self.rest.wake,
+        )
         self.subscribers = Subscribers(loop.id, leaders, self.releases.send_note)
         self.releases.on_note = loop.take_note
 
@@ -227,7 +246,7 @@ class Parts:
     def open_groups(self, machines: Mapping[str, Any], is_watched: Callable[[], bool], registry: Registry) -> Outcomes:
         """Make the driver of each group from what is stored; return the node's record of outcomes."""
         loop, storage, settings, executors = self._loop, self._storage, self._settings, self._executors
-        identity, wall_ms = storage.identity, self._wall_ms
+        identity = storage.identity
         outcomes = storage.outcomes(loop.core.Outcomes)
         view = NodeView(
             directory_id=identity.directory_id,
@@ -246,6 +265,8 @@ class Parts:
             describe=registry.describe,
             after_heartbeat=loop.after_heartbeat.__setitem__,
             groups=registry.groups,
+            time_to_log=self.timekeeper.time_to_log,
+            has_wrong_clock=self.timekeeper.has_wrong_clock,
         )
         initial: list[Write] = []
         for group, machine in machines.items():
@@ -271,7 +292,7 @@ class Parts:
                     snapshot_thread=executors.own_thread and functools.partial(loop.start_own_thread, of=" snapshot"),
                     used=executors.used,
                     is_watched=is_watched,
-                    wall_us=lambda: 1000 * wall_ms(),
+                    wall_us=functools.partial(self.timekeeper.wall_us, group),
                     call=functools.partial(loop.call, None),
                     outcomes=outcomes,
                     survives=loop.survives,

@@ -157,6 +157,8 @@ class NodeLoop:
         self.leave = parts.announcements.leave
         self._offline_at = NEVER
         self._rest = parts.rest
+        self._clocks = parts.clocks
+        self._timekeeper = parts.timekeeper
         self._turn, self._measurements = parts.turn, parts.measurements
         self.releases, self.lanes = parts.releases, parts.lanes
         self.calls, self.drivers = parts.turn.calls, parts.turn.drivers
@@ -418,12 +420,13 @@ class NodeLoop:
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
         self._notice_step(now)
+        self._timekeeper.tick(now)
         self.lanes.tick()
         self._refused_keys.tell(self._peers.lost, now)
         self.health.tick(now, self._peers.heard, self.releases.send_note)
         if self._cluster_identity.id is None:
             self.health.tell_joining(self.drivers.values(), now, self._peers.heard, self.releases.send_note)
-        if not (self.is_stopping or self.is_disk_full()):
+        if self.should_lead():
             self._balance.tick(now)
         for group in list(self.after_heartbeat):
             function = self.after_heartbeat.pop(group)
@@ -433,6 +436,10 @@ class NodeLoop:
         self.joining.tick(now, self._commit.state == IDLE)
         self.registry.tick(now, self._peers.heard, self._peers.lost, self._rest.is_resting())
         return True
+
+    def should_lead(self) -> bool:
+        """Whether this node is fit to take over groups that have a working leader."""
+        return not (self.is_stopping or self.is_disk_full() or self._timekeeper.is_outvoted())
 
     def _notice_step(self, now: int) -> None:
         """If the wall clock was set, the groups that wait for it compute their deadlines again."""
@@ -472,6 +479,7 @@ class NodeLoop:
         else:
             self._probes.receive(source, note, self.now)
             self._succession.receive(note, self.now)
+            self._timekeeper.receive(source, note)
             self.registry.receive(source, note)
             self.health.receive(source, note, self.now)
             self._refused_keys.receive(source, note, self.now)
@@ -512,6 +520,7 @@ class NodeLoop:
             return
         self.releases.ask(id for id in self._peers.heard if id not in self._peers.lost)
         self._probes.tick(self.now)
+        self._clocks.refresh(self.now)
         self._campaigns.round_trip_us = self._probes.nearest_us
         for id in (*self._peers.heard, *unwatched):
             if id not in self._outbox.items:
@@ -600,6 +609,7 @@ class NodeLoop:
             "disk": self._commit.durations.plain(),
             "refused": dict(self.refused),
             "round_trips": self.cluster.round_trips(),
+            "clocks": [list(each) for each in self._clocks.reachable().items()],
             "duplicates": self._admission.duplicates,
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
@@ -608,6 +618,7 @@ class NodeLoop:
         own["unheard"] = self._probes.unheard
         own["key_refused_by"] = self._refused_keys.refusing(now)
         problems += self.health.problems(now)
+        problems += self._timekeeper.problems(group)
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
         too_old, notes = self.releases.status(members, protocol, now)

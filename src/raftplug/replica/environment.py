@@ -96,6 +96,9 @@ class NodeView:
         describe: the description that a group's leader should store with these members.
         after_heartbeat: has the loop visit a group at the next heartbeat, and call a function; None if it cannot.
         groups: None where a cluster has only one.
+        time_to_log: the wall clock for a group's leader, µs, or None while it may be wrong.  None where nodes do not
+            compare their clocks.
+        has_wrong_clock: whether most voters of a group contradict the wall clock of another node.
     """
 
     directory_id: bytes | None = None
@@ -114,6 +117,8 @@ class NodeView:
     describe: Callable[[str, Configuration], Description] = lambda group, configuration: description_of(configuration)
     after_heartbeat: Callable[[str, Callable[[], None]], None] | None = None
     groups: Groups | None = None
+    time_to_log: Callable[[str], int | None] | None = None
+    has_wrong_clock: Callable[[str, Id], bool] = lambda group, id: False
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -6,6 +6,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 from mutants import (
     agreement,
     checkpoints,
+    clocks,
     code,
     compiled,
     departure,
@@ -37,6 +38,7 @@ from mutants.mutant import Mutant
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
     "checkpoints": checkpoints.MUTANTS,
+    "clocks": clocks.MUTANTS,
     "code": code.MUTANTS,
     "departure": departure.MUTANTS,
     "patches": patches.MUTANTS,

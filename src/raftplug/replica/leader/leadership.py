@@ -1,5 +1,7 @@
 """A leader's logged time, and transfers of leadership."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raftplug._base.constants import LEADER, NEVER
@@ -30,12 +32,14 @@ class Leadership:
         transfers: how often it was asked to hand over in this term.
         moves_until: until then a successor is awaited, µs.
         open_term: the term in which this replica takes proposals if it leads; NEVER is any.  See `Sealer`.
+        wall_us: the wall clock to log in this turn, µs since 1970, as `knows_time` has read it; None if it found none.
     """
 
     elected_us: int = cython.declare(cython.longlong, visibility="readonly")
     transfers: int = cython.declare(cython.longlong, visibility="readonly")
     moves_until: int = cython.declare(cython.longlong, visibility="readonly")
     open_term: int = cython.declare(cython.longlong, visibility="public")
+    wall_us: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
     _election_us: cython.longlong
     _directory_ids: DirectoryIds
@@ -44,6 +48,10 @@ class Leadership:
     _term: cython.longlong
     _id_term: cython.longlong  # In which the cluster was last seen to have an id.
     _logged_us: cython.longlong
+    _logs_time: cython.bint
+    _time_to_log: Callable[[], int | None]
+    _wall_read_at: cython.longlong
+    _has_wrong_clock: Callable[[Any], bool]
 
     def __init__(self, context: Context, applier: Applier, directory_ids: DirectoryIds) -> None:
         self.elected_us = 0
@@ -58,6 +66,13 @@ class Leadership:
         self._term = 0
         self._id_term = -1
         self._logged_us = 0
+        self._logs_time = applier.abilities.has_time
+        self._time_to_log = context.environment.wall_us
+        if context.node.time_to_log is not None:
+            self._time_to_log = partial(context.node.time_to_log, context.group)
+        self._wall_read_at = 0
+        self._has_wrong_clock = partial(context.node.has_wrong_clock, context.group)
+        self.wall_us = None
 
     def require(self) -> None:
         """Raises NotLeader unless this replica leads, and may acknowledge something."""
@@ -81,8 +96,21 @@ class Leadership:
 
     @cython.ccall
     def takes_proposals(self) -> cython.bint:
-        """Whether this replica leads, and its code may execute what it appends."""
-        return self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
+        """Whether this replica leads, its code may execute what it appends, and it can tell the machine the time."""
+        is_open = self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
+        return is_open and (not self._logs_time or self.knows_time())
+
+    @cython.ccall
+    def knows_time(self) -> cython.bint:
+        """Whether this leader has a `wall_us` that it may log.
+
+        One reading serves the whole turn.  So the time that is logged is the one that was checked, even if the clock is
+        set in between.
+        """
+        if self.wall_us is None or self._wall_read_at != self._raft.now:
+            self.wall_us = self._time_to_log()
+            self._wall_read_at = self._raft.now
+        return self.wall_us is not None
 
     def _is_paused(self) -> bool:
         """Whether this leader takes no proposals yet, but it or a successor will."""
@@ -125,7 +153,7 @@ class Leadership:
         """Begin to hand over to `target`; None leaves the choice to the rules.  Returns the target.
 
         Raises:
-            InvalidArgument: it is no voter, or a witness.
+            InvalidArgument: it is no voter, is a witness, or has a wrong clock.
             ChangeRefused: another transfer is under way.
         """
         raft = self._raft
@@ -135,6 +163,8 @@ class Leadership:
             raise InvalidArgument(f"{target!r} is not a voter")
         if target in raft.configuration.witnesses:
             raise InvalidArgument(f"{target!r} is a witness: it never leads")
+        if self._has_wrong_clock(target):  # It would hand over again at once.
+            raise InvalidArgument(f"the clock of {target!r} differs from those of most voters: synchronize it first")
         raft.transfer(target)
         self.transfers += 1
         return raft.transferee

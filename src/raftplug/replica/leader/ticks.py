@@ -3,12 +3,12 @@
 A leader appends one after its no-op, one before the first proposal of a turn if logged time has passed by a
 `Settings.tick_ms`, and one when something expires in the state, by that time or the wall clock.
 While a deadline in logged time is pending it also logs its time now and then, since the next leader goes on from the
-last logged time.  An idle group without deadlines has none.
+last logged time.  An idle group without deadlines has none.  Nor has a leader while its wall clock is in doubt: see
+`raftplug.node.peers.timekeeper`.
 
 Once in a term, a tick carries the shape of a `Replicated` class if the state lacks it; so does each that upgrades.
 """
 
-from collections.abc import Callable
 from random import Random
 from typing import Final
 
@@ -53,8 +53,6 @@ class Ticks:
     _raft: Raft
     _group: Name
     _every_us: cython.longlong
-    _clock: Callable[[], int]
-    _wall_us: Callable[[], int]
     _generator: Random
     _applier: Applier
     _leadership: Leadership
@@ -76,8 +74,6 @@ class Ticks:
         self._raft = context.raft
         self._group = context.group
         self._every_us = 1000 * context.settings.tick_ms
-        self._clock = context.environment.clock
-        self._wall_us = context.environment.wall_us
         self._generator = context.environment.generator
         self._applier = applier
         self._leadership = leadership
@@ -96,7 +92,7 @@ class Ticks:
     def begin_proposals(self) -> None:
         """Proposals follow: they need the present time."""
         is_due = self._raft.term != self._term or self._leadership.logged_us() - self._time_us >= self._every_us
-        if is_due or self._owes_shape():
+        if (is_due or self._owes_shape()) and self._leadership.knows_time():
             self._append()
 
     @cython.cfunc
@@ -128,6 +124,8 @@ class Ticks:
         raft = self._raft
         if raft.role != LEADER or raft.transferee is not None or not self._leadership.may_acknowledge():
             return NEVER
+        if not self._leadership.knows_time():
+            return NEVER  # The node visits this group again when it may know.
         if raft.term != self._term or self._versions.agreed() > self._version or self._owes_shape():
             return 0
         seen, due = self._applier.deadline
@@ -146,8 +144,8 @@ class Ticks:
     @cython.cfunc
     def _alarm(self) -> cython.longlong:
         """When the wall clock, which counts whole ms, reaches the machine's alarm unless it is set meanwhile."""
-        left_us = (self._applier.alarm + 999) // 1000 * 1000 - self._wall_us()
-        return self._clock() + left_us if left_us > 0 else 0
+        left_us = (self._applier.alarm + 999) // 1000 * 1000 - self._leadership.wall_us
+        return self._raft.now + left_us if left_us > 0 else 0
 
     def has_alarm(self) -> bool:
         """Whether `deadline` depends on the wall clock."""
@@ -167,7 +165,7 @@ class Ticks:
         self._led_us = raft.now - self._leadership.elected_us
         applier, logged = self._applier, self._version if self._term == raft.term else 0
         self._version = max(self._versions.agreed(), applier.sessions.tick.version)
-        tick = Tick(time_us, self._wall_us(), self._generator.randbytes(8), self._version)
+        tick = Tick(time_us, self._leadership.wall_us, self._generator.randbytes(8), self._version)
         is_upgrade = self._version > max(logged, applier.sessions.tick.version)
         has_shapes = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
         if applier.shape is not None and has_shapes and (is_upgrade or self._owes_shape()):

@@ -155,6 +155,7 @@ class Parked(Component):
             and raft.role == LEADER
             and raft.transferee is None
             and driver.leadership.may_acknowledge()
+            and driver.leadership.wall_us is not None
             and due <= driver.leadership.logged_us()
         )
         ticks = [index for index in range(driver.applied + 1, log.last_index + 1) if log.kind_at(index) == TICK]

@@ -1,0 +1,69 @@
+"""Bugs in the comparison of wall clocks, and in what a leader does about a wrong one."""
+
+from mutants.mutant import Mutant
+
+CLOCKS = "node/peers/clocks.py"
+TIMEKEEPER = "node/peers/timekeeper.py"
+_TEST = "tests/node/peers/test_clocks.py::test_"
+_FIRST = (_TEST + "a_first_leader_with_a_wrong_clock_hands_over_before_it_logs_its_time",)
+_STEP = (_TEST + "a_write_in_the_turn_of_a_step_gets_the_right_time_and_the_leadership_stays_away",)
+_DELAY = (_TEST + "delay_loss_disorder_and_common_steps_neither_make_nor_hide_a_difference",)
+_NO_MAJORITY = (_TEST + "without_a_majority_for_another_time_the_leader_keeps_serving",)
+
+MUTANTS = (
+    Mutant("a step of the clock goes unnoticed", CLOCKS, "Clocks.read", "abs(step_us) > STEP_US", "False", tests=_STEP),
+    Mutant("a step backwards goes unnoticed", CLOCKS, "Clocks.read", "abs(step_us)", "step_us", tests=_STEP),
+    Mutant("a delay is a difference", CLOCKS, "Clocks._measure", "_nearest(0,", "_nearest(most_us,", tests=_DELAY),
+    Mutant("a delay hides a difference", CLOCKS, "Clocks._measure", "abs(most_us - least_us)", "0", tests=_DELAY),
+    Mutant("a measurement spans a step", CLOCKS, "Clocks._take", "(nonce, steps) == self._era", "True", tests=_DELAY),
+    Mutant("an old release is awaited", CLOCKS, "Clocks.is_awaited", "self._is_old(id)", "False", tests=_NO_MAJORITY),
+    Mutant("a wrong clock keeps leading", TIMEKEEPER, "Timekeeper._hand_over", "if successors", "if 0", tests=_FIRST),
+    Mutant(
+        "a leader logs a time that it has not compared",
+        TIMEKEEPER,
+        "Timekeeper._must_wait",
+        "self._clocks.is_awaited(id)",
+        "False",
+        tests=_STEP,
+    ),
+    Mutant(
+        "a leader waits for a clock forever",
+        TIMEKEEPER,
+        "Timekeeper._must_wait",
+        "_PATIENCE",
+        "1000",
+        tests=_NO_MAJORITY,
+    ),
+    Mutant(
+        "clocks that disagree with each other outvote a leader",
+        TIMEKEEPER,
+        "Timekeeper._opponents",
+        "0 <= difference - earliest <= FAR_US",
+        "True",
+        tests=_NO_MAJORITY,
+    ),
+    Mutant(
+        "a lost voter's clock is forgotten",
+        TIMEKEEPER,
+        "Timekeeper._opponents",
+        "of_lost | clocks.differences",
+        "clocks.differences",
+        tests=(_TEST + "a_lost_voter_still_outvotes_a_wrong_clock",),
+    ),
+    Mutant(
+        "a leader without a successor logs its own wrong time",
+        TIMEKEEPER,
+        "Timekeeper.time_to_log",
+        " + _correction_us(opponents)",
+        "",
+        tests=(_TEST + "a_leader_without_a_successor_serves_with_the_time_of_the_majority",),
+    ),
+    Mutant(
+        "hand-overs for a wrong clock do not back off",
+        TIMEKEEPER,
+        "Timekeeper._begin_pause",
+        "_FIRST_PAUSE << attempts",
+        "0",
+        tests=(_TEST + "a_leader_that_is_put_back_again_and_again_hands_over_ever_more_rarely",),
+    ),
+)
