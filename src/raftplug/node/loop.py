@@ -37,11 +37,13 @@ from raftplug.errors import (
 from raftplug.node import offline
 from raftplug.node.assembly import Executors as Executors
 from raftplug.node.assembly import Parts
+from raftplug.node.disk_speed import DiskSpeed
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.monitoring.health import DISK_FULL, Health
 from raftplug.node.monitoring.overview import Overview
 from raftplug.node.monitoring.refused_keys import RefusedKeys
 from raftplug.node.peers.balance import Balance
+from raftplug.node.peers.slow_leader import SlowLeader
 from raftplug.node.registry.announcements import interval_us
 from raftplug.node.registry.registry import Declared
 from raftplug.node.start.lookout import Lookout
@@ -171,6 +173,15 @@ class NodeLoop:
         self._election_us = 1000 * settings.election_timeout_ms
         self._balance = Balance(self.id, settings, self.drivers, self.mark_ready)
         self._balance.begin(clock())
+        self._disk_speed = DiskSpeed(settings, parts.commit, self._probe_disk, clock())
+        self._slow_leader = SlowLeader(
+            settings,
+            self._disk_speed,
+            self.drivers,
+            should_lead=self.should_lead,
+            mark_ready=self.mark_ready,
+            send=self.releases.send_note,
+        )
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
         self._refused_keys = RefusedKeys(self.refusals, self.releases.send_note, self._election_us)
         self.overview = Overview(
@@ -412,7 +423,9 @@ class NodeLoop:
         if now < self._peers.check_at:
             self._find_lost(now)
             return False
-        self._campaigns.adjust(keeps_up=self._peers.begin_check(now))
+        is_punctual = self._peers.begin_check(now)
+        self._campaigns.adjust(keeps_up=is_punctual)
+        self._disk_speed.tick(now, is_punctual)
         if self._members_changed:
             self._members_changed = False
             self._peers.watch((id for driver in self.drivers.values() for id in driver.requester.nodes), now)
@@ -426,8 +439,9 @@ class NodeLoop:
         self.health.tick(now, self._peers.heard, self.releases.send_note)
         if self._cluster_identity.id is None:
             self.health.tell_joining(self.drivers.values(), now, self._peers.heard, self.releases.send_note)
-        if self.should_lead():
+        if self.should_lead() and not self._disk_speed.may_be_slow():
             self._balance.tick(now)
+        self._slow_leader.tick(now, self._peers.heard)
         for group in list(self.after_heartbeat):
             function = self.after_heartbeat.pop(group)
             if group in self.drivers:
@@ -438,7 +452,7 @@ class NodeLoop:
         return True
 
     def should_lead(self) -> bool:
-        """Whether this node is fit to take over groups that have a working leader."""
+        """Whether this node is fit to take over groups that have a working leader, if its disk is fast enough."""
         return not (self.is_stopping or self.is_disk_full() or self._timekeeper.is_outvoted())
 
     def _notice_step(self, now: int) -> None:
@@ -482,6 +496,7 @@ class NodeLoop:
             self._timekeeper.receive(source, note)
             self.registry.receive(source, note)
             self.health.receive(source, note, self.now)
+            self._slow_leader.receive(source, note, self.now)
             self._refused_keys.receive(source, note, self.now)
         self._rest.receive(source, note, self.now)
 
@@ -570,6 +585,10 @@ class NodeLoop:
         """A commit has succeeded after the disk was full."""
         self.refused.pop(DISK_FULL, None)
 
+    def _probe_disk(self) -> None:
+        """Have this turn make a small commit: it stores the incarnations again, which changes nothing."""
+        self._incarnations.unkept = True
+
     def _verified(self, error: BaseException | None) -> None:
         if error is not None and not self.calls.closed:
             raise error
@@ -618,6 +637,7 @@ class NodeLoop:
         own["unheard"] = self._probes.unheard
         own["key_refused_by"] = self._refused_keys.refusing(now)
         problems += self.health.problems(now)
+        problems += self._disk_speed.problems()
         problems += self._timekeeper.problems(group)
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)

@@ -6,6 +6,7 @@ lateness.py    when to check on a leader
 rest.py        fewer heartbeats while all nodes are idle
 succession.py  elections after a loss; campaigns.py says how many at once
 balance.py     spreads the leaders
+slow_leader.py hands over the groups of a node whose disk is slow
 clocks.py      how far the peers' wall clocks are from this node's
 timekeeper.py  keeps a wrong wall clock out of the log
 """

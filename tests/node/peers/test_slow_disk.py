@@ -1,0 +1,230 @@
+"""A slow disk is reported, and its node hands leadership over if a quorum is clearly faster."""
+
+import itertools
+
+import pytest
+
+from raftplug._base.settings import Settings
+from raftplug.transport.memory import MemoryCluster
+from support.cores import other_core_is_slow
+from support.world import IDS, World
+
+pytestmark = other_core_is_slow
+STEP_MS = 10
+
+
+class Metered(MemoryCluster):
+    is_metered = True
+
+
+class Disks(World):
+    """Nodes whose commits take time, and that rest when they are idle.
+
+    Attributes:
+        sync_ms: by node, a function that returns the duration of its next commit.
+        paused: the nodes that get no turns.
+    """
+
+    def __init__(self, core, **options):
+        self.sync_ms = {}
+        self.paused = set()
+        self.commits = 0
+        self._under_way = {}
+        self._began = []
+        super().__init__(core, **options)
+        self.old = self.elect()
+        self.others = [id for id in IDS if id != self.old]
+        self.write_for(1)
+        self.term = self.raft(self.old).term
+
+    def boot(self, id, **options):
+        def commit(job, done):
+            self.commits += 1
+            self._under_way[id] = self.now, self.now + 1000 * self.sync_ms.get(id, int)(), job, done
+
+        def clock():
+            return self._began.pop() if self._began else self.now  # A job runs at its end, but began earlier.
+
+        self._under_way.pop(id, None)
+        super().boot(id, commit=commit, clock=clock, cluster=Metered(self.hub, id, self.uuid), **options)
+
+    def run(self, milliseconds):
+        for _ in range(0, milliseconds, STEP_MS):
+            self.now += 1000 * STEP_MS
+            for id, node in self.nodes.items():
+                if id not in self.paused:
+                    self._end_commit(id)
+                    node.turn()
+
+    def _end_commit(self, id):
+        if id in self._under_way and self._under_way[id][1] <= self.now:
+            began, _, job, done = self._under_way.pop(id)
+            self._began.append(began)
+            job()
+            done(None)
+
+    def slow_down(self, ids, *milliseconds):
+        for id in ids:
+            self.sync_ms[id] = itertools.cycle(milliseconds).__next__
+
+    def write_for(self, seconds, tag=None):
+        """Propose five writes a second; return their futures."""
+        futures = []
+        for _ in range(5 * seconds):
+            futures.append(self.propose(self.leader() or self.old, {"add": 1, "tag": tag}))
+            self.run(200)
+        return futures
+
+    def reported(self):
+        rows = {id: self.driver(id).status() for id in IDS}
+        return {id for id, row in rows.items() if "disk_slow" in [each["code"] for each in row["problem_details"]]}
+
+    def elections(self):
+        return max(self.raft(id).term for id in IDS) - self.term
+
+
+@pytest.mark.parametrize("sync_ms", [(1500,), (200,), (3000,), (1500, 0)], ids=str)
+def test_a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_write(core, sync_ms):
+    world = Disks(core)
+    world.slow_down([world.old], *sync_ms)
+    futures = world.write_for(18)
+    assert world.reported() == {world.old}
+    assert world.leader() in world.others
+    assert world.elections() == 1
+    assert all(future.done() for future in world.write_for(1))
+    results = [world.result(future) for future in futures]
+    assert len(set(results)) == len(futures)
+
+
+@pytest.mark.parametrize("others_ms", [150, 300])
+def test_a_much_slower_leader_hands_over_to_disks_that_are_slow_too(core, others_ms, caplog):
+    world = Disks(core)
+    world.slow_down([world.old], 1500)
+    world.slow_down(world.others, others_ms)
+    world.write_for(12)
+    assert world.leader() in world.others
+    elections = world.elections()  # An election needs two syncs, so on these disks it may take a second term.
+    world.write_for(10)
+    assert world.elections() == elections
+    assert caplog.text.count("it hands leadership to") == 1
+
+
+def test_an_idle_cluster_notices_the_slow_disk_and_its_recovery_and_then_rests(core):
+    world = Disks(core)
+    world.run(5000)
+    world.slow_down([world.old], 1500)
+    world.propose(world.old, {"add": 1})
+    world.run(15_000)
+    assert world.reported() == {world.old}
+    assert world.leader() in world.others
+    world.slow_down([world.old], 0)
+    world.run(12_000)
+    assert not world.reported()
+    world.run(4000)
+    commits = world.commits
+    world.run(6000)
+    assert world.commits == commits
+    assert all(node.inspect().resting for node in world.nodes.values())
+    assert world.elections() == 1
+
+
+@pytest.mark.parametrize(
+    "sync_ms",
+    [(0, 1500, 0), (1500, 1500, 0), (1500, 1500, 1500), (600, 300, 300)],
+    ids=["follower", "two", "all", "a little slower"],
+)
+def test_slow_disks_are_reported_and_cost_no_election_unless_a_quorum_is_clearly_faster(core, sync_ms):
+    world = Disks(core)
+    disks = dict(zip([world.old, *world.others], sync_ms, strict=True))
+    for id, milliseconds in disks.items():
+        world.slow_down([id], milliseconds)
+    world.write_for(12)
+    assert world.reported() == {id for id in IDS if disks[id]}
+    world.slow_down(IDS, 0)
+    world.write_for(8)
+    assert not world.reported()
+    assert world.elections() == 0
+
+
+def test_what_an_idle_peer_measured_long_ago_does_not_count(core):
+    world = Disks(core)
+    world.run(3000)
+    world.slow_down(IDS, 1500)
+    world.nodes[world.old].take_note(world.others[0], ["ask_disk_speed"])  # Only this node probes its disk.
+    world.run(22_000)
+    assert world.reported() == set(IDS)
+    assert world.elections() == 0
+
+
+def test_a_few_slow_syncs_are_not_reported(core):
+    world = Disks(core)
+    world.sync_ms[world.old] = itertools.chain([2000, 2000], itertools.repeat(0)).__next__
+    for _ in range(8):
+        world.write_for(1)
+        assert not world.reported()
+    assert world.elections() == 0
+
+
+def test_large_commits_may_take_longer(core):
+    world = Disks(core)
+    world.slow_down([world.old], 130)
+    for _ in range(7):
+        world.propose(world.old, {"add": 1, "padding": bytes(900_000)})
+        world.run(100)
+        world.propose(world.old, {"add": 1, "padding": bytes(900_000)})
+        world.run(900)
+    assert not world.reported()
+    assert world.elections() == 0
+
+
+def test_a_busy_host_is_no_slow_disk(core):
+    world = Disks(core)
+    for _ in range(20):
+        world.propose(world.old, {"add": 1})
+        world.run(STEP_MS)
+        world.paused = {world.old}
+        world.run(300)
+        world.paused = set()
+        world.run(STEP_MS)
+    assert not world.reported()
+    assert world.elections() == 0
+
+
+def test_peers_that_report_nothing_do_not_count_as_fast(core):
+    world = Disks(core)
+    node = world.nodes[world.others[0]]
+    node.releases.on_note = lambda source, note: "disk_speed" in note[0] or node.take_note(source, note)
+    world.slow_down([world.old], 1500)
+    world.write_for(12)
+    assert world.reported() == {world.old}
+    assert world.elections() == 0
+
+
+@pytest.mark.parametrize("reluctant", [0, 1])
+def test_a_reluctant_node_is_the_last_choice(core, reluctant):
+    world = Disks(core)
+    world.restart(world.others[reluctant], settings=Settings(lead_reluctance=1))
+    world.slow_down([world.old], 200)
+    world.write_for(8)
+    assert world.leader() == world.others[1 - reluctant]
+
+
+def test_a_leadership_that_keeps_coming_back_is_handed_over_ever_more_rarely(core):
+    world = Disks(core)
+    world.slow_down([world.old], 150)
+    for _ in range(25):
+        world.write_for(1)
+        if (leader := world.leader()) in world.others:
+            world.nodes[leader].call(world.driver(leader), world.raft(leader).transfer, world.old)
+    assert 4 <= world.elections() <= 8
+
+
+def test_balancing_gives_no_group_to_a_node_with_a_slow_disk(core):
+    world = Disks(core, groups=[f"g{number}" for number in range(12)])
+    world.slow_down(["n1"], 200)
+    world.write_for(10)
+    assert "n1" not in map(world.leader, world.names)
+    terms = [world.raft("n2", group).term for group in world.names]
+    world.restart("n1")  # It forgets which groups it has handed over, and that its disk is slow.
+    world.run(8000)
+    assert [world.raft("n2", group).term for group in world.names] == terms
