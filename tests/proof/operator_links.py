@@ -55,6 +55,7 @@ class Episodes:
         self.random = random.Random(seed)
         self.site = Site(deployment, self.random.choice(("prod", "prod", None)))
         self.serving = Side("original", IDS)
+        self.retired: list[Host] = []  # Those of the last side that gave way.
         self.acts = [f"name={self.site.name}"]
         self.verdicts: Counter[str] = Counter()
 
@@ -67,6 +68,9 @@ class Episodes:
                 self.acts.append(f"| {episode.__name__}")
                 self.verdicts[episode.__name__] += 1
                 episode()
+                self.settle()
+            if self.retired and self.maybe("| reboot"):
+                self.reboot()
                 self.settle()
 
     # -- acts ----------------------------------------------------------------------------------------------------------
@@ -134,6 +138,16 @@ class Episodes:
             host = self.random.choice(side.running())
             self.stop(host)
             self.start(host)
+
+    def maybe_slip(self, side):
+        """All nodes of a side run under a wrong prefix for a moment, if no application would write there."""
+        if not self.site.is_busy and self.maybe("wrong-prefix", 0.4):
+            were_running = side.running()
+            self.deploy(side.hosts, prefix="raftpulg")
+            self.pause(0.5, 4)
+            for host in side.hosts:
+                self.stop(host)
+            self.bring_back(were_running)
 
     def back_up(self, kind) -> tuple[Side, Path]:
         """Return a side without hosts, and the backup from which `restore` makes them."""
@@ -226,6 +240,12 @@ class Episodes:
             for host in copy.hosts:
                 self.start(host, prefix="drill")
             self.pause(3)
+            if self.maybe("production-gets-its-prefix", 0.3):
+                host = self.random.choice(original.hosts)
+                self.start(host, prefix="drill")
+                self.pause(0, 4)
+                self.start(host)
+                assert copy.running() == copy.hosts, f"stopped: the drill: {copy.refused()[0].refusal()}"
             for host in copy.hosts:
                 self.stop(host)
         is_hidden = False
@@ -267,7 +287,9 @@ class Episodes:
 
     def replace(self, old, new):
         """The new side starts in the place of the old one, which returns sooner or later."""
+        self.site.collect()
         given_up = set(old.written)  # Knowingly, as far as the new side lacks them.
+        self.maybe_slip(new)
         self.maybe_flush(0.5)
         is_too_early = self.maybe("too-early", 0.15)
         if is_too_early:
@@ -280,6 +302,8 @@ class Episodes:
             self.add_missing_hosts(new)
         self.pause(0, 1, 4)
         self.maybe_restart(new)
+        if not is_too_early:
+            self.maybe_slip(new)
         if self.maybe("second-outage", 0.15):
             self.lose(new.hosts)
         self.maybe_flush(0.1)
@@ -305,6 +329,20 @@ class Episodes:
             winner, loser = loser, winner
         self.choose(winner, loser)
 
+    def reboot(self):
+        """The hosts of a side that gave way start on their old directories, as a service manager does."""
+        self.site.is_busy = self.maybe("busy")
+        if self.maybe("during-an-outage"):
+            self.lose(self.some(self.serving.hosts))
+            self.maybe_flush()
+        for host in self.retired:
+            self.start(host)
+        self.pause(0.5, 4)
+        self.bring_back(self.serving.hosts)
+        self.d.sleep(RENEWAL_S)
+        for host in self.retired:
+            assert host.refusal(), f"split: {host.id} of the {host.side.kind} side has given way, and runs again"
+
     # -- remedies ------------------------------------------------------------------------------------------------------
 
     def choose(self, wanted, other):
@@ -315,6 +353,7 @@ class Episodes:
         if other.running():
             self.let_them_meet(wanted, other)
         assert not other.running(), f"remedy: the {other.kind} side still runs; {wanted.refusals()}"
+        self.retired = list(other.hosts)
         self.follow_remedies(other)
         wanted.past_refusals.clear()
 
