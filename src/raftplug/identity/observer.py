@@ -45,9 +45,12 @@ class Observer:
                 stalled.add(node.id)
             when_ms, at, life, skew = before.get(key := (node.names, node.id), (None, now, Life.UNKNOWN, 0))
             if node.nonce != self._nonce:  # The own record may take turns with that of a rival with this id.
-                if when_ms is not None and node.when_ms > when_ms:
-                    at, life = now, Life.RUNNING
-                if when_ms not in (None, node.when_ms):
+                is_newer = when_ms is not None and node.when_ms > when_ms
+                is_delayed = is_newer and self._is_delayed(node.when_ms - (when_ms or 0), now - at, record["groups"])
+                if is_newer:
+                    at = now
+                    life = Life.UNKNOWN if is_delayed else Life.RUNNING
+                if when_ms not in (None, node.when_ms) and not is_delayed:
                     skew = int(lag) if SKEW_MS < abs(lag := wall_ms - node.when_ms) < NEVER else 0
                 when_ms, node = node.when_ms, node.shifted(skew) if skew else node
                 nodes[node], self.carried[node] = self._aged(life, now - at, record["groups"]), set(shared)
@@ -59,6 +62,14 @@ class Observer:
         self._began = now if self._began is None else self._began
         missing = self._aged(Life.UNKNOWN, now - self._began, self._groups)
         return Observed(nodes, missing, strangers, recovered, wall_ms=wall_ms, stalled=stalled)
+
+    def _is_delayed(self, written_after_ms: float, seen_after_us: int, groups: Collection[str]) -> bool:
+        """Return whether a record took much longer to be seen than the one before it, as after a cut link.
+
+        It may be the last record of a node that has long been down.  So it proves neither that the node runs, nor that
+        its clock is behind.  The next one will.
+        """
+        return seen_after_us - 1000 * written_after_ms > self._interval_us(len(groups)) + LATE_US
 
     def _aged(self, life: Life, age_us: int, groups: Collection[str]) -> Life:
         return life if age_us < self._interval_us(len(groups)) + LATE_US else Life.SILENT
