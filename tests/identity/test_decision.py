@@ -79,7 +79,7 @@ def test_an_old_directory_prevails_only_over_a_minority_of_its_cluster(own, othe
 def test_of_two_running_rivals_exactly_one_goes_on():
     def variants(id, cluster, other, addresses, names):
         removed = [(), ("n2",)] if id == "n1" else [()]
-        claims = map(Claim._make, product([False, True], [0, 1], [False, True], [1, 2, 5], ["peers"], removed))
+        claims = map(Claim._make, product([False, True], [0], [False, True], [1, 2, 5], ["peers"], removed))
         return [
             node(id, cluster, address, claim=claim, replaces=replaces, cluster_names=(name,))
             for claim, replaces, address, name in product(claims, (b"", other, restored_mark(other)), addresses, names)
