@@ -21,12 +21,12 @@ class _Awaited(NamedTuple):
     """The acknowledgement that a member owes.
 
     Attributes:
-        index: it is to store the log up to here.
+        up_to: the index up to which it is to store the log.
         due: the time after which it is late, µs.
         was_late: whether its previous one was late; then it is still catching up.
     """
 
-    index: int
+    up_to: int
     due: int
     was_late: bool
 
@@ -51,7 +51,7 @@ class Acknowledgements:
         self._awaited = {}
         for id, progress in raft.progress.items():
             awaited = before.get(id)
-            if awaited is not None and progress.match < awaited.index:
+            if awaited is not None and progress.match < awaited.up_to:
                 self._awaited[id] = awaited
             elif progress.match < raft.commit:
                 was_late = awaited is not None and now > awaited.due
@@ -73,4 +73,4 @@ class Acknowledgements:
         awaited = self._awaited.get(id)
         if awaited is None or raft.term != self._term:
             return False
-        return awaited.was_late or (progress.match < awaited.index and raft.now > awaited.due)
+        return awaited.was_late or (progress.match < awaited.up_to and raft.now > awaited.due)
