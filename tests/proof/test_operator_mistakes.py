@@ -53,3 +53,18 @@ def test_a_fault_that_the_search_found_stays_fixed(fault, tmp_path):
 )
 def test_a_fault_of_a_theme_stays_fixed(seed, theme, tmp_path):
     assert search(seed, tmp_path, theme)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(31, id="old nodes return from a cut after a recovery"),
+        pytest.param(41, id="old nodes return from a cut after a restore", marks=pytest.mark.slow),
+        pytest.param(57, id="two nodes come back from a wrong prefix"),
+        pytest.param(13, id="all nodes come back from a wrong prefix", marks=pytest.mark.slow),
+        pytest.param(58, id="a wrong prefix had writes", marks=pytest.mark.slow),
+        pytest.param(62, id="a record from before a long cut arrives late", marks=pytest.mark.slow),
+    ],
+)
+def test_after_cuts_and_slips_one_side_serves_with_every_write(seed, tmp_path):
+    assert search(seed, tmp_path, "links")
