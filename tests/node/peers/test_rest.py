@@ -114,7 +114,8 @@ def test_requests_for_the_status_end_no_rest(core):
     client = world.client()
     for _ in range(5):
         client.status(future := core.Future(), world.now + 1_000_000)
-        assert world.result(future)["obstacle"] is None
+        status = world.result(future)
+        assert (status["obstacle"], status["quorum"]["reachable"], status["survives"]) == (None, 3, 1)
         assert world.frames_in(1000) < 12  # Nodes that are awake send 60.
 
 
