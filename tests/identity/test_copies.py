@@ -69,6 +69,16 @@ def test_an_idle_original_stays_also_after_its_restart(site, kind):
     assert not start() and items(site.nodes["n1"]) == ["old", "new"]
 
 
+@pytest.mark.parametrize("kind", ["files", "recovered"])
+def test_a_copy_that_has_run_does_not_take_the_original_for_its_own_earlier_process(site, kind):
+    directory = site.copy("n1")
+    if kind == "recovered":
+        recover(site.root / directory, "n1")
+    items(drill := site.launch("n1", directory, **site.elsewhere("drill")))
+    drill.stop()
+    assert not tries(site, "n1", directory) and items(site.nodes["n1"]) == ["old", "new"]
+
+
 @KINDS
 def test_the_original_returns_to_a_copy_that_started_while_it_was_stopped(site, kind):
     start = copied(site, kind)

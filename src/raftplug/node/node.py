@@ -322,7 +322,7 @@ class Node(forks.OfOneProcess):
         if self._unsigned is not None:
             _logger.warning("%s", self._unsigned)
         if self._data_dir is not None:
-            note_place(self._data_dir)
+            note_place(self._data_dir, storage.identity.nonce)
         self._residence.settle(storage.identity.cluster_id)
         if self._founding.declared.take_over:
             _logger.warning("%s displaces any other cluster under this prefix: remove take_over=True now", self.id)

@@ -1,13 +1,15 @@
 """Tells a data directory that is restarted where it ran from one that was copied or moved.
 
 The file `place` names the host's boot, and the device and inode of the directory.  If they are still the same, the
-directory's lock proves that the last process on it has ended.  The file is a hint, and is not synced.
+directory's lock proves that the processes that ran there have ended.  A second line has the nonce of the first of
+them: if the directory is a copy, earlier ones ran on the original, and may run still.  The file is a hint, not synced.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Sequence
 
 from raftplug.storage.directory import PID_NAME, PLACE_NAME, RESIDENCE_NAME, create, read_hint
 from raftplug.storage.opening import FILE_NAME
@@ -23,11 +25,28 @@ def _place(path: str) -> bytes:
     return b"%s %d %d\n" % (boot_of_host(), found.st_dev, found.st_ino)
 
 
+def _first_nonce(path: str) -> bytes | None:
+    """Return the file's second line, which 0.5.0 did not write; None if the first one names another place."""
+    with contextlib.suppress(OSError):
+        noted, place = read_hint(os.path.join(path, PLACE_NAME), 256), _place(path)
+        if boot_of_host() and noted.startswith(place):
+            return noted.removeprefix(place).strip()
+    return None
+
+
 def is_in_place(path: str) -> bool:
     """Return whether the last node on the directory ran here, since the host was booted."""
-    with contextlib.suppress(OSError):
-        return bool(boot_of_host()) and read_hint(os.path.join(path, PLACE_NAME), 256) == _place(path)
-    return False
+    return _first_nonce(path) is not None
+
+
+def ended_here(path: str, past: Sequence[int]) -> Sequence[int]:
+    """Return those of a directory's earlier nonces, oldest first, whose processes ran where it is now."""
+    first = _first_nonce(path)
+    if first is None:
+        return ()
+    if not first.isdigit():
+        return past[-1:]
+    return past[past.index(int(first)) :] if int(first) in past else past
 
 
 def was_in_use(path: str) -> bool:
@@ -37,14 +56,14 @@ def was_in_use(path: str) -> bool:
     return False
 
 
-def note_place(path: str) -> None:
-    """Record that a node runs on the directory here."""
-    if not is_in_place(path):
+def note_place(path: str, nonce: int) -> None:
+    """Record that the process `nonce` runs on the directory here."""
+    if not _first_nonce(path):
         with contextlib.suppress(OSError), opened(path) as directory:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(PLACE_NAME, dir_fd=directory)
             with open(create(PLACE_NAME, directory), "wb") as file:
-                file.write(_place(path))
+                file.write(b"%s%d\n" % (_place(path), nonce))
 
 
 def read_residence(path: str) -> bytes:

@@ -23,7 +23,7 @@ from raftplug.node.registry.announcements import interval_us
 from raftplug.node.start.residence import Residence
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Identity, PeerIncarnation, Storage
-from raftplug.storage.place import is_in_place, was_in_use
+from raftplug.storage.place import ended_here, is_in_place, was_in_use
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import Claim, NodeRecord, Tenure
@@ -97,7 +97,7 @@ class Founding:
         place = Place.SAME
         if path is not None and not is_in_place(path):
             place = Place.MOVED_IN_USE if was_in_use(path) else Place.MOVED
-        self.past = storage.identity.past if place is Place.SAME else ()
+        self.past = storage.identity.past if path is None else ended_here(path, storage.identity.past)
         disk = Disk(
             stage, own, place, self.past, arrival=residence.arrival, away=residence.away, is_barred=residence.is_barred
         )
