@@ -9,12 +9,14 @@ This serves the status only.  No vote, commit or read depends on it.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftplug._base.constants import INSTALL, LEADER
 from raftplug._base.ids import Id
 from raftplug.replica.environment import Context
-from raftplug.replica.leader.stuck import TIMEOUTS
+
+_PATIENCE: Final = 8
+"""Election timeouts for which a member may lag: as long as a leader's disk may hang, so a moment changes nothing."""
 
 
 class _Awaited(NamedTuple):
@@ -36,8 +38,7 @@ class Acknowledgements:
 
     def __init__(self, context: Context) -> None:
         self._raft = context.raft
-        # As long as a disk may take before it counts as stuck, so that a moment's lag changes nothing.
-        self._patience_us = 1000 * TIMEOUTS * context.settings.election_timeout_ms
+        self._patience_us = 1000 * _PATIENCE * context.settings.election_timeout_ms
         self._term = 0
         self._awaited: dict[Id, _Awaited] = {}
 
