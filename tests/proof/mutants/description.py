@@ -93,8 +93,8 @@ MUTANTS = (
         "a copy takes its original for its own predecessor",
         "node/start/founding.py",
         "Founding.check_used",
-        "path is not None and not is_in_place(path)",
-        "False",
+        "ended_here(path, storage.identity.past)",
+        "storage.identity.past",
         tests=(_DESCRIPTION + "copies_of_running_nodes_are_refused[False]",),
     ),
 )

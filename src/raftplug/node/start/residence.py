@@ -101,7 +101,7 @@ class Residence:
             self.tenure = _with_outage(here, here.led_ms, NEVER)
         elif not is_unused:
             self.arrival = Arrival.MOVED
-            self.tenure = self.tenure._replace(origin=str(last.place[0]))
+            self.tenure = self.tenure._replace(origin=last.place[0])
 
     def _read(self, cluster_id: bytes) -> list[Stay]:
         """A file that is damaged, or from before a recovery, counts as missing."""
@@ -171,7 +171,7 @@ def _read_stay(plain: object) -> Stay | None:
     match plain:
         case [[_, *_] as place, fields]:
             tenure = read_tenure(fields) or Tenure()
-            return Stay(list(place), tenure._replace(outages=tenure.outages or ()))
+            return Stay([str(digest) for digest in place], tenure._replace(outages=tenure.outages or ()))
     return None
 
 
