@@ -31,7 +31,9 @@ from raftplug.wire.outbox import addressed as addressed
 OTHER_KEY: Final = (
     "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
 )
-NO_KEY: Final = "a signed frame, and no cluster key is here: give the others' RAFTPLUG_CLUSTER_KEY"
+NO_KEY: Final = (
+    "a signed frame, and no cluster key is here: every node and client needs the same RAFTPLUG_CLUSTER_KEY, or none"
+)
 _BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096
 
