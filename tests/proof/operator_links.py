@@ -42,7 +42,7 @@ RENEWAL_S = 3.2
 
 # The remedies that refusals print.
 TAKE_OVER = "If this is the cluster that must serve here, start its nodes once with take_over=True"
-START_EMPTY = "move this data directory away and start the node on an empty one"
+START_EMPTY = "move this data directory away and start the node on an empty one, with auto_join=True"
 GO_BACK = "Start the node with the prefix= and the URL that it had before"
 STOP_TWIN = "stop the other process, then start it once with take_over=True"
 

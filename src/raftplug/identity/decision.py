@@ -29,7 +29,9 @@ _RECOVERED: Final = "the cluster was recovered without this node, and the recove
 
 # A node that gives way is told one of these remedies.
 _TAKE_OVER: Final = "If this is the cluster that must serve here, start its nodes once with take_over=True"
-_JOIN: Final = "To join that cluster, move this data directory away and start the node on an empty one"
+_JOIN: Final = (
+    "To join that cluster, move this data directory away and start the node on an empty one, with auto_join=True"
+)
 _GO_BACK: Final = "Start the node with the prefix= and the URL that it had before"
 _RESTORE_ALIKE: Final = (
     "Both are copies of one cluster, from different backups or with different peers: "
