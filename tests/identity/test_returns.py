@@ -56,23 +56,22 @@ def cached_directories(site):
         yield
 
 
-def recover_n1(site, **options):
+def recover_n1(site):
     site.stop("n1")
     site.sleep(1)
     recover(site.root / "n1", "n1")
-    write(site.start("n1", **options), "n1", "recovered")
+    write(site.start("n1"), "n1", "recovered")
 
 
 # -- a node looks before it acts ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("take_over", [False, True])
-def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site, take_over):
+def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site):
     with cached_directories(site):
         site.sleep(4)
         site.cut.update(OLD)
         site.sleep(5)
-        recover_n1(site, take_over=take_over)
+        recover_n1(site)
         site.sleep(4)
         futures = [site.nodes[id].propose("stray", timeout=20) for id in OLD]
         site.cut.clear()
@@ -81,8 +80,10 @@ def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site, 
         assert items(site, "n1") == ["before", "recovered"]
 
 
-def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_path):
-    with Deployment(tmp_path, peers=["n1"]) as site:
+@pytest.mark.parametrize("take_over", [False, True], ids=["restored", "told"])
+def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_path, take_over):
+    """The record of a cluster that takes over counts only once it is renewed, so the node must wait for that."""
+    with Deployment(tmp_path, peers=["n1"]) as site, cached_directories(site):
         write(site.start("n1"), "n1", "before")
         site.client().backup(tmp_path / "backup")
         site.sleep(4)
@@ -91,7 +92,7 @@ def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_pat
             turn.side_effect = lambda loop: site.sleep(0.1) if loop is old._loop else loop._turn.run()
             site.sleep(5)
             restore(tmp_path / "backup", tmp_path / "c1", id="c1", peers=["c1"])
-            write(site.start("c1", peers=["c1"]), "c1", "restored")
+            write(site.start("c1", peers=["c1"], take_over=take_over), "c1", "restored")
             future = old.propose("stray", timeout=20)
         assert future.exception() and site.until(lambda: stopped(site, "n1"))
 
@@ -128,7 +129,8 @@ def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
 def test_catching_up_on_old_writes_does_not_count(site):
     site.stop("n3")
     write(site, "n1", "missed")
-    site.stop()
+    for id in ("n1", "n2"):
+        site.kill(id)  # A clean stop would make a snapshot, and n3 would get that in place of the entry.
     site.sleep(1)
     recover(site.root / "n1", "n1")
     assert items(site.start(*OLD), "n3") == ["before", "missed"]

@@ -13,6 +13,7 @@ _SQUATS = "the_original_returns_to_a_copy_that_started_while_it_was_stopped"
 _RIVALRY, _LOOKOUT, _RETURNS = "identity/rivalry.py", "node/start/lookout.py", "tests/identity/test_returns.py::test_"
 _COMPACTION = "replica/snapshots/compaction.py"
 _CUT_OFF = _RETURNS + "nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write"
+_SUSPENDED = _RETURNS + "a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write"
 _KEEPS_PLACE = _RETURNS + "a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down"
 _SLIP = _RETURNS + "a_slip_does_not_cost_a_recovered_cluster_its_place"
 _OLD_NODES_STOP = _RIVALS + "old_nodes_stop_before_a_recovered_one_serves[1]"
@@ -169,7 +170,7 @@ _OF_RIVALS = (
         "NodeLoop.report_peer",
         "if reachable and",
         "if False and",
-        _CUT_OFF + "[False]",
+        _CUT_OFF,
     ),
     (
         "cached records count as fresh",
@@ -177,7 +178,7 @@ _OF_RIVALS = (
         "Lookout._has_fresh_records",
         "self._announcements.is_listed(records, self._fresh_from)",
         "True",
-        _CUT_OFF + "[False]",
+        _CUT_OFF,
     ),
     (
         "a node acts while it watches a rival",
@@ -185,7 +186,7 @@ _OF_RIVALS = (
         "Lookout.run",
         "not self._joining.is_watching()",
         "True",
-        _CUT_OFF + "[True]",
+        _SUSPENDED + "[told]",
     ),
     (
         "a suspended node acts at once",
@@ -193,7 +194,7 @@ _OF_RIVALS = (
         "Lookout.begin_turn",
         "self.look(now)",
         "pass",
-        _RETURNS + "a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write",
+        _SUSPENDED + "[restored]",
     ),
     (
         "an unreadable directory stops a quorum",
