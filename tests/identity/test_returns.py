@@ -23,7 +23,9 @@ def site(tmp_path):
 
 
 def write(site, id, item):
-    site.nodes[id].propose(item, timeout=30).result()
+    future = site.nodes[id].propose(item, timeout=30)
+    site.until(future.done)
+    future.result()
 
 
 def items(site, id):
