@@ -144,11 +144,12 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
 
 
 def test_the_page_on_replicated_classes_runs():
-    define, call, wait, mirror, stored, test = blocks((DOCS / "replicated.md").read_text(), "python")
+    define, call, wait, mirror, stored, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
     cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
     end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
-    assert python("-c", f"{define}{stored}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}") == "3\n2\n0\n"
+    program = f"{define}{stored}{own}{cluster}{call}{mirror}{test}async def main():\n{wait}\n{end}"
+    assert python("-c", program) == "3\n2\n0\n"
 
 
 def embedding_example(word, server):
