@@ -428,7 +428,9 @@ class Episodes:
         with contextlib.suppress(RaftplugError):
             if self.site.write(side.hosts):
                 rows = [host.node.status() for host in side.hosts]
-                return all(len(row["voters"]) == len(side.ids) and not row["learners"] for row in rows)
+                # A node on an empty directory shows its `peers` as voters, before it has joined any cluster.
+                have_joined = all(row["commit"] > 0 for row in rows)
+                return have_joined and all(len(row["voters"]) == len(side.ids) and not row["learners"] for row in rows)
         return False
 
     def problems(self, host):
