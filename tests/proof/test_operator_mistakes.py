@@ -64,6 +64,7 @@ def test_a_fault_of_a_theme_stays_fixed(seed, theme, tmp_path):
         pytest.param(13, id="all nodes come back from a wrong prefix", marks=pytest.mark.slow),
         pytest.param(58, id="a wrong prefix had writes", marks=pytest.mark.slow),
         pytest.param(62, id="a record from before a long cut arrives late", marks=pytest.mark.slow),
+        pytest.param(8037, id="old nodes stop a node that joins the recovered one", marks=pytest.mark.slow),
     ],
 )
 def test_after_cuts_and_slips_one_side_serves_with_every_write(seed, tmp_path):

@@ -43,6 +43,8 @@ class Handshake:
         verdict = self._judge_cluster(frame)
         if verdict == FOREIGN:
             return None
+        if self.cluster_identity.is_replaced(frame.cluster_id) and any(item.kind == DISPLACED for item in frame.items):
+            return None  # Old nodes that have yet to give way must not stop a node that joins the recovered cluster.
         if verdict != BELIEVED:
             if not is_client(frame.source):  # A client finds the cluster id in the directory.
                 self._answer(frame.source, GREETING, greeting(frame.nonce))

@@ -40,6 +40,7 @@ class ClusterIdentity:
         self._greeting = greeting(nonce)
         self._greeted: dict[Id, int] = {}  # The nonces of the processes that have named this process's nonce.
         self._spoken: dict[Id, bytes] = {}  # The cluster id of each one's last frame.
+        self._replaced = b""  # The earlier ids of the cluster, as far as records have named them.
 
     def fix(self, directories: Mapping[Id, bytes]) -> bytes:
         """The id that a leader fixes by naming the first members' directories."""
@@ -75,8 +76,13 @@ class ClusterIdentity:
 
     def forget(self, source: Id, replaced: bytes) -> None:
         """Address `source` by the names again if it was recovered since its last frame: it refuses its earlier ids."""
+        self._replaced = max(self._replaced, replaced, key=len)
         if source in self._spoken and self._spoken[source] in replaced:
             del self._spoken[source]
+
+    def is_replaced(self, id: bytes) -> bool:
+        """While the id is unknown: whether a record has said that a recovery replaced the cluster with this id."""
+        return self.id is None and id in self._replaced
 
     def may_be(self, id: bytes, source: Id) -> bool:
         """Whether the last frame of `source` had this cluster id, or none yet; False if no frame of it was believed."""
