@@ -35,6 +35,12 @@ _KINDS: Final = {
     "holder": _Lines(),  # An attribute with the id of the notice that has its number.
     "method": _Lines(method="@replicated\n    def {name}(self): self.items.append(Item({value}))"),
 }
+_HOLDERS: Final = {
+    **dict.fromkeys(("count", "label", "numbers", "record", "holder"), ("method", "self")),
+    **dict.fromkeys(("size", "tags"), ("item", "self.items[0]")),
+    "unit": ("price", "self.items[0].price"),
+}
+"""By each kind of member that is stored: the place for the body of its class, and the path to an object of that."""
 MEMBERS: Final = tuple(f"{kind}_{number}" for kind in _KINDS for number in (1, 2))
 _TEMPLATE: Final = """\
 from dataclasses import dataclass, field
@@ -122,6 +128,7 @@ class Draft(NamedTuple):
                 places[place] += [line.format(name=name, value=value, delay=_delay(value), holder=holder)] * bool(line)
         for name in self.bells:
             places["method"].append(f"def _{name}(self): self.rung = sorted([*self.rung, {name!r}])")
+        self._keep_absent_readable(places)
         if any(self.steps) or self.is_failing:
             places["method"].append("def migrate(self, old):")
             places["method"] += [f"    if old == {old}: {step}" for old, step in enumerate(self.steps, 1) if step]
@@ -130,6 +137,21 @@ class Draft(NamedTuple):
         depths = {"init": 2, "use": 3, "read": 3}
         joined = {place: ("\n" + "    " * depths.get(place, 1)).join(lines) for place, lines in places.items()}
         return _TEMPLATE.format(title=title, version=self.version, **joined) + methods
+
+    def _keep_absent_readable(self, places: dict[str, list[str]]) -> None:
+        """Give each absent attribute and field a constant that a method reads.
+
+        Its stored values then stay within reach.  Otherwise a drop and an addition, in any two editions, would be
+        refused as a rename; the scenario "refactorings" tries those.
+        """
+        reads = []
+        for name in MEMBERS:
+            holder = _HOLDERS.get(name.partition("_")[0])
+            if holder is not None and name not in self.members:
+                place, path = holder
+                places[place].append(f"{name} = None")
+                reads.append(f"{path}.{name}")
+        places["method"].append(f"def _absent(self): return [{', '.join(reads)}]")
 
     def edited(self, chance: Random) -> Draft:
         """Return the next edition.  It adds members or drops some, since both at once would look like a renaming."""
