@@ -44,7 +44,7 @@ class DroppedTimers:
                 yield Problem("timer_failed", text, _REMEDY)
 
 
-def listed(notes: list[list[Any]], after: str) -> list[list[Any]]:
+def dropped_timer_rows(notes: list[list[Any]], after: str) -> list[list[Any]]:
     """Return the notes as rows of a page of failed timers.  Their ids sort before those of all kept timers."""
     rows: list[list[Any]] = [[f"-{position:03}", key, None, *rest] for position, (key, *rest) in enumerate(notes)]
     return [row for row in rows if row[0] > after]

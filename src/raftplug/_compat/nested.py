@@ -42,15 +42,15 @@ class Nesting:
     _attributes: Any
     _chain: int
 
-    def __init__(self, subject: Any, initialize: Callable[[], None]) -> None:
+    def __init__(self, new_state: Callable[[], EvolvingState]) -> None:
         self._may_nest = True
         try:
-            self.state = EvolvingState(subject, initialize)
+            self.state = new_state()
             if self._has_apart():
                 raise InvalidArgument("the class does not declare all of their classes")
         except InvalidArgument as error:
             with _setting("keeps_apart"):
-                self.state = EvolvingState(subject, initialize)
+                self.state = new_state()
             self._give_up(error)
         self._note_initial()
 

@@ -9,9 +9,8 @@ from copy import deepcopy
 from functools import wraps
 from typing import Any, ClassVar, TypeVar
 
-from raftplug._compat.nested import APART
 from raftplug._machine.adapters import HOOK
-from raftplug.classes import definition, local, scratch
+from raftplug.classes import definition, legacy, local, scratch
 from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
@@ -68,7 +67,7 @@ class _Meta(ABCMeta):
             return inner
         machine = ReplicatedMachine.around(kind, args, kwargs)
         if outer is not None:
-            machine.nesting.follow(APART)
+            machine.nesting.follow(legacy.APART)
         return machine.subject  # type: ignore[no-any-return]
 
     @property

@@ -6,10 +6,9 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from raftplug._compat.dropped_timers import listed
 from raftplug._util.foreign import short
 from raftplug.arguments import whole
-from raftplug.classes import calls
+from raftplug.classes import calls, legacy
 from raftplug.classes.proxies import Calls
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps
@@ -68,7 +67,7 @@ class FailedTimerSteps:
             if error.kind != ValueError.__name__:  # How releases before 0.6 refuse a query that they do not know.
                 raise
             notes = yield from self._group.read({calls.FAILED_TIMERS: None})
-            return listed(notes, after)[:limit], None
+            return legacy.dropped_timer_rows(notes, after)[:limit], None
         return rows, last
 
     def _timer_arguments(self, timer: FailedTimer) -> Steps[tuple[tuple[Any, ...], dict[str, Any]] | None]:

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from copy import copy
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
@@ -17,22 +17,19 @@ from zlib import crc32
 
 from raftplug import codec
 from raftplug._base.protocol import SUPPORTED
-from raftplug._compat.bare_state import BareState
-from raftplug._compat.class_rules import rules_of_log
-from raftplug._compat.nested import Nesting
 from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_application
-from raftplug.classes import calls
+from raftplug.classes import calls, legacy
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
-from raftplug.classes.ledger.ledger import OTHER, Ledger
+from raftplug.classes.ledger.ledger import OTHER
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import here
@@ -73,13 +70,13 @@ class ReplicatedMachine(Executor, Adapter):
     def start(self, initialize: Callable[[], None]) -> None:
         """Make the initial state."""
         self.is_attached = False
-        self.nesting = Nesting(self.subject, initialize)
+        self.nesting = legacy.Nesting(partial(legacy.new_state, self.subject, initialize))
         self.state = self.nesting.state
         self.state.admit = self._admit
         self._quota, self._topic, self._holds_messages = 0, ALL, False
         self.version = self.state.definition.version + 1
         self.store = Store()
-        self.ledger = Ledger(self.store, self._count)
+        self.ledger = legacy.new_ledger(self.store, self._count)
         self.local: ApplyContext | None = None
         self._last_shape: tuple[int, ClassShape | None] = 0, None  # With the index of its entry.
         self._bare = None
@@ -114,7 +111,7 @@ class ReplicatedMachine(Executor, Adapter):
             self.ledger.spend_serial(at)
 
     def _leave_untracked(self) -> None:
-        self._bare = BareState(self.state)
+        self._bare = legacy.BareState(self.state)
 
     def _wait(self, request: Any) -> Any:
         match request:
@@ -301,7 +298,7 @@ class ReplicatedMachine(Executor, Adapter):
 
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
         """Follow the rules of a group with or without seals at this version, and return its checksum of changes."""
-        self.nesting.follow(rules_of_log(is_sealed, protocol))
+        self.nesting.follow(legacy.rules_of_log(is_sealed, protocol))
         return self.take_changes if is_sealed else self.take_effects
 
     def take_effects(self) -> int:
@@ -326,7 +323,7 @@ class ReplicatedMachine(Executor, Adapter):
         with self.store.loading(frames):
             self.state.load(frames.rest())
             self._bare = None
-        self.ledger = Ledger(self.store, self._count, head.get("ledger"))
+        self.ledger = legacy.new_ledger(self.store, self._count, head.get("ledger"))
         self._measure()
 
     def state_sizes(self) -> Any:
@@ -345,7 +342,7 @@ class ReplicatedMachine(Executor, Adapter):
         return self._bare.snapshot(index, term)
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
-        self._bare = BareState(self.state, snapshot)
+        self._bare = legacy.BareState(self.state, snapshot)
 
 
 def _place(raised: Exception, module: str) -> str:

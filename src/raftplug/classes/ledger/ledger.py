@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from raftplug._compat.dropped_timers import MOST_LISTED, DroppedTimers, listed
+from raftplug._compat.dropped_timers import MOST_LISTED, DroppedTimers, dropped_timer_rows
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
@@ -110,7 +110,7 @@ class Ledger:
 
     def timer_failures(self, after: str, limit: int) -> list[list[Any]]:
         """Return a page of the failed timers: first those that an earlier release has dropped, then the kept ones."""
-        dropped = listed(self.dropped_timers.notes, after)[:limit]
+        dropped = dropped_timer_rows(self.dropped_timers.notes, after)[:limit]
         return dropped + [[*failure] for failure in self.failed_timers.page(after, limit - len(dropped))]
 
     def due(self, other: int | None) -> int | None:

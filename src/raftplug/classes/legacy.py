@@ -1,0 +1,60 @@
+"""The one place where the behavior of earlier releases is plugged into `classes/`.
+
+A log entry keeps its outcome for ever, and a cluster upgrades one node at a time.  So a node must still replay entries
+as releases 0.1 to 0.5 did, and a caller must understand their nodes.  That code lives in `_compat/`, and no other
+module of this package imports it.
+
+Most of it builds on `State`, so the modules at and below `State` cannot import this one without a circle.  They ask
+the `Rules` of the present entry, or get the earlier behavior as an argument from `new_state` and `new_ledger`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raftplug._compat import keywords
+from raftplug._compat.bare_state import BareState
+from raftplug._compat.class_rules import (
+    awaiting_seals,
+    awaiting_shapes,
+    awaiting_transactions,
+    lacking_feature,
+    lacks_reserve,
+    needs_alarms,
+    rules_of_log,
+)
+from raftplug._compat.dropped_timers import dropped_timer_rows
+from raftplug._compat.nested import APART, Nesting
+from raftplug.classes.evolving import EvolvingState
+from raftplug.classes.ledger.ledger import Ledger
+from raftplug.classes.store import Store
+
+__all__ = [  # noqa: RUF022
+    # For a node.
+    "rules_of_log",  # Chooses the `Rules` for a group's protocol version.
+    "needs_alarms",  # Recognizes a timer that must wait for later rules.
+    "BareState",  # The state of a class from before it had the base class.
+    "Nesting",  # A `Replicated` object inside another, as it was before protocol 4.
+    "APART",
+    "new_state",
+    "new_ledger",
+    # For a caller whose group may still follow earlier rules.
+    "awaiting_seals",  # These wait until the group has a feature that it has just refused.
+    "awaiting_shapes",
+    "awaiting_transactions",
+    "lacking_feature",  # These recognize such refusals.
+    "lacks_reserve",
+    "keywords",  # Keyword arguments for the nodes of release 0.1.1.
+    "dropped_timer_rows",  # The failed timers of a group before protocol 5.
+]
+
+
+def new_state(subject: Any, initialize: Callable[[], None]) -> EvolvingState:
+    """Return the initial state of an object, able to load the snapshots of earlier releases too."""
+    return EvolvingState(subject, initialize)
+
+
+def new_ledger(store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> Ledger:
+    """Return a `Ledger` with these arguments that also understands the records of earlier releases."""
+    return Ledger(store, count, plain)
