@@ -158,7 +158,7 @@ def test_before_protocol_4_it_is_refused_and_a_proxy_says_why_after_its_timeout(
     driven = Driven(Renewal, directory)
     driven.machine.effects_for(True, 3)
     assert driven.outcome("call", "a", "plan", 1)[0] == "UpgradePending"
-    monkeypatch.setattr("raftplug.classes.machine.rules_of_log", lambda a, b: rules_of_log(a, min(b, 3)))
+    monkeypatch.setattr("raftplug.classes.legacy.rules_of_log", lambda a, b: rules_of_log(a, min(b, 3)))
     with VirtualCluster(Renewal) as cluster:
         renewal = raftplug.proxy(Renewal, cluster.client, 2)
         for call in renewal.plan, raftplug.idempotent(renewal, "k", keep_bugs=False).wait:
