@@ -20,7 +20,7 @@ MUTANTS = tuple(
         ("none at a stop", COMPACTION, "Compaction._ends_with_checkpoint", "self._steps.is_urgent", "False"),
         ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.sync()", "pass"),
         ("no snapshot follows an edit", VERIFIER, "Verifier.secure", "self._compaction.want(index)", "pass"),
-        ("none before a capture", COMPACTION, "Compaction.begin", "checkpoint is not None", "False"),
+        ("none before a capture", COMPACTION, "Compaction._begin_capture", "save_checkpoint is not None", "False"),
         (
             "none when idle",
             COMPACTION,

@@ -87,14 +87,14 @@ MUTANTS = (
     Mutant(
         "snapshot without configuration",
         "replica/snapshots/compaction.py",
-        "Compaction.begin.capture",
+        "Compaction._begin_capture.capture",
         "contents(configuration, applier.sessions.snapshot(), kind, machine, agreement)",
         "contents([['n1'], [], [], [], []], applier.sessions.snapshot(), kind, machine, agreement)",
     ),
     Mutant(
         "session table not in the snapshot",
         "replica/snapshots/compaction.py",
-        "Compaction.begin.capture",
+        "Compaction._begin_capture.capture",
         "contents(configuration, applier.sessions.snapshot(), kind, machine, agreement)",
         "contents(configuration, type(applier.sessions)().snapshot(), kind, machine, agreement)",
     ),
@@ -233,7 +233,7 @@ MUTANTS = (
     Mutant(
         "snapshot with a later configuration",
         "replica/snapshots/compaction.py",
-        "Compaction.begin",
+        "Compaction._begin_capture",
         "raft.configuration_at(index)",
         "raft.configuration",
     ),
@@ -652,8 +652,8 @@ MUTANTS = (
     ),
     Mutant(
         "the log after a snapshot that is fetched is dropped",
-        "replica/snapshots/compaction.py",
-        "Compaction._entries_to_keep",
+        "replica/snapshots/policy.py",
+        "SizePolicy.entries_to_keep",
         "if held is None or",
         "if True or",
         tests=(

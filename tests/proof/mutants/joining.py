@@ -11,7 +11,6 @@ _CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step
 _COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/residence.py"
 _SQUATS = "the_original_returns_to_a_copy_that_started_while_it_was_stopped"
 _RIVALRY, _LOOKOUT, _RETURNS = "identity/rivalry.py", "node/start/lookout.py", "tests/identity/test_returns.py::test_"
-_COMPACTION = "replica/snapshots/compaction.py"
 _CUT_OFF = _RETURNS + "nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write"
 _SUSPENDED = _RETURNS + "a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write"
 _KEEPS_PLACE = _RETURNS + "a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down"
@@ -150,16 +149,16 @@ _OF_RIVALS = (
     ),
     (
         "a stored write counts",
-        _COMPACTION,
-        "Compaction.count_writes",
+        "replica/snapshots/activity.py",
+        "WriteActivity.count_writes",
         "min(raft.commit, log.last_index) + 1",
         "log.last_index + 1",
         _RETURNS + "a_write_that_was_stored_but_not_committed_does_not_count",
     ),
     (
         "catching up counts",
-        _COMPACTION,
-        "Compaction.count_writes",
+        "replica/snapshots/activity.py",
+        "WriteActivity.count_writes",
         "min(self._first_term, raft.term)",
         "0",
         _RETURNS + "catching_up_on_old_writes_does_not_count",

@@ -35,7 +35,7 @@ MUTANTS = (
             GROUP + "no_patch_passes_a_skipped_entry": (
                 ("passes a skip", DONOR, "has_skip", "verdict == SKIP", "False"),
             ),
-            GROUP + "a_patch_is_bounded": (("has no bound", DONOR, "Donor._stepped", "patch.making.taken", "0"),),
+            GROUP + "a_patch_is_bounded": (("has no bound", DONOR, "Donor._end_step", "patch.making.taken", "0"),),
         }.items()
         for name, *fields in mutants
     ),

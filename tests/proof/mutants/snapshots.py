@@ -24,15 +24,15 @@ MUTANTS = (
         "pieces count as stored before they are",
         "replica/snapshots/install.py",
         "Installer.written",
-        "        else:\n            self._end_download(writing)",
-        "        elif writing.download is not None:\n            writing.download.have = writing.snapshot.count\n            self._end_download(writing)",
+        "        else:\n            self._end_download_if_complete(writing)",
+        "        elif writing.download is not None:\n            writing.download.have = writing.snapshot.count\n            self._end_download_if_complete(writing)",
     ),
     Mutant(
         "current snapshot dropped while it is fetched",
         SNAPSHOTS,
         "Snapshots.adopt",
-        "if self._is_fetched(before, now):",
-        "if False:",
+        "self._is_fetched(replaced, now)",
+        "False",
     ),
     Mutant(
         "snapshot that grows while it is written",
@@ -45,7 +45,7 @@ MUTANTS = (
     Mutant(
         "each new offer begins a fetch again",
         "replica/snapshots/install.py",
-        "Installer._consider",
+        "Installer._consider_offer",
         "if download is not None and not self.is_stalled(now):",
         "if False:",
         tests=(
@@ -66,7 +66,7 @@ MUTANTS = (
         "pieces of a fetch that was given up stay",
         "replica/snapshots/install.py",
         "Installer._abandon",
-        "self._store.discard(coming.snapshot.slot, max(1, download.have) if download else coming.snapshot.count)",
+        "self._store.discard(coming.snapshot.slot, count)",
         "pass",
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew",
@@ -75,7 +75,7 @@ MUTANTS = (
     Mutant(
         "a fetch does not turn to the new leader",
         "replica/snapshots/install.py",
-        "Installer._consider",
+        "Installer._consider_offer",
         "download.turn_to(source)",
         "pass",
         tests=(
@@ -86,7 +86,7 @@ MUTANTS = (
         "pieces of the snapshot before stay",
         SNAPSHOTS,
         "Snapshots.adopt",
-        "self.discard(before.slot, before.count)",
+        "self.discard(obsolete.slot, obsolete.count)",
         "pass",
         tests=("tests/replica/snapshots/test_snapshots.py::test_what_is_overtaken_leaves_nothing_on_any_disk",),
     ),
@@ -112,8 +112,8 @@ MUTANTS = (
         "the snapshot before is given to nobody",
         SNAPSHOTS,
         "Snapshots.on_request",
-        "for each in (self.current, self._previous)",
-        "for each in (self.current,)",
+        "in self._durable()",
+        "in self._durable()[:1]",
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
         ),
@@ -131,8 +131,8 @@ MUTANTS = (
     Mutant(
         "a complete fetch is forgotten by a restart",
         "replica/snapshots/install.py",
-        "Installer._download",
-        "self._end_download(self.coming)",
+        "Installer._begin_download",
+        "self._end_download_if_complete(self.coming)",
         "pass",
         tests=("tests/replica/snapshots/test_snapshots.py::test_a_fetch_that_a_restart_finds_complete_is_taken_over",),
     ),
@@ -150,7 +150,7 @@ MUTANTS = (
         "a slot is used that is left over",
         SNAPSHOTS,
         "Snapshots.__init__",
-        "slots = [each.slot for each in stored.leftovers]",
+        "slots = [leftover.slot for leftover in stored.leftovers]",
         "slots = []",
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",

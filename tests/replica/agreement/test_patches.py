@@ -15,7 +15,7 @@ from raftplug.classes.store import FILE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.skips import SKIP
-from raftplug.replica.snapshots import compaction, donor
+from raftplug.replica.snapshots import donor, policy
 from raftplug.replica.snapshots.install import Stage
 from support.fleet import Fleet
 from support.world import IDS
@@ -250,7 +250,7 @@ def test_no_patch_passes_a_skipped_entry(fleet):
 
 
 def test_a_snapshot_of_deleted_objects_is_replaced(core, tmp_path, monkeypatch):
-    monkeypatch.setattr(compaction, "_SHRUNK_BYTES", 0)
+    monkeypatch.setattr(policy, "_SHRUNK_BYTES", 0)
     fleet = Rollout(core, tmp_path)
     driver = fleet.driver(fleet.first)
     driver.compaction.want(driver.applied)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftplug import Node, Settings
-from raftplug.replica.snapshots import compaction
+from raftplug.replica.snapshots import policy
 from support.waiting import wait_until
 from support.world import GROUP, Counter, World
 
@@ -30,9 +30,9 @@ class Streaming(Counter):
 
 @pytest.fixture(autouse=True)
 def small_bounds(monkeypatch):
-    monkeypatch.setattr(compaction, "_LEAST_BYTES", 10_000)
-    monkeypatch.setattr(compaction, "_KEPT_BYTES", 5_000)
-    monkeypatch.setattr(compaction, "_WHOLE_BYTES", 40_000)
+    monkeypatch.setattr(policy, "_LEAST_BYTES", 10_000)
+    monkeypatch.setattr(policy, "_KEPT_BYTES", 5_000)
+    monkeypatch.setattr(policy, "_WHOLE_BYTES", 40_000)
 
 
 def write(world, count):
@@ -98,8 +98,8 @@ def test_entries_commit_while_an_iterator_blocks(tmp_path):
 
 @pytest.mark.parametrize(("stored_at", "due"), [(0, 26), (10, 26), (30, 46)])
 def test_the_log_beside_a_snapshot_of_objects_does_not_count_for_the_next_one(stored_at, due, monkeypatch):
-    monkeypatch.setattr(compaction, "_KEPT_BYTES", 16 << 20)
-    megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), _stored_at=stored_at)
-    megabytes._size = megabytes._checkpoints.size = lambda: 100 << 20
+    monkeypatch.setattr(policy, "_KEPT_BYTES", 16 << 20)
+    megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), stored_at=stored_at)
+    megabytes.snapshot_size = megabytes._checkpoints.size = lambda: 100 << 20
     megabytes._bytes_after = lambda low, high: max(0, high - low) << 20
-    assert next(at for at in range(11, 99) if compaction.Compaction._due_index(megabytes, at) <= at) == due
+    assert next(at for at in range(11, 99) if policy.SizePolicy.due_index(megabytes, at) <= at) == due

@@ -1,14 +1,18 @@
-"""Checkpoints: a machine of keyed objects keeps a recent state in its own file, so that a start replays little.
+"""Checkpoints let a machine of keyed objects start from a recent state, so that it replays little of the log.
 
-Any code starts from a checkpoint as from a snapshot, and a clean stop saves nothing else.  The log stays as it is, and
-other members still get the snapshot.  The layout of a checkpoint's *note* is in docs/internals/formats.md.
+Such a machine keeps its objects as rows in a file of its own.  A snapshot must read all of them, and is therefore rare.
+A *checkpoint* only commits the changed rows to that file, together with a *note*: the position in the log, and all
+that a snapshot has besides the rows (members, sessions, checksums).  docs/internals/formats.md has its layout.
+
+Any version of the code starts from a checkpoint as from a snapshot, and a clean stop saves nothing else.  A checkpoint
+is private to its replica: the log is not compacted, and other members still get the snapshot.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from struct import Struct
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._machine.fingerprint import Code
@@ -18,66 +22,115 @@ from raftplug.replica.environment import Context
 from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import Reader, contents
 
-_NOTE: Final = Struct("<QQI8s")  # Index, term, the log's checksum, and the id of the code.
-SHARED_FIELDS: Final = 5  # Of the agreement: those of a snapshot.  The others hold only for the code that made it.
+SHARED_FIELDS: Final = 5
+"""How many leading fields of a checkpoint's agreement data a snapshot has too.
+
+The others hold only for the code that made the checkpoint.
+"""
+
+_NOTE: Final = Struct("<QQI8s")  # The head of a note: index, term, the log's checksum, and the id of the code.
 _DELAY_US: Final = 250_000  # From an entry to its checkpoint.  A replay takes no longer, whatever the entries cost.
-_DELAY_SHARE: Final = 2  # The delay is at least so many times the duration of the last checkpoint …
-_BUSY_SHARE, _BUSY_DELAY_US = 16, 1_000_000  # … and so many up to this, since later changes share its pages …
-_NOTE_BYTES_PER_US: Final = 2  # … and keeps the writes of a large table of sessions below this rate.
+_LEAST_DELAY_FACTOR: Final = 2
+_BUSY_DELAY_FACTOR: Final = 16
+_BUSY_DELAY_US: Final = 1_000_000
+_NOTE_BYTES_PER_US: Final = 2
 
 
-def parts_of(note: bytes) -> tuple[tuple[int, int, int], bytes]:
-    """The index, the term and the log's checksum of a checkpoint, and the beginning of a snapshot of it."""
-    return _NOTE.unpack_from(note)[:3], note[_NOTE.size :]
+class Position(NamedTuple):
+    """The last entry that a checkpoint covers: its index, its term, and the log's checksum there."""
+
+    applied: int
+    term: int
+    checksum: int
+
+
+def split_note(note: bytes) -> tuple[Position, bytes]:
+    """Return the position of a checkpoint, and the header with which a snapshot of its state would begin."""
+    index, term, checksum, _ = _NOTE.unpack_from(note)
+    return Position(index, term, checksum), note[_NOTE.size :]
+
+
+def _next_delay_us(took_us: int, note_bytes: int) -> int:
+    """Return the delay of the next checkpoint, from the cost of the last one."""
+    # Checkpoints must leave most of the time to entries.
+    least_us = _LEAST_DELAY_FACTOR * took_us
+    # Under load a longer delay pays, since later changes fall on the same pages.  It is bounded to keep a replay short.
+    busy_us = min(_BUSY_DELAY_FACTOR * took_us, _BUSY_DELAY_US)
+    # Each note has the whole table of sessions, so a large table would be written at a high rate.
+    note_us = note_bytes // _NOTE_BYTES_PER_US
+    return max(_DELAY_US, least_us, busy_us, note_us)
 
 
 class Checkpoints:
-    """Only the loop's thread uses it.
+    """Times and saves the checkpoints of one replica, and finds the last one at a start.
+
+    A checkpoint is due a short delay after the state has changed.  `Compaction` decides whether it may be made then.
+    Only the loop's thread uses this class, except for the function that `job` returns.
 
     Args:
-        code: of the state machine.
-        agreement: see `Verifier.checkpoint`.
+        code: identifies the state machine's code.
+        agreement: returns the checksums and seals to store with the present state, or None if it must not be saved.
 
     Attributes:
-        are_kept: whether the state machine has checkpoints.
-        index: of the last state that it was asked to save, or has started from.
-        final: that of the one that a stop has made durable.
-        due: when `turn` is, µs.
+        are_kept: whether the state machine has checkpoints at all.
+        index: that of the last state that it was asked to save, or has started from.
+        final: the index of the checkpoint that a stop has made durable, or 0.
+        due: when the delay ends and `turn` must be called, in µs.
     """
 
     def __init__(self, context: Context, applier: Applier, code: Code, agreement: Callable[[], Any]) -> None:
         self.are_kept = applier.abilities.is_keyed
-        self.index, self.final, self.due = 0, 0, NEVER
-        self._context, self._raft, self._applier = context, context.raft, applier
-        self._code, self._agreement = code, agreement
+        self.index = 0
+        self.final = 0
+        self.due = NEVER
+        self._context = context
+        self._raft = context.raft
+        self._applier = applier
+        self._code = code
+        self._agreement = agreement
         self._delay_us = _DELAY_US
-        self._is_ripe, self._note_bytes = False, 0
+        self._is_delay_over = False
+        self._note_bytes = 0
 
     def last(self) -> Reader | None:
-        """At a start: the machine's checkpoint, if it was made of this log, after the stored snapshot."""
+        """Return the machine's checkpoint in the form of a snapshot, if a start can use it.
+
+        Ignoring a checkpoint is safe: the start then loads the snapshot, and replays the log.
+        """
         found = self._applier.machine.last_checkpoint() if self.are_kept else None
-        if found is None or len(found[0]) < _NOTE.size:
+        if found is None:
             return None
-        index, term, checksum, code = _NOTE.unpack_from(found[0])
-        if index <= self._raft.snapshot_index or self._raft.log.checksum_at(index) != checksum:
+        note, state = found
+        if len(note) < _NOTE.size:
             return None
-        data = found[0][_NOTE.size :] + found[1]
+        index, term, checksum, code = _NOTE.unpack_from(note)
+        if index <= self._raft.snapshot_index:
+            return None
+        if self._raft.log.checksum_at(index) != checksum:
+            return None  # The machine's file is apart from the log, and this one was made of other entries.
+        data = note[_NOTE.size :] + state
+        snapshot = StoredSnapshot(index, term, checksum, size=len(data), count=1, digest=b"", slot=0)
         try:
-            reader = Reader(StoredSnapshot(index, term, checksum, len(data), 1, b"", 0), lambda _: data)
+            reader = Reader(snapshot, lambda _: data)
         except MalformedMessage:
             return None
-        own_ids = self._code.id, self._code.previous, self._code.plain()[0]  # In this release, in 0.5.0 and in 0.4.0.
+        # The same code has another id in each of this release, 0.5.0 and 0.4.0.
+        own_ids = (self._code.id, self._code.previous, self._code.plain()[0])
         if code not in own_ids and reader.agreement:
-            reader.agreement = reader.agreement[:SHARED_FIELDS]
+            reader.agreement = reader.agreement[:SHARED_FIELDS]  # Edited code must not take the rest for its own.
         return reader
 
     def due_index(self, applied: int) -> int:
-        """`applied` if a checkpoint is due; else the index at which to ask again.  A new state begins the delay."""
+        """Return `applied` if a checkpoint is due, else the index at which to ask again.
+
+        The first call with an unsaved state begins the delay.  `turn` reports its end, so no index needs to.
+        """
         if not self.are_kept or self._context.standing.is_witness:
             return NEVER
-        if applied == self.index or applied <= self._raft.snapshot_index:
+        is_saved = applied == self.index or applied <= self._raft.snapshot_index
+        if is_saved:
             return applied + 1
-        if self._is_ripe:
+        if self._is_delay_over:
             return applied
         if self.due == NEVER:
             self.due = self._raft.now + self._delay_us
@@ -85,36 +138,46 @@ class Checkpoints:
         return NEVER
 
     def size(self) -> int:
-        """The bytes of the last one.  A snapshot of its state would have no more."""
+        """Return the bytes of the last checkpoint, which is an upper bound for a snapshot of its state."""
         return int(self._applier.machine.store.size + self._note_bytes)
 
     def hurry(self) -> None:
-        """End the delay of the next one."""
-        self._is_ripe = True
+        """Let the next checkpoint be made without a delay."""
+        self._is_delay_over = True
 
     def turn(self, now: int) -> bool:
         """Return whether the delay has just ended."""
         if now < self.due:
             return False
-        self.due, self._is_ripe = NEVER, True
+        self.due = NEVER
+        self._is_delay_over = True
         return True
 
     def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
-        """Return the state machine's job that saves the present state, which is that at `index`, if Save permits."""
-        raft, applier, clock = self._raft, self._applier, self._context.environment.clock
-        self.index, self.due, self._is_ripe = index, NEVER, False
-        term, configuration, agreement = raft.log.term_at(index), raft.configuration_at(index), self._agreement()
-        place = _NOTE.pack(index, term, raft.log.checksum_at(index), self._code.id)
+        """Return a job for the state machine that saves its present state, which is that at `index`.
+
+        Only the final checkpoint, that of a stop, is synced here.  If another is lost, the log still has its entries.
+        """
+        raft = self._raft
+        applier = self._applier
+        clock = self._context.environment.clock
+        self.index = index
+        self.due = NEVER
+        self._is_delay_over = False
+        # The job may run in another thread, so all that it needs from Raft is read here.
+        term = raft.log.term_at(index)
+        configuration = raft.configuration_at(index)
+        agreement = self._agreement()
+        head = _NOTE.pack(index, term, raft.log.checksum_at(index), self._code.id)
 
         def save() -> None:
             if agreement is not None:
-                began, sessions = clock(), applier.sessions.snapshot()
-                note = b"".join([place, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
+                began = clock()
+                sessions = applier.sessions.snapshot()
+                note = b"".join([head, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
                 applier.machine.checkpoint(index, term, note)
                 self._note_bytes = len(note)
-                took_us = clock() - began
-                busy_us = max(_DELAY_SHARE * took_us, min(_BUSY_SHARE * took_us, _BUSY_DELAY_US))
-                self._delay_us = max(_DELAY_US, busy_us, len(note) // _NOTE_BYTES_PER_US)
+                self._delay_us = _next_delay_us(clock() - began, len(note))
             if is_final:
                 applier.machine.store.sync()
                 self.final = index

@@ -1,6 +1,10 @@
-"""`Donor`: makes *patches* for members that differ, of the rows that have changed up to a new checkpoint.
+"""The source's side of a resynchronization by *patch*, which saves copying a large state for a few wrong rows.
 
-A patch is offered, fetched and verified like a snapshot.  It is kept in memory, and only for the member that asks.
+A member whose keyed objects differ from the others' names the last index at which its state was right.  The source
+makes a checkpoint (see `checkpoints`), and leaves out the rows that have not changed since that index.  The rest is the
+patch.  It is offered, fetched and verified like a snapshot, but is kept in memory, and only for the member that asked.
+
+Refusing is always safe: the member then copies the whole snapshot.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from raftplug._util.foreign import described
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.skips import SKIP, decisions_in
-from raftplug.replica.snapshots.checkpoints import Checkpoints, parts_of
+from raftplug.replica.snapshots.checkpoints import Checkpoints, split_note
 from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.snapshot_steps import SnapshotSteps
 from raftplug.replica.snapshots.snapshots import Patch, Snapshots
@@ -24,84 +28,111 @@ from raftplug.storage import snapshot_transfer
 from raftplug.storage.snapshot_format import SnapshotBuilder
 
 _logger = logging.getLogger("raftplug")
-_WAIT_TIMEOUTS: Final = 4  # Election timeouts that a patch waits for its checkpoint …
-_LOOK_US: Final = 5_000  # … and how often it looks.
-_MOST_BYTES: Final = 64 << 20  # Of a patch; or, like the log in memory, the snapshot's size divided by this:
-_SHARE: Final = 8
+_CHECKPOINT_WAIT_TIMEOUTS: Final = 4  # Election timeouts for which a patch waits for its checkpoint.
+_POLL_US: Final = 5_000  # How often it checks meanwhile.
+_MOST_BYTES: Final = 64 << 20  # A patch is in memory, so it may have only so many bytes,
+_SHARE: Final = 8  # or the snapshot's size divided by this, if that is more.  The log in memory has the same bound.
 
 
 def has_skip(log: Any, since: int) -> bool:
-    """Whether an entry after `since` is skipped.  Only a snapshot takes a replica past that."""
+    """Return whether the log says to skip an entry after `since`.  Only a whole snapshot takes a replica past that."""
     decisions = decisions_in(log, log.base_index + 1, log.last_index)
-    return any(verdict == SKIP and at > since for _, verdict, at in decisions)
+    return any(verdict == SKIP and index > since for _, verdict, index in decisions)
 
 
 class Donor:
-    """Only the loop's thread uses it."""
+    """Makes patches for the members that ask this replica for one.  Only the loop's thread uses it."""
 
     def __init__(
         self, context: Context, applier: Applier, store: Snapshots, compaction: Compaction, checkpoints: Checkpoints
     ) -> None:
-        self._context, self._raft, self._applier = context, context.raft, applier
-        self._store, self._compaction, self._checkpoints = store, compaction, checkpoints
+        self._context = context
+        self._raft = context.raft
+        self._applier = applier
+        self._store = store
+        self._compaction = compaction
+        self._checkpoints = checkpoints
         self._steps = SnapshotSteps(context)
 
     def ask(self, member: Id, since: int, wanted: int, proven: int, can_save: bool) -> list[Any]:
-        """Have a patch made that leads from the index `since` to `wanted` or further, and return `Report.patch`."""
-        patch, now = self._store.patches.get(member), self._raft.now
-        if patch is None or (patch.since, patch.wanted) != (since, wanted):
-            until = now + 1000 * _WAIT_TIMEOUTS * self._context.settings.election_timeout_ms
-            patch = self._store.patches[member] = Patch(since, wanted, until, now)
+        """Answer a member that polls for a patch from the index `since` to `wanted` or further.
+
+        Args:
+            proven: the index up to which this replica's state is known to be right.
+            can_save: whether it could make a new checkpoint of that state.
+
+        Returns: the value of `Report.patch`.  That is `[]` while the patch is being made, `[since]` for a refusal, and
+            `since` followed by the fields of the offer once it is complete.
+        """
+        now = self._raft.now
+        patch = self._store.patches.get(member)
+        if patch is None or patch.since != since or patch.wanted != wanted:
+            wait_us = 1000 * _CHECKPOINT_WAIT_TIMEOUTS * self._context.settings.election_timeout_ms
+            patch = Patch(since, wanted, waits_until=now + wait_us, used_us=now)
+            self._store.patches[member] = patch
             patch.is_refused = not (self._checkpoints.are_kept and wanted <= proven)
-            self._begin(patch)
-            if patch.is_waiting() and not (can_save and self._compaction.want_checkpoint()):
-                patch.is_refused = True
-        patch.used_us, making = now, patch.making
-        if patch.is_refused or (making is not None and making.index > proven):
+            self._try_to_begin(patch)
+            if patch.is_waiting():  # The last checkpoint is too old, so it takes a new one.
+                patch.is_refused = not (can_save and self._compaction.want_checkpoint())
+        patch.used_us = now
+        making = patch.making
+        is_unproven = making is not None and making.index > proven  # It could spread a wrong state.
+        if patch.is_refused or is_unproven:
             del self._store.patches[member]
             return [since]
-        return [since, *snapshot_transfer.fields_of(making.made())] if making and making.is_complete else []
+        if making is None or not making.is_complete:
+            return []
+        return [since, *snapshot_transfer.fields_of(making.made())]
 
-    def _begin(self, patch: Patch) -> None:
+    def _try_to_begin(self, patch: Patch) -> None:
+        """Begin to make a waiting patch, if the last checkpoint reaches the wanted index."""
+        if not patch.is_waiting():
+            return
         try:
-            found = self._applier.machine.patches.make(patch.since) if patch.is_waiting() else None
+            changes = self._applier.machine.patches.make(patch.since)
         except Exception as error:
             self._refuse(patch, described(error))
             return
-        if found is None:
+        if changes is None:
             return
-        place, beginning = parts_of(found[0])
+        note, rows = changes
+        position, header = split_note(note)
         if has_skip(self._raft.log, patch.since):
             self._refuse(patch, "an entry is skipped")
-        elif place[0] >= patch.wanted:
+        elif position.applied >= patch.wanted:
             piece_bytes = self._context.settings.snapshot_piece_bytes
-            patch.making = SnapshotBuilder(*place, 0, chain([beginning], found[1]), piece_bytes)
+            slot = 0  # It is never stored.
+            patch.making = SnapshotBuilder(*position, slot, chain([header], rows), piece_bytes)
 
     def turn(self, now: int) -> None:
-        """Begin the patches whose checkpoint has come, and run a step of one."""
+        """Begin the patches whose checkpoint has come, and run a step of one that is incomplete."""
         for patch in list(self._store.patches.values()):
             if self._checkpoints.index >= patch.wanted:
-                self._begin(patch)
+                self._try_to_begin(patch)
             if patch.is_waiting() and now >= patch.waits_until:
                 self._refuse(patch, "no checkpoint can be made")
             if patch.making is not None and not patch.making.is_complete and not self._steps.is_running:
-                self._steps.run(patch.making, self._applier.applied, partial(self._stepped, patch))
+                self._steps.run(patch.making, self._applier.applied, partial(self._end_step, patch))
 
     def deadline(self) -> int:
-        """When `turn` is due: µs."""
-        pending = self._store.patches.values()
-        if not self._steps.is_running and any(each.making and not each.making.is_complete for each in pending):
+        """Return when `turn` is due, in µs."""
+        patches = self._store.patches.values()
+        if not self._steps.is_running and any(patch.making and not patch.making.is_complete for patch in patches):
             return 0
-        return (self._raft.now // _LOOK_US + 1) * _LOOK_US if any(map(Patch.is_waiting, pending)) else NEVER
+        if any(map(Patch.is_waiting, patches)):
+            return (self._raft.now // _POLL_US + 1) * _POLL_US
+        return NEVER
 
-    def _stepped(self, patch: Patch, error: BaseException | None) -> None:
+    def _end_step(self, patch: Patch, error: BaseException | None) -> None:
         self._context.touch()
         snapshot = self._store.current
+        snapshot_size = 0 if snapshot is None else snapshot.size
         if error is not None:
             self._refuse(patch, described(error))
-        elif patch.making and patch.making.taken > max(_MOST_BYTES, snapshot.size // _SHARE if snapshot else 0):
+        elif patch.making is not None and patch.making.taken > max(_MOST_BYTES, snapshot_size // _SHARE):
             self._refuse(patch, "too much has changed")
 
     def _refuse(self, patch: Patch, reason: str) -> None:
         _logger.info("group %s: a member gets the whole state, not the changed rows: %s", self._context.group, reason)
-        patch.making, patch.is_refused = None, True
+        patch.making = None
+        patch.is_refused = True

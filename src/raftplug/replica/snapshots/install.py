@@ -1,10 +1,13 @@
-"""Installing a leader's snapshot: offered, fetched, verified, taken by the rules, written, and loaded.
+"""Brings another member's snapshot onto this disk, and from there to the state machine.
 
-A SNAPSHOT message is an offer, without the data: see `snapshots`.  The rules take a snapshot only once all of it is on
-this disk and its digest is right.  The offer of the present leader then gives them term, commit index and read round.
+Raft's InstallSnapshot is turned around here.  The leader's SNAPSHOT message is only an *offer*: it names a snapshot,
+and the follower downloads the pieces itself.  So a transfer survives a restart, and a change of leader.  `Stage` lists
+the steps.  The Raft rules (`core/raft.py`) see the snapshot only once all of it is on this disk and its digest is
+right, because they then discard the log.  The present leader's offer gives them the term, commit index and read round.
 
-A replica whose state differs *copies* a snapshot in the same way.  The rules take no part in that, and the log stays.
-Or it copies a *patch*, which the state machine loads, and which never becomes the current snapshot: see `donor`.
+A replica whose state differs from the others' resynchronizes in the same way, with a *copy* of a member's snapshot.
+The Raft rules take no part in that, and the log stays.  Instead of a whole snapshot, the copy may be a *patch* of the
+changed rows (see `donor`).  The state machine loads a patch, but it never becomes the current snapshot.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from enum import Enum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftplug._base.constants import NEVER, PIECE_REQUEST
 from raftplug._base.ids import Id
@@ -31,6 +34,10 @@ if TYPE_CHECKING:
     from raftplug.core import Message
 
 _logger = logging.getLogger("raftplug")
+# After so many election timeouts without a piece, a download turns to another member that offers the same snapshot.
+_SWITCH_TIMEOUTS: Final = 2
+# After so many, it may be given up for another snapshot, which loses the pieces that have come.
+_STALLED_TIMEOUTS: Final = 4
 
 
 class Stage(Enum):
@@ -45,18 +52,18 @@ class Stage(Enum):
 
 
 class SnapshotInstall:
-    """One snapshot on its way from the leader to the state machine.
+    """One snapshot on its way from another member to the state machine.
 
     Args:
-        snapshot: which; its slot is this disk's.
-        stage: see `Stage`.
-        download: the pieces, while it is fetched.
+        snapshot: its description, with a slot on this disk.
+        stage: how far the installation is.
+        download: tracks the pieces, while it is fetched.
         reader: its contents, once it is verified.
 
     Attributes:
-        verification: while it is verified, goes on from piece to piece.
-        copied_from: the member that has it, if it is a copy.
-        is_patch: whether that has only the rows that changed.
+        verification: while it is verified, an iterator that checks one piece per step.
+        copied_from: the source, if it is a copy for a resynchronization; None if a leader has offered it.
+        is_patch: whether the copy has only the rows that changed.
     """
 
     __slots__ = ("copied_from", "download", "is_patch", "reader", "snapshot", "stage", "verification")
@@ -78,17 +85,17 @@ class SnapshotInstall:
 
 
 class Installer:
-    """Installs snapshots, one after the other.  The loop's thread calls all of it.
+    """Downloads, verifies and installs the snapshots that one replica receives.  Only the loop's thread calls it.
 
     Args:
-        context: see `Context`.
-        stored: the content of the storage: a snapshot to load, and one that was being fetched.
+        context: what the parts of a replica share.
+        stored: the content of the storage at the start, which may name an interrupted download.
         store: the snapshots on this disk.
-        directory_ids: refuses a cluster that knows this member by another directory.
+        directory_ids: refuses a cluster that knows this member by another data directory.
 
     Attributes:
-        coming: the snapshot that is fetched, verified or written.
-        loading: the one before, while the state machine has not taken it over.
+        coming: the snapshot that is being fetched, verified or written.
+        loading: the one before it, until the state machine has loaded that.
     """
 
     def __init__(
@@ -110,12 +117,12 @@ class Installer:
         self._directory_ids = directory_ids
         self._send = context.send
         self._on_event = context.on_event
-        self._patience_us = 1000 * context.settings.election_timeout_ms
-        self._offer: tuple[Id, Message] | None = None  # The last one that this replica lacked, and its sender.
-        self._unwritten: Incoming | None = None  # The name of the download, for the next write.
-        self._writing: SnapshotInstall | None = None  # The present write holds something of it.
+        self._election_timeout_us = 1000 * context.settings.election_timeout_ms
+        self._offer: tuple[Id, Message] | None = None  # The last offer of a missing snapshot, with its sender.
+        self._unwritten_incoming: Incoming | None = None  # Names the download on disk, so that a restart resumes it.
+        self._writing: SnapshotInstall | None = None  # The installation to which the present write contributes.
         if stored.incoming is not None:
-            self._download(stored.incoming.snapshot, stored.incoming.source, stored.incoming.have)
+            self._begin_download(stored.incoming.snapshot, stored.incoming.source, stored.incoming.have)
 
     @property
     def download(self) -> SnapshotDownload | None:
@@ -123,10 +130,10 @@ class Installer:
         return self.coming.download if self.coming is not None else None
 
     def held(self) -> dict[str, int]:
-        """How many there are of each thing that must end, by name."""
+        """Count what is pending, by name.  The simulator and the tests check that none of it stays for ever."""
         return {
             "snapshots to install": int(self.coming is not None),
-            "unwritten names of snapshots": int(self._unwritten is not None),
+            "unwritten names of snapshots": int(self._unwritten_incoming is not None),
             "installations that are written": int(self._writing is not None),
         }
 
@@ -137,14 +144,15 @@ class Installer:
         self.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
 
     def load_again(self) -> None:
-        """Have the emptied state machine load the current snapshot, if there is one."""
+        """Have the state machine, which was reset, load the current snapshot if there is one."""
         if self.loading is not None and self.loading.is_patch:
-            self.loaded(self.loading)
-        if (current := self._store.current) is not None:
+            self.loaded(self.loading)  # Drop it: the state to which it applied is gone.
+        current = self._store.current
+        if current is not None:
             self.load_later(Reader(current, self._store.reader(current)))
 
     def cancel(self) -> None:
-        """Drop the coming snapshot, unless the rules have taken it."""
+        """Drop the coming snapshot, unless it is accepted: by then the Raft rules rely on it."""
         if self.coming is not None and self.coming.stage not in (Stage.ACCEPTED, Stage.WRITING):
             self._abandon()
 
@@ -157,72 +165,83 @@ class Installer:
         """
         snapshot = snapshot_transfer.decode_offer(offer)
         if offer.term < self._raft.term or not self._lacks(snapshot):
-            self._raft.step(offer, source)  # It installs nothing.
+            self._raft.step(offer, source)  # Raft answers it without installing anything.
             return
         self._offer = source, offer
-        self._consider(snapshot, source)
+        self._consider_offer(snapshot, source)
         self._install()
 
     def receive_piece(self, source: Id, body: bytes) -> None:
-        """Take a PIECE, if it was asked for.
+        """Take a PIECE item, if it belongs to the present download.
 
         Raises:
-            MalformedMessage: it is none, or damaged.
+            MalformedMessage: it is no piece, or is damaged.
         """
         digest, number, data = snapshot_transfer.decode_piece(body)
         download = self.download
-        if download is not None and (download.source, download.snapshot.digest) == (source, digest):
+        if download is not None and download.source == source and download.snapshot.digest == digest:
             download.take(number, data, self._raft.now)
 
     def _lacks(self, snapshot: StoredSnapshot) -> bool:
-        """Whether the rules would install it."""
+        """Return whether this replica needs `snapshot`: it has neither committed nor stored the last entry of it."""
         return bool(snapshot.index > self._raft.commit and self._raft.log.term_at(snapshot.index) != snapshot.term)
 
-    def _consider(self, offer: StoredSnapshot, source: Id) -> None:
+    def _consider_offer(self, offer: StoredSnapshot, source: Id) -> None:
         """Fetch what a leader offers, unless another download makes progress, or one is complete already."""
-        now, download = self._raft.now, self.download
+        now = self._raft.now
+        download = self.download
         if self.coming is not None and download is None:
             return
         if download is not None and download.snapshot.digest == offer.digest:
-            if download.source != source and download.is_silent(now, 2 * self._patience_us):
+            # A new leader has the same bytes, so the pieces that have come stay valid.
+            if download.source != source and download.is_silent(now, _SWITCH_TIMEOUTS * self._election_timeout_us):
                 download.turn_to(source)
             return
         if download is not None and not self.is_stalled(now):
-            return
+            return  # A busy leader keeps offering newer snapshots.  Beginning again with each would never end.
         if now >= self._store.shortage.fetch_at:
-            self._unwritten = Incoming(self._fetch(offer, source).snapshot, source)
+            install = self._fetch(offer, source)
+            self._unwritten_incoming = Incoming(install.snapshot, source)
 
     def copy(self, offer: StoredSnapshot, source: Id, is_patch: bool = False) -> None:
-        """Fetch a snapshot at an index that is committed and durable here.  Call it only if `is_idle`."""
+        """Fetch a copy of a snapshot whose index is committed and durable here.  Call it only if `is_idle`."""
         if self._raft.now >= self._store.shortage.fetch_at:
             install = self._fetch(offer, source, is_patch)
-            install.copied_from, install.is_patch = source, is_patch
+            install.copied_from = source
+            install.is_patch = is_patch
 
     def _fetch(self, offer: StoredSnapshot, source: Id, is_patch: bool = False) -> SnapshotInstall:
+        """Begin to download `offer` into a new slot, in place of any other download."""
         self._abandon()
         slot = self._store.new_slot()
         own = StoredSnapshot(offer.index, offer.term, offer.checksum, offer.size, offer.count, offer.digest, slot)
         if not is_patch:
-            self._store.abandon_making()
-        return self._download(own, source, 0)
+            self._store.abandon_making()  # The download will replace it, so it would only take disk space.
+        return self._begin_download(own, source, 0)
 
-    def _download(self, snapshot: StoredSnapshot, source: Id, have: int) -> SnapshotInstall:
-        download = SnapshotDownload(snapshot, source, have, self._settings.snapshot_window_bytes, self._patience_us)
+    def _begin_download(self, snapshot: StoredSnapshot, source: Id, stored_pieces: int) -> SnapshotInstall:
+        window = self._settings.snapshot_window_bytes
+        download = SnapshotDownload(snapshot, source, stored_pieces, window, self._election_timeout_us)
         self.coming = SnapshotInstall(snapshot, Stage.FETCHING, download)
-        self._end_download(self.coming)
+        self._end_download_if_complete(self.coming)  # A restart may find all pieces stored, and no write would follow.
         return self.coming
 
-    def _end_download(self, install: SnapshotInstall) -> None:
+    def _end_download_if_complete(self, install: SnapshotInstall) -> None:
         if install.download is not None and install.download.is_complete():
-            install.stage, install.download = Stage.VERIFYING, None
+            install.stage = Stage.VERIFYING
+            install.download = None
 
     def _abandon(self) -> None:
-        """Drop the coming snapshot: it is not needed, or is damaged."""
-        coming, self.coming, self._unwritten = self.coming, None, None
-        if coming is not None:
-            download = coming.download
-            # At least 1: the row that names the download goes with its first piece.
-            self._store.discard(coming.snapshot.slot, max(1, download.have) if download else coming.snapshot.count)
+        """Drop the coming snapshot, and delete its pieces."""
+        coming = self.coming
+        self.coming = None
+        self._unwritten_incoming = None
+        if coming is None:
+            return
+        count = coming.snapshot.count
+        if coming.download is not None:
+            count = max(1, coming.download.have)  # The row that names the download is deleted with its first piece.
+        self._store.discard(coming.snapshot.slot, count)
 
     # -- verified and taken by the rules -----------------------------------------------------------------------------
 
@@ -235,45 +254,53 @@ class Installer:
             elif coming.stage is Stage.VERIFYING:
                 self._verify(coming)
         download = self.download
-        if download is not None and self._may_ask():
+        if download is not None and self._may_request_pieces():
             for number in download.wanted(now):
                 self._send(download.source, PIECE_REQUEST, snapshot_transfer.encode_request(download.snapshot, number))
 
     def _is_wanted(self, install: SnapshotInstall) -> bool:
-        """False if the entries came; for a copy, if its source has failed, or it is of no use any more."""
+        """Return whether `install` is still worth completing."""
         if install.copied_from is None:
-            return self._lacks(install.snapshot)
+            return self._lacks(install.snapshot)  # The entries may have come meanwhile, from a leader that has them.
         if self.is_stalled(self._raft.now):
-            return False
+            return False  # The resynchronization can then choose another source.
+        # A copy that is older than the own snapshot lacks entries which the log no longer has.
         return self._standing.has(Status.HEALING) and install.snapshot.index >= self._raft.snapshot_index
 
     def is_stalled(self, now: int) -> bool:
-        """Whether the source of the download has been silent for too long to wait for it; `now` is in µs."""
-        return self.download is not None and self.download.is_silent(now, 4 * self._patience_us)
+        """Return whether the source of the download has been silent for too long to wait for it; `now` is in µs."""
+        download = self.download
+        return download is not None and download.is_silent(now, _STALLED_TIMEOUTS * self._election_timeout_us)
 
-    def _may_ask(self) -> bool:
+    def _may_request_pieces(self) -> bool:
+        """Return whether the download may go on.  One that a restart has found waits until a leader makes an offer."""
         return self._offer is not None or (self.coming is not None and self.coming.copied_from is not None)
 
     def deadline(self) -> int:
-        """When `turn` is due: µs."""
+        """Return when `turn` is due, in µs."""
         if self.coming is not None and self.coming.stage is Stage.VERIFYING and self._may_install(self.coming):
             return 0
         download = self.download
-        return download.deadline() if download is not None and self._may_ask() else NEVER
+        return download.deadline() if download is not None and self._may_request_pieces() else NEVER
 
     def _may_install(self, install: SnapshotInstall) -> bool:
-        """Whether `install` is complete, and the state machine does not have to load an earlier one first.
+        """Return whether `install` is complete, and the state machine does not have to load an earlier snapshot first.
 
-        Until it is known whether there is a state machine, a later snapshot may overtake the one that is to be loaded.
+        A new member loads nothing until it knows whether it is a witness, and a later snapshot may be what tells it.
+        So until then, a later one may overtake the one that is to be loaded.
         """
         if install.stage not in (Stage.VERIFYING, Stage.VERIFIED):
             return False
         return self.loading is None or self._standing.is_witness is None
 
     def _verify(self, install: SnapshotInstall) -> None:
-        """Read the pieces from the disk, and compare their digest; it goes on in the next turn when time is up."""
+        """Read the pieces back from the disk, and compare their digest.
+
+        A large snapshot takes several turns, so that it does not hold up heartbeats.
+        """
         until = self._clock() + self._settings.apply_budget_us
-        snapshot, read = install.snapshot, self._store.reader(install.snapshot)
+        snapshot = install.snapshot
+        read = self._store.reader(snapshot)
         try:
             if install.verification is None:
                 install.verification = snapshot_format.verify(snapshot, map(read, range(snapshot.count)))
@@ -281,26 +308,36 @@ class Installer:
                 if self._clock() >= until:
                     return
             reader = Reader(snapshot, read)
-            if reader.kind == snapshot_format.WITNESS:
+            if reader.kind == snapshot_format.WITNESS:  # It has no state.
                 raise MalformedMessage(f"the snapshot at {snapshot.index} is a witness's: it was refused")
-            self._core.Configuration.from_plain(reader.configuration)
+            self._core.Configuration.from_plain(reader.configuration)  # Raises now, while it can still be refused.
         except (MalformedMessage, Corrupt, InvalidArgument) as error:
             _logger.error("group %s: %s", self._group, error)
             self._abandon()
             self._on_event("raftplug_snapshot", index=snapshot.index, kind="refused")
         else:
-            install.stage, install.verification, install.reader = Stage.VERIFIED, None, reader
-            if install.copied_from is not None:
-                install.stage = Stage.ACCEPTED
-                self._send(install.copied_from, PIECE_REQUEST, snapshot_transfer.encode_end(snapshot))
-            if install.is_patch:
-                reader.agreement = reader.agreement and reader.agreement[:SHARED_FIELDS]
-                install.stage, self.coming, self.loading = Stage.LOADING, None, install
-            self._install()
+            self._end_verification(install, reader)
+
+    def _end_verification(self, install: SnapshotInstall, reader: Reader) -> None:
+        """Move a verified snapshot on.  A copy needs no leader's offer, and a patch no write either."""
+        install.stage = Stage.VERIFIED
+        install.verification = None
+        install.reader = reader
+        if install.copied_from is not None:
+            install.stage = Stage.ACCEPTED
+            self._send(install.copied_from, PIECE_REQUEST, snapshot_transfer.encode_end(install.snapshot))
+        if install.is_patch:
+            if reader.agreement:  # A patch is made of a checkpoint, whose other fields hold only for its source.
+                reader.agreement = reader.agreement[:SHARED_FIELDS]
+            install.stage = Stage.LOADING
+            self.coming = None
+            self.loading = install
+        self._install()
 
     def _install(self) -> None:
-        """Have the rules install the verified snapshot, which the leader has offered."""
-        coming, raft = self.coming, self._raft
+        """Have Raft install the coming snapshot, once it is verified and the present leader has made an offer."""
+        raft = self._raft
+        coming = self.coming
         if coming is None or coming.reader is None or self._offer is None or not self._may_install(coming):
             return
         source, offer = self._offer
@@ -314,32 +351,37 @@ class Installer:
         if not raft.install(snapshot, configuration, offer, source):
             raise InvariantViolated("the rules do not install the snapshot that they lack")
         if self._directory_ids.awaits_cluster_id():
-            self._directory_ids.check_founder()
+            self._directory_ids.check_founder()  # The snapshot's members may name another directory for this one.
         coming.stage = Stage.ACCEPTED
 
     # -- written and loaded ------------------------------------------------------------------------------------------
 
     def add_to(self, writes: SnapshotWrites) -> None:
-        """Add the pieces that came to the next write."""
+        """Add the pieces that have come to the next write, and demand disk space for the whole rest of the download."""
         download = self.download
-        if download is not None:
-            writes.incoming, self._unwritten = self._unwritten, None
-            left = download.snapshot.size - download.snapshot.size * download.have // download.snapshot.count
-            if (pieces := download.storable()) or writes.incoming:
-                writes.pieces += pieces  # A snapshot may be in the making while a patch is fetched.
-                writes.room += left
-            self._writing = self.coming
+        if download is None:
+            return
+        writes.incoming = self._unwritten_incoming
+        self._unwritten_incoming = None
+        snapshot = download.snapshot
+        missing_bytes = snapshot.size - snapshot.size * download.have // snapshot.count
+        pieces = download.storable()
+        if pieces or writes.incoming:
+            writes.pieces += pieces  # It may have some already: a snapshot may be made while a patch is fetched.
+            writes.room += missing_bytes
+        self._writing = self.coming
 
     def refuse(self) -> bool:
-        """The present write goes on without its pieces.  Returns whether that ends a download."""
-        download = self.download if self._writing is self.coming else None
-        if download is not None:
-            self._send(download.source, PIECE_REQUEST, snapshot_transfer.encode_end(download.snapshot))
-            self._abandon()
-        return download is not None
+        """End the download whose pieces are in the present write, which does not fit.  Return whether there is one."""
+        download = self.download
+        if download is None or self._writing is not self.coming:
+            return False
+        self._send(download.source, PIECE_REQUEST, snapshot_transfer.encode_end(download.snapshot))
+        self._abandon()
+        return True
 
     def write(self) -> StoredSnapshot:
-        """The snapshot that the rules installed, for the next write, which makes it the current one."""
+        """Return the accepted snapshot for the next write, which makes it the current one."""
         coming = self.coming
         if coming is None or coming.stage is not Stage.ACCEPTED:
             raise InvariantViolated("the rules install a snapshot that the driver did not verify")
@@ -349,35 +391,39 @@ class Installer:
         return coming.snapshot
 
     def write_copy(self) -> StoredSnapshot | None:
-        """The verified copy, if there is one: the next write takes it for a snapshot of this replica's own state."""
+        """Return the verified copy, if there is one.  The next write stores it like a snapshot that was made here."""
         coming = self.coming
-        return self.write() if coming and coming.copied_from is not None and coming.stage is Stage.ACCEPTED else None
+        if coming is not None and coming.copied_from is not None and coming.stage is Stage.ACCEPTED:
+            return self.write()
+        return None
 
     def written(self) -> None:
-        """The last write is durable."""
-        writing, self._writing = self._writing, None
+        """Move the installation on, now that the last write is durable."""
+        writing = self._writing
+        self._writing = None
         if writing is None or writing is not self.coming:
             return
         if writing.stage is Stage.WRITING:
-            if writing.copied_from is None:
+            if writing.copied_from is None:  # `Compaction.written` adopts a copy.
                 self._store.adopt(writing.snapshot, self._raft.now)
-            writing.stage = Stage.LOADING  # Not now: the state machine may be at work, and has to finish that first.
-            self.coming, self.loading = None, writing
+            writing.stage = Stage.LOADING  # It is loaded later: the state machine may have a job to finish first.
+            self.coming = None
+            self.loading = writing
         else:
-            self._end_download(writing)
+            self._end_download_if_complete(writing)
 
     def is_idle(self) -> bool:
-        """Whether no snapshot of a leader's is on its way, so that one of this replica's own state may be made."""
+        """Return whether no other member's snapshot is on its way, so that one of this replica's state may be made."""
         return self.coming is None and (self.loading is None or self._standing.is_witness is None)
 
     def is_overtaken(self) -> bool:
-        """Whether a newer snapshot takes the place of the one that is to be loaded, and its pieces are deleted."""
+        """Return whether a newer snapshot replaces the one that is to be loaded, whose pieces are then deleted."""
         if self.loading is None or self.coming is None:
             return False
         return self.coming.stage in (Stage.ACCEPTED, Stage.WRITING)
 
     def loaded(self, install: SnapshotInstall) -> None:
-        """The state machine has taken over `install`; another one may have come meanwhile."""
+        """Record that the state machine has loaded `install`.  Another one may have become `loading` meanwhile."""
         if install.is_patch:
             self._store.discard(install.snapshot.slot, install.snapshot.count)
         if self.loading is install:

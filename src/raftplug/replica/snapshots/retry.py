@@ -1,4 +1,4 @@
-"""`Retry`: when a state machine that failed to make a snapshot is asked again."""
+"""Decides when a state machine that has failed to make a snapshot is asked again."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Retry:
         self.index = 0
         self.has_failed_at_stop = False
         self._began_at = 0
-        self._captured = 0
+        self._attempt_index = 0
         self._began_at_stop = False
         self._protocol = 0
         self._pause_us = 0
@@ -40,7 +40,7 @@ class Retry:
         """Record that the state at `index` is being captured under this protocol version."""
         self.end_pause()
         self._began_at = now
-        self._captured = index
+        self._attempt_index = index
         self._began_at_stop = is_stopping
         self._protocol = protocol
 
@@ -48,7 +48,7 @@ class Retry:
         """Begin the pause after a failed attempt.  `is_repeated` says whether the attempt before it failed too."""
         self._pause_us = min(2 * self._pause_us, _LONGEST_PAUSE_US) if is_repeated else _FIRST_PAUSE_US
         self.failed_at = now
-        self.index = self._captured
+        self.index = self._attempt_index
         self.has_failed_at_stop = self._began_at_stop
         self.due = now + max(self._pause_us, _PAUSE_PER_ATTEMPT * (now - self._began_at))
 

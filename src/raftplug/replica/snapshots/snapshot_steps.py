@@ -1,4 +1,9 @@
-"""Runs the iterator of a snapshot in short steps, between commits or beside them.
+"""Serializes a snapshot in short steps, so that a large state does not stall writes.
+
+The state machine gives its captured state as an iterator of bytes, and a *step* takes some of them.  Steps compete with
+entries for the interpreter.  An idle group runs them back to back.  A busy group pauses between them, but the snapshot
+must also end before the log has grown much.  So each applied entry adds to a *debt* of snapshot bytes, which cuts the
+pause short and prolongs the next step.
 
 A step is a job of the loop's executor, so one that blocks does not hold up heartbeats.  It is not the state machine's
 job: entries are applied meanwhile.  A slow iterator moves to a thread of its own.
@@ -18,14 +23,15 @@ from raftplug.replica.environment import Context
 from raftplug.storage.interface import Piece
 from raftplug.storage.snapshot_format import SnapshotBuilder
 
-_STEP_BYTES: Final = 1 << 20
-_MOST_BYTES: Final = 4 << 20  # Of a step that has to keep up with the log.
-_LONGEST_US: Final = 20_000  # Of such a step.
-_AHEAD: Final = 4  # Bytes of snapshot per byte of applied entries: the log grows by a quarter of it meanwhile.
-_AHEAD_ON_DISK: Final = 16  # The disk holds that growth three times: beside each of two snapshots, and in SQLite's log.
-_OWED_BYTES: Final = 64 << 10  # A pause ends when the snapshot is behind by so much.
+_STEP_BYTES: Final = 1 << 20  # An ordinary step ends after so many bytes.
+_CATCH_UP_BYTES: Final = 4 << 20  # The most debt that one step pays.
+_CATCH_UP_US: Final = 20_000  # The longest that it may take for that.
+_DEBT_FACTOR: Final = 4  # Snapshot bytes per byte of entries: the log grows by a quarter of the snapshot meanwhile.
+# For a state on disk, that growth is stored three times: beside each of two snapshots, and in SQLite's log.
+_DEBT_FACTOR_ON_DISK: Final = 16
+_PAUSE_ENDING_DEBT: Final = 64 << 10  # So many bytes of debt end a pause early.
 _PAUSE_US: Final = 5_000  # Between two steps while the group is busy.
-_OBJECTS_PAUSE_US: Final = 1_000  # The same for Python objects, of which a step takes only a few KB.
+_OBJECTS_PAUSE_US: Final = 1_000  # The pause for a state of Python objects, of which a step takes only a few KB.
 _BUSY_US: Final = 50_000  # How long a group counts as busy after an entry.
 
 
@@ -33,59 +39,66 @@ class SnapshotSteps:
     """Paces the snapshots of one replica: at full speed in an idle group, in proportion to the log in a busy one.
 
     Args:
-        context: see `Context`.
-        is_on_disk: whether the state is.
-        has_objects: whether it is one `Replicated` instance.
+        context: what the parts of a replica share.
+        is_on_disk: whether the state machine keeps its state in a file.
+        has_objects: whether the state is one `Replicated` instance in memory.
 
     Attributes:
         is_running: whether a step has begun and not ended.
     """
 
     def __init__(self, context: Context, is_on_disk: bool = False, has_objects: bool = False) -> None:
-        self._ahead = _AHEAD_ON_DISK if is_on_disk else _AHEAD
+        self._debt_factor = _DEBT_FACTOR_ON_DISK if is_on_disk else _DEBT_FACTOR
         self._pause_us = _OBJECTS_PAUSE_US if has_objects else _PAUSE_US
         self.is_running = False
         self._context = context
         self._raft = context.raft
         self._clock = context.environment.clock
         self._pace = Pace(self._clock, 2 * SLOW_US, context.environment.used)
-        self._applied = 0  # When the last step began.
+        self._applied = 0  # The applied index at the beginning of the last step.
         self._busy_until = 0
 
     @property
     def is_urgent(self) -> bool:
-        """Whether no entries are applied any more, so that no step waits for them, nor for other processes."""
+        """Whether the replica is stopping.  Steps then wait neither for entries nor for other processes."""
         return self._context.standing.has(Status.STOPPING)
 
     def is_due(self, making: SnapshotBuilder, applied: int) -> bool:
-        """Whether to run a step now.  Entries that wait get a job between any two steps."""
-        if self.is_running or making.ready or making.is_complete:
+        """Return whether to run a step now."""
+        if self.is_running or making.is_complete:
             return False
+        if making.ready:
+            return False  # The last step's pieces are written first, or a slow disk would let them pile up in memory.
         if self.is_urgent:
             return True
         if applied == self._applied and self._raft.applicable() > applied and self._context.standing.may_apply:
-            return False
-        return not making.paused_until or self._owed(making, applied) >= _OWED_BYTES
+            return False  # Waiting entries get a job between any two steps.
+        return not making.paused_until or self._debt(making, applied) >= _PAUSE_ENDING_DEBT
 
     def run(self, making: SnapshotBuilder, applied: int, then: Callable[[BaseException | None], None]) -> None:
         """Run a step, then call `then` in the loop's thread with what the iterator raised, or None."""
-        owed, pace = min(self._owed(making, applied), _MOST_BYTES), self._pace
-        budget_us = self._context.settings.apply_budget_us
-        if owed:
+        pace = self._pace
+        debt = min(self._debt(making, applied), _CATCH_UP_BYTES)
+        if debt:
             self._busy_until = self._raft.now + _BUSY_US
         is_busy = self._raft.now < self._busy_until and not self.is_urgent
+        budget_us = self._context.settings.apply_budget_us
         if self.is_urgent:
-            budget_us = max(budget_us, _LONGEST_US)
+            budget_us = max(budget_us, _CATCH_UP_US)
+        elif is_busy:
+            budget_us //= 2
         pieces: list[Piece] = []
 
         def step() -> None:
-            began, before = self._clock(), making.taken
+            began = self._clock()
+            taken_before = making.taken
 
             def is_over() -> bool:
-                took, size = pace.did() - began, making.taken - before
-                if size < owed:
-                    return bool(took >= _LONGEST_US)
-                return bool(size >= _STEP_BYTES or took >= (budget_us // 2 if is_busy else budget_us))
+                took_us = pace.did() - began
+                size = making.taken - taken_before
+                if size < debt:
+                    return bool(took_us >= _CATCH_UP_US)
+                return bool(size >= _STEP_BYTES or took_us >= budget_us)
 
             pace.begin()
             pieces.extend(making.step(is_over))
@@ -99,14 +112,17 @@ class SnapshotSteps:
                 making.paused_until = self._clock() + self._pause_us if is_busy else 0
             then(error)
 
-        self.is_running, self._applied = True, applied
+        self.is_running = True
+        self._applied = applied
         self._executor()(step, done)
 
-    def _owed(self, making: SnapshotBuilder, applied: int) -> int:
-        """The bytes of snapshot that the entries since the last step call for."""
-        return self._ahead * int(self._raft.log.bytes_between(max(self._applied, making.index) + 1, applied + 1))
+    def _debt(self, making: SnapshotBuilder, applied: int) -> int:
+        """Return the bytes of snapshot that the entries since the last step call for."""
+        first = max(self._applied, making.index) + 1
+        return self._debt_factor * int(self._raft.log.bytes_between(first, applied + 1))
 
     def _executor(self) -> Executor:
+        """Return what runs the next step: a thread of its own if the iterator is slow and one can be had."""
         environment = self._context.environment
         if self._pace.on_thread and environment.snapshot_thread is not None:
             try:

@@ -1,8 +1,12 @@
-"""The snapshots of one replica: made in pieces, and kept for replicas and clients that fetch them.
+"""Keeps track of the snapshots on one replica's disk, and serves them to the replicas and clients that download them.
 
-A snapshot may be larger than memory, and than any frame.  So it is a sequence of pieces, each at most `Settings.
-snapshot_piece_bytes`, that goes from the machine to the disk, from disk to disk over the network, and from the disk to
-the machine, a few pieces at a time.  See `storage/snapshot_format.py` and `storage/snapshot_transfer.py`.
+A snapshot may be larger than memory, and than any frame.  So it is a sequence of *pieces*, each of at most
+`Settings.snapshot_piece_bytes`.  They go from the machine to the disk, from disk to disk over the network, and from the
+disk to the machine, a few at a time.  On a disk, the pieces of one snapshot share a number, their *slot*.  See
+`storage/snapshot_format.py` and `storage/snapshot_transfer.py`.
+
+A download may take longer than the interval between two snapshots.  If each new snapshot deleted the last, it would
+never end.  So a replaced snapshot stays while somebody downloads it, and a third one is postponed meanwhile.
 """
 
 from __future__ import annotations
@@ -25,15 +29,25 @@ from raftplug.wire.frames import Send
 if TYPE_CHECKING:
     from raftplug.core import Message
 
-_DISCARDED_AT_ONCE: Final = 32
-_KEPT_TIMEOUTS: Final = 20  # Election timeouts without a request after which a snapshot counts as fetched no more.
+_DISCARDED_AT_ONCE: Final = 32  # Pieces that one write deletes.  Entries share that write, so it must stay short.
+# A download counts as abandoned after so many election timeouts without a request.  That is long, so that a replica can
+# restart and resume it.
+_RETAIN_TIMEOUTS: Final = 20
 
 ReadPiece = Callable[[int, int], bytes]
-"""Gives a durable piece, by slot and number; raises Corrupt where it is damaged."""
+"""Returns a durable piece, by slot and number.  Raises Corrupt if it is damaged."""
 
 
 class SnapshotWrites:
-    """The part of a write that concerns snapshots."""
+    """The part of one write to the storage that concerns snapshots.
+
+    Attributes:
+        pieces: to be stored.
+        incoming: names a download that begins, so that a restart can resume it.
+        discard: ranges of pieces to be deleted.
+        made: the snapshot that this write completes and makes the current one.
+        room: the free bytes that the disk must have, or else the pieces are refused.
+    """
 
     def __init__(self) -> None:
         self.pieces: list[Piece] = []
@@ -48,13 +62,15 @@ class SnapshotWrites:
 
 @dataclass(slots=True)
 class Patch:
-    """The changed rows that one member has asked for: see `donor`.
+    """The changed rows that one member has asked for in order to resynchronize: see `donor`.
 
     Attributes:
-        since, wanted: it leads from the first index to the second, or further.
-        waits_until: for its checkpoint, µs.
-        used_us: when the member last asked for it, or for a piece.
-        making: holds its pieces.
+        since: the index of the state to which the patch applies.
+        wanted: the least index to which it must lead.
+        waits_until: when it is refused if its checkpoint has not been made, in µs.
+        used_us: when the member last asked for it, or for one of its pieces.
+        making: holds its pieces, once it has begun.
+        is_refused: whether the member must copy the whole snapshot instead.
     """
 
     since: int
@@ -65,6 +81,7 @@ class Patch:
     is_refused: bool = False
 
     def is_waiting(self) -> bool:
+        """Return whether the patch still waits for its checkpoint."""
         return self.making is None and not self.is_refused
 
 
@@ -73,7 +90,7 @@ class SnapshotsView(NamedTuple):
 
     Attributes:
         previous: the snapshot before the current one, while a replica or client fetches it.
-        held: how many there are of each thing that must end, by name.
+        held: counts of what is pending, by name.  None of it may stay for ever.
     """
 
     previous: StoredSnapshot | None
@@ -83,17 +100,19 @@ class SnapshotsView(NamedTuple):
 class Snapshots:
     """The snapshots on one replica's disk: the current one, perhaps the one before, and one in the making.
 
+    Only the loop's thread uses it.  Times are µs.
+
     Args:
-        stored: the content of the storage.
+        stored: the content of the storage at the start.
         settings: sizes and times.
         send: queues an item for another process.
-        read: see `ReadPiece`.
+        read: reads a piece from the disk.
 
     Attributes:
-        current: the snapshot that is offered; durable.
+        current: the durable snapshot that is offered to others, or None.
         making: the one that is being made of this replica's state, or None.
-        patches: by the member that has asked.
-        shortage: of room on the disk.
+        patches: those that this replica provides, by the member that has asked.
+        shortage: says whether the disk lacks room for snapshots.
     """
 
     def __init__(self, *, stored: StoredGroup, settings: Settings, send: Send, read: ReadPiece) -> None:
@@ -104,59 +123,79 @@ class Snapshots:
         self._settings = settings
         self._send = send
         self._read = read
-        self._patience_us = 1000 * settings.election_timeout_ms
+        self._retain_us = _RETAIN_TIMEOUTS * 1000 * settings.election_timeout_ms
         self._previous: StoredSnapshot | None = None  # Replaced, and still fetched by a process.
-        self._asked_us: dict[int, dict[Id, int]] = {}  # When each process last asked for a snapshot, by slot.
-        self._garbage: deque[Discarded] = deque(stored.leftovers)
-        incoming = stored.incoming
-        slots = [each.slot for each in stored.leftovers]
-        slots += [each.slot for each in (self.current, incoming.snapshot if incoming else None) if each is not None]
+        self._requested_at: dict[int, dict[Id, int]] = {}  # When each process last asked for a snapshot, by slot.
+        self._garbage: deque[Discarded] = deque(stored.leftovers)  # Pieces to delete; a crash may leave some.
+        # A leftover's slot is not used again, or its deletion would hit the new pieces.
+        slots = [leftover.slot for leftover in stored.leftovers]
+        if self.current is not None:
+            slots.append(self.current.slot)
+        if stored.incoming is not None:
+            slots.append(stored.incoming.snapshot.slot)
         self._next_slot = max(slots, default=-1) + 1
 
     def reader(self, snapshot: StoredSnapshot) -> Callable[[int], bytes]:
-        """Gives the pieces of `snapshot` by number."""
+        """Return a function that reads the pieces of `snapshot` by number."""
         return lambda number: self._read(snapshot.slot, number)
 
     # -- for others ------------------------------------------------------------------------------------------------
 
     def on_request(self, source: Id, body: bytes, now: int) -> None:
-        """Answer a request for a piece; a client also ends its download by one, so that a new snapshot can be made.
+        """Answer a request for a piece.
+
+        A request for `END_NUMBER` ends the download, so that it no longer postpones a new snapshot.
 
         Raises:
             MalformedMessage: it is no such request.
         """
-        found, number = decode_request(body)
-        snapshot = next((each for each in (self.current, self._previous) if each and each.digest == found), None)
-        patch = self.patches.get(source)
-        if patch and patch.making and patch.making.is_complete and patch.making.made().digest == found:
-            patch.used_us = now
-            if number < patch.making.count:
-                self._send(source, PIECE, encode_piece(found, number, patch.making.ready[number].data))
-            else:
-                del self.patches[source]
+        digest, number = decode_request(body)
+        if self._serve_patch(source, digest, number, now):
             return
+        snapshot = next((stored for stored in self._durable() if stored.digest == digest), None)
         if number == END_NUMBER:
             if snapshot is not None:
-                self._asked_us.get(snapshot.slot, {}).pop(source, None)
+                self._requested_at.get(snapshot.slot, {}).pop(source, None)
             return
-        data = b""
+        data = b""  # This tells the requester that the snapshot is gone.
         if snapshot is not None:
             if number >= snapshot.count:
                 raise MalformedMessage(f"a request for piece {number} of a snapshot of {snapshot.count}")
             self._record_request(snapshot.slot, source, now)
             data = self._read(snapshot.slot, number)
-        self._send(source, PIECE, encode_piece(found, number, data))
+        self._send(source, PIECE, encode_piece(digest, number, data))
+
+    def _serve_patch(self, source: Id, digest: bytes, number: int, now: int) -> bool:
+        """Answer a request if it is for the patch that was made for `source`, and return whether it is."""
+        patch = self.patches.get(source)
+        if patch is None or patch.making is None:
+            return False
+        making = patch.making
+        if not making.is_complete or making.made().digest != digest:
+            return False
+        patch.used_us = now
+        if number < making.count:
+            self._send(source, PIECE, encode_piece(digest, number, making.ready[number].data))
+        else:
+            del self.patches[source]  # The download has ended.
+        return True
+
+    def _durable(self) -> list[StoredSnapshot]:
+        """Return the snapshots that can be downloaded."""
+        return [snapshot for snapshot in (self.current, self._previous) if snapshot is not None]
 
     def offer(self, message: Message) -> None:
-        """Fill in a SNAPSHOT message of the rules: they know only its place."""
+        """Complete a SNAPSHOT message with the current snapshot's description, which the Raft rules do not know."""
         current = self.current
         if current is None or current.index < message.index:
             raise InvariantViolated(f"the snapshot at {message.index} is not in storage")
-        message.index, message.log_term = current.index, current.term
-        message.hint, message.data = current.checksum, encode_offer(current)
+        message.index = current.index
+        message.log_term = current.term
+        message.hint = current.checksum
+        message.data = encode_offer(current)
 
     def inspect(self) -> SnapshotsView:
-        """The state that no other call shows, for the simulator and the tests."""
+        """Return the state that no other call shows, for the simulator and the tests."""
         return SnapshotsView(
             previous=self._previous,
             held={
@@ -168,29 +207,30 @@ class Snapshots:
         )
 
     def held_index(self, now: int) -> int | None:
-        """The index of the oldest snapshot that is fetched: its receivers will need the entries after it."""
-        kept = (each for each in (self.current, self._previous) if each is not None)
-        return min((each.index for each in kept if self._is_fetched(each, now)), default=None)
+        """Return the index of the oldest snapshot that is being fetched, whose receivers need the entries after it."""
+        return min((snapshot.index for snapshot in self._durable() if self._is_fetched(snapshot, now)), default=None)
 
     def _record_request(self, slot: int, source: Id, now: int) -> None:
-        asked = self._asked_us.setdefault(slot, {})
-        if source not in asked:  # Only then: a client that ended without a word must not stay for ever.
-            for other in [id for id, at in asked.items() if now >= at + _KEPT_TIMEOUTS * self._patience_us]:
-                del asked[other]
-        asked[source] = now
+        requested_at = self._requested_at.setdefault(slot, {})
+        if source not in requested_at:
+            # Forget clients that have ended without a word.  The table grows only here, so that is often enough.
+            silent = [requester for requester, at in requested_at.items() if now >= at + self._retain_us]
+            for requester in silent:
+                del requested_at[requester]
+        requested_at[source] = now
 
     def _is_fetched(self, snapshot: StoredSnapshot, now: int) -> bool:
-        return now < self._fetched_until(snapshot)
+        return now < self._retained_until(snapshot)
 
-    def _fetched_until(self, snapshot: StoredSnapshot) -> int:
-        """When the snapshot counts as fetched no more, µs: long after the last request, for a replica may restart."""
-        asked = self._asked_us.get(snapshot.slot)
-        return max(asked.values()) + _KEPT_TIMEOUTS * self._patience_us if asked else 0
+    def _retained_until(self, snapshot: StoredSnapshot) -> int:
+        """Return the time until which a snapshot is retained for the processes that download it; 0 if none does."""
+        requested_at = self._requested_at.get(snapshot.slot)
+        return max(requested_at.values()) + self._retain_us if requested_at else 0
 
     # -- making ---------------------------------------------------------------------------------------------------
 
     def may_make(self, now: int) -> bool:
-        """Whether a snapshot of this replica's state may be begun: not if that deletes one that is fetched."""
+        """Return whether a new snapshot may be begun: only two are kept, and it must not displace a fetched one."""
         if self.making is not None:
             return False
         return self._previous is None or not self._is_fetched(self._previous, now)
@@ -210,9 +250,11 @@ class Snapshots:
             self.making = None
 
     def tick(self, now: int) -> None:
-        """End a pause, and delete the previous snapshot and the patches once none is fetched; `now` is in µs."""
+        """End the pauses that are over, and delete the patches and the previous snapshot once nobody fetches them."""
         if self.patches:
-            self.patches = {id: each for id, each in self.patches.items() if now < self._kept_until(each)}
+            self.patches = {
+                member: patch for member, patch in self.patches.items() if now < self._patch_retained_until(patch)
+            }
         if now >= self.shortage.retry_at:
             self.shortage.retry_at = 0
         if self.making is not None and now >= self.making.paused_until:
@@ -222,54 +264,63 @@ class Snapshots:
             self._previous = None
 
     def deadline(self) -> int:
-        """When `tick` is due: microseconds."""
-        pause = 0 if self.making is None else self.making.paused_until
-        due = min(pause or NEVER, NEVER if self._previous is None else self._fetched_until(self._previous))
-        due = min(due, self.shortage.retry_at or NEVER)
-        return min(due, *map(self._kept_until, self.patches.values())) if self.patches else due
+        """Return when `tick` is due."""
+        due = self.shortage.retry_at or NEVER
+        if self.making is not None and self.making.paused_until:
+            due = min(due, self.making.paused_until)
+        if self._previous is not None:
+            due = min(due, self._retained_until(self._previous))
+        if self.patches:
+            due = min(due, *map(self._patch_retained_until, self.patches.values()))
+        return due
 
-    def _kept_until(self, patch: Patch) -> int:
-        return patch.used_us + _KEPT_TIMEOUTS * self._patience_us
+    def _patch_retained_until(self, patch: Patch) -> int:
+        return patch.used_us + self._retain_us
 
     # -- the store -------------------------------------------------------------------------------------------------
 
     def is_at_work(self) -> bool:
-        """Whether `part` may have something."""
+        """Return whether `part` may have something to write."""
         making = self.making
         return bool(self._garbage or (making is not None and (making.ready or making.is_complete)))
 
     def part(self) -> SnapshotWrites:
-        """The part of the next write."""
+        """Take what the next write should store and delete."""
         part = SnapshotWrites()
-        while self._garbage and len(part.discard) < 1:
+        if self._garbage:
             slot, low, high = self._garbage.popleft()
-            middle = max(low, high - _DISCARDED_AT_ONCE)  # From the end on: see `RecordStorage._pieces_in`.
+            # Delete from the end: after a crash, the storage takes a slot's last piece for its number of pieces.
+            middle = max(low, high - _DISCARDED_AT_ONCE)
             part.discard.append(Discarded(slot, middle, high))
             if middle > low:
                 self._garbage.appendleft(Discarded(slot, low, middle))
         if self.making is not None:
-            part.pieces, self.making.ready = self.making.ready, []
+            part.pieces = self.making.ready
+            self.making.ready = []
             if self.making.is_complete:
-                part.made, self.making = self.making.made(), None
+                part.made = self.making.made()
+                self.making = None
         return part
 
     def adopt(self, snapshot: StoredSnapshot, now: int) -> None:
-        """`snapshot` is the current one on the disk."""
-        before, self.current, self.shortage = self.current, snapshot, Shortage()
-        if before is None:
-            return
-        if self._is_fetched(before, now):
-            before, self._previous = self._previous, before
-        if before is not None:
-            self.discard(before.slot, before.count)
+        """Record that `snapshot` has become the current one on the disk, and delete what that makes obsolete."""
+        replaced = self.current
+        self.current = snapshot
+        self.shortage = Shortage()
+        obsolete = replaced
+        if replaced is not None and self._is_fetched(replaced, now):
+            obsolete = self._previous
+            self._previous = replaced
+        if obsolete is not None:
+            self.discard(obsolete.slot, obsolete.count)
 
     def discard(self, slot: int, count: int) -> None:
         """Have later writes delete the first `count` pieces in a slot."""
-        self._asked_us.pop(slot, None)
+        self._requested_at.pop(slot, None)
         if count:
             self._garbage.append(Discarded(slot, 0, count))
 
     def new_slot(self) -> int:
-        """A place for the pieces of another snapshot."""
+        """Return an unused slot for the pieces of another snapshot."""
         self._next_slot += 1
         return self._next_slot - 1

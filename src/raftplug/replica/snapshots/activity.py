@@ -1,0 +1,73 @@
+"""Tells whether a group has any data, and whether it still commits writes.
+
+When two clusters turn up under one name, these facts decide which of them must stop (see `identity/rivalry.py`).
+Only transitions, the users' writes, count: a cluster that nobody uses also logs elections and member changes.
+Compaction removes the evidence from the log, which is why the answers are kept here, beside the snapshots.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from bisect import bisect_left
+from typing import Final
+
+from raftplug._base.constants import SESSION_TRANSITION, TRANSITION
+from raftplug.errors import Corrupt, MalformedMessage
+from raftplug.replica.environment import Context
+from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.snapshots import Snapshots
+from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import Reader
+
+_TRANSITION_KINDS: Final = (TRANSITION, SESSION_TRANSITION)
+
+
+class WriteActivity:
+    """Looks for transitions in the log and the snapshot of one replica.  Only the loop's thread uses it."""
+
+    def __init__(self, context: Context, store: Snapshots, installer: Installer) -> None:
+        self._raft = context.raft
+        self._store = store
+        self._installer = installer
+        self._empty_index = 0  # The snapshot at this index is known to cover no transition.
+        self._count = 0  # The last result of `count_writes`.
+        self._scanned_index = self._raft.log.last_index  # `count_writes` has examined the log up to here.
+        self._first_term = self._raft.term + 1  # Entries of earlier terms were written before its last call.
+
+    def count_writes(self) -> int:
+        """Return a counter that grows if a new transition was committed since the last call.
+
+        The caller takes that for proof that the cluster served users in the meantime.  So a transition that is only
+        stored does not count, for it was never acknowledged.  Nor does one from before an outage, on which this replica
+        merely catches up.
+        """
+        raft = self._raft
+        log = raft.log
+        committed = range(max(self._scanned_index, log.base_index) + 1, min(raft.commit, log.last_index) + 1)
+        first_new = bisect_left(committed, min(self._first_term, raft.term), key=log.term_at)
+        new = committed[first_new:]
+        if new and any(log.find(kind, new.start) in new for kind in _TRANSITION_KINDS):
+            self._count += 1
+        self._scanned_index = min(max(self._scanned_index, raft.commit), log.last_index)
+        self._first_term = raft.term + 1 if raft.leader is None else raft.term
+        return self._count
+
+    def is_empty(self) -> bool:
+        """Return whether the group is known never to have had a transition.  In doubt, it has data."""
+        log = self._raft.log
+        if any(log.find(kind, log.base_index + 1) for kind in _TRANSITION_KINDS):
+            return False
+        if self._store.current is not None:
+            self._check_snapshot(self._store.current)
+        coming = self._installer.coming
+        if coming is not None and coming.reader is not None:
+            self._check_snapshot(coming.snapshot)  # Raft accepts a download before it becomes the current snapshot.
+        return log.base_index <= self._raft.snapshot_index == self._empty_index
+
+    def _check_snapshot(self, snapshot: StoredSnapshot) -> None:
+        """Record it if `snapshot` is the one on which the log rests, and its header says that it has no data."""
+        if snapshot.index != self._raft.snapshot_index or snapshot.index == self._empty_index:
+            return
+        with contextlib.suppress(Corrupt, MalformedMessage):
+            if Reader(snapshot, self._store.reader(snapshot)).is_empty:
+                self._empty_index = snapshot.index
