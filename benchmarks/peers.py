@@ -39,7 +39,7 @@ _GOCODE: Final = Path("/usr/share/gocode")  # Where Debian puts the source of Go
 _GO_PACKAGES: Final = "golang-go golang-etcd-server-dev"
 _PAYLOAD: Final = 16
 _PATIENCE_S: Final = 60.0
-# Removes the directory if this process is killed, after the processes that use it have ended.
+# Removes the directory if this process is killed, after the guards below have killed the processes that use it.
 _REMOVER: Final = 'read -r _; sleep 3; exec rm -rf -- "$1"'
 # Ends the etcd process and removes its directory when the pipe closes, also if this process is killed.
 _GUARD: Final = 'dir=$1; shift; "$@" </dev/null & pid=$!; read -r _; kill -9 $pid; wait $pid; exec rm -rf -- "$dir"'
@@ -115,8 +115,10 @@ def _clusters(report: Report, made: Path, seconds: float, runs: int, step: Calla
     with ExitStack() as stack:
         server = stack.enter_context(EmbeddedServer(real=True))
         report.machine["server"] = server.version
-        (made / "raftplug").mkdir()
-        members = stack.enter_context(Members(server.url, made / "raftplug", present_cores()[-1]))
+        # Beside `made`, not in it: nodes stop by themselves, and one that still writes makes the removal of `made` fail.
+        # If this process is killed, the last node to end removes their directory.
+        of_nodes = tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=made.parent, ignore_cleanup_errors=True)
+        members = stack.enter_context(Members(server.url, Path(stack.enter_context(of_nodes)), present_cores()[-1]))
         peers: dict[str, Callable[[int], dict[str, float]]] = {"raftplug": _load_of(members, seconds)}
         if find_spec("pysyncobj") is None:
             report.skipped.append("PySyncObj, which is not installed: pip install pysyncobj")
