@@ -115,7 +115,7 @@ def _clusters(report: Report, made: Path, seconds: float, runs: int, step: Calla
     with ExitStack() as stack:
         server = stack.enter_context(EmbeddedServer(real=True))
         report.machine["server"] = server.version
-        # Beside `made`, not in it: nodes stop by themselves, and one that still writes makes the removal of `made` fail.
+        # Beside `made`, not in it: nodes stop by themselves, and one that still writes would prevent its removal.
         # If this process is killed, the last node to end removes their directory.
         of_nodes = tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=made.parent, ignore_cleanup_errors=True)
         members = stack.enter_context(Members(server.url, Path(stack.enter_context(of_nodes)), present_cores()[-1]))

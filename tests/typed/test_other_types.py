@@ -19,11 +19,11 @@ from pydantic import HttpUrl, SecretBytes, SecretStr
 
 import raftplug
 from raftplug import StoredAs, Types, errors, logged
-from raftplug._compat.earlier_types import earlier_types
 from raftplug._machine.adapters import attached
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.sources import watched
+from raftplug.typed.earlier_types import earlier_types
 from raftplug.typed.shapes import is_frozen_attrs
 from raftplug.typed.stored import standard
 from raftplug.typed.types import Undeclared

@@ -5,7 +5,7 @@ deprecations.py     arguments, fields and keys
 deprecated_loop.py  the `ClientLoop` of the first release
 format2.py          reads directory format 2, and migration.py converts it
 refusals.py         refusals by state machines that have only a text
-class_rules.py      what entries do to a `Replicated` object under earlier releases; earlier_types.py has their `Types`
+class_rules.py      what entries do to a `Replicated` object under earlier releases
 filling.py          how a load added attributes, fields and timers before shapes were logged
 inner_defaults.py   the defaults of a nested class's attributes in the shapes of release 0.5.0
 nested.py           a `Replicated` object inside another, before it became a record

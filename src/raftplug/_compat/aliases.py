@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-from raftplug._compat.deprecations import deprecated
+from raftplug._util.deprecations import deprecated
 
 # By earlier and present package: the modules that moved whole.  "old=new" is one whose name changed as well.
 _FOLDERS: Final = {
@@ -20,6 +20,7 @@ _FOLDERS: Final = {
     ("", "_compat"): "_compat=deprecations",
     ("", "_machine"): "adapters apply_context failures fingerprint hooks machine_factory state_machine",
     ("", "classes"): "replicated_class",
+    ("_compat", "typed"): "earlier_types",
     ("_util", ""): "syncs=system",
     ("classes", "classes.evolution"): "additions aside edits",
     ("classes", "classes.scan"): "bytecode hazards safety scan set_order steps",

@@ -8,4 +8,5 @@ hooks.py            the functions that a plugin can implement
 failures.py         whether an exception is a result
 fingerprint.py      identifies the code that computes the results; surroundings.py adds what that code uses
 identity.py         names that code in entries, snapshots and reports
+legacy.py           how earlier releases told a library from the user's code
 """

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
-from raftplug._compat.libraries import is_own_in_050, roots_of
+from raftplug._machine.legacy import is_own_in_050, roots_of
 from raftplug._util.foreign import MOST, is_a, log_raised, text_of, type_name
 from raftplug._util.libraries import is_application, package_of
 from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed

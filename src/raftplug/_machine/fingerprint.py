@@ -21,11 +21,11 @@ from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorT
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from raftplug._compat.libraries import contents_in_050, data_in_050, release_in_040, roots_of
 from raftplug._machine.adapters import HOOK, subject_of
 from raftplug._machine.data_files import data_files
 from raftplug._machine.identity import Code as Code
 from raftplug._machine.identity import Identity, hashed
+from raftplug._machine.legacy import contents_in_050, data_in_050, release_in_040, roots_of
 from raftplug._machine.surroundings import surroundings
 from raftplug._util import forks
 from raftplug._util.libraries import OURS, is_application, is_given, own_packages, package_of

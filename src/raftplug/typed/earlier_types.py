@@ -1,4 +1,10 @@
-"""`Types` as release 0.3.0 has them: without the *later* classes.  `Types` imports this module, so it is `Any` here."""
+"""The subset of a machine's `Types` that every release can read.
+
+Release 0.4.0 added further kinds of values, the *later* classes, such as `Fraction` and those with `StoredAs`.  A
+replica of release 0.3.0 refuses them, so storing one would make the replicas differ.  The subset is used wherever
+nothing tells which releases execute an entry: by every `StateMachine`, and for the initial state of a `Replicated`
+class.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +24,23 @@ NEEDS_SEALS: Final = "once every member has been running raftplug 0.4 or later"
 
 
 def earlier_types(types: T) -> T:
-    """Return a copy that refuses the classes which release 0.3.0 refuses."""
+    """Return a copy of `types` that refuses the later classes.  It is made once, and kept in `types`."""
     whole: Any = types
-    found: Any = getattr(whole, "_earlier", None)
-    if found is None or found._whole is not whole:  # A copy of `types` has the attribute too.
-        classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
-        found = object.__new__(_earlier(whole.__class__))
-        vars(found).update(vars(whole), _whole=whole, narrower=None, _stored={}, _stored_names={})
-        found._classes, found._names = classes, {kind: whole._names[kind] for kind in classes.values()}
-        whole._earlier = found
-    return found  # type: ignore[no-any-return]
+    subset: Any = getattr(whole, "_earlier", None)
+    if subset is None or subset._whole is not whole:  # A copy of `types` has the attribute too.
+        subset = object.__new__(_earlier(whole.__class__))
+        vars(subset).update(vars(whole), _whole=whole, narrower=None, _stored={}, _stored_names={})
+        subset._classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
+        subset._names = {kind: whole._names[kind] for kind in subset._classes.values()}
+        whole._earlier = subset
+    return subset  # type: ignore[no-any-return]
 
 
 def of_state_machine(types: Any) -> Any:
-    """A `StateMachine` cannot tell who else executes an entry, unless release 0.3.0 refuses its declaration."""
+    """Return the types with which a `StateMachine` runs.
+
+    If its declaration names a later class, release 0.3.0 cannot even load it, so no such replica is in the group.
+    """
     return types if types._names_later else earlier_types(types)
 
 
