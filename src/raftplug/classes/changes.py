@@ -1,7 +1,10 @@
-"""`Changes`: which rows of a store were written or deleted lately, so that a patch can leave out the others.
+"""Remembers which rows of a store were written or deleted lately, so that a patch can leave out the others.
 
-Each commit adds one *span* to the table `changes`: its keys include all that the entries in (low, high] have changed.
-The oldest spans are dropped.  A commit whose head lacks `INDEX` drops all: no patch starts from an earlier state.
+A patch resynchronizes a replica by the rows that changed; see keyed/patches.py.
+
+Each commit of the store adds one *span* to the table `changes`: two log indexes, `low` and `high`, and at least the
+keys that the entries in (low, high] have changed.  The oldest spans are dropped to bound the table, and a replica
+that is further behind then needs a whole snapshot.
 """
 
 from __future__ import annotations
@@ -20,27 +23,31 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 INDEX: Final = "index"
-"""The item of a head with the index of its state, if all replicas that have proven that state have equal rows."""
-SCHEMA: Final = "CREATE TABLE IF NOT EXISTS changes(end INTEGER PRIMARY KEY, low, high, keys);"  # `end` counts bytes.
-_SPAN_BYTES: Final = 32
-_SHARE: Final = 16  # The spans take one part in so many of the file, within these bounds:
-_LEAST_BYTES, _MOST_BYTES = 256 << 10, 8 << 20
+"""The item of a commit's head with its log index.  A head has it only if all replicas in that state have equal rows."""
+# `end` is a running count of the spans' bytes, so one comparison finds those beyond the bound.
+SCHEMA: Final = "CREATE TABLE IF NOT EXISTS changes(end INTEGER PRIMARY KEY, low, high, keys);"
+_SPAN_BYTES: Final = 32  # What a span counts for beside its keys.
+# The spans take one part in `_SHARE` of the file, within these bounds.
+_SHARE: Final = 16
+_LEAST_BYTES: Final = 256 << 10
+_MOST_BYTES: Final = 8 << 20
 
 
 class Changes:
-    """Keys of rows.
+    """A set of rows that have changed.
 
     Attributes:
-        keys: by table.
-        low: the entries up to this index have changed none of them, as far as is known.
+        keys: their keys, by table.
+        low: the log index after which the changes were made; NEVER for those since the store's last commit.
     """
 
     def __init__(self, low: int = NEVER) -> None:
-        self.keys, self.low = defaultdict[str, set[bytes]](set), low
+        self.keys = defaultdict[str, set[bytes]](set)
+        self.low = low
 
     @classmethod
     def since(cls, db: Connection, index: int) -> Self | None:
-        """The changes after the last commit up to `index`; None if they are not all known."""
+        """Return the changes after the last commit at or before `index`; None if their spans were dropped."""
         found = cls()
         for low, high, packed in db.execute("SELECT low, high, keys FROM changes ORDER BY end DESC"):
             if high <= index:
@@ -51,24 +58,30 @@ class Changes:
         return None
 
     def add(self, packed: bytes) -> None:
-        """Add the result of `packed`."""
+        """Add the keys that the method `packed` has encoded."""
         for table, keys in msgpack.unpackb(decompress(packed)).items():
             self.keys[table].update(keys)
 
     def packed(self) -> bytes:
+        """Return the keys, encoded and compressed."""
         return compress(msgpack.packb({table: sorted(keys) for table, keys in self.keys.items()}), 1)
 
     def includes(self, other: Changes) -> bool:
+        """Return whether every key of `other` is among these."""
         return all(keys <= self.keys[table] for table, keys in other.keys.items())
 
-    def record(self, run: Callable[..., list[Any]], head: bytes, size: int) -> None:
-        """Add their span to a file of this size, which is about to be committed with `head`."""
+    def record(self, run: Callable[..., list[Any]], head: bytes, file_bytes: int) -> None:
+        """Add these changes as a span to a file that is about to be committed with `head`; `run` executes SQL."""
         index = codec.decode(head).get(INDEX) if head else None
         if index is None:
+            # Replicas may differ in rows that no entry has changed, so no patch may start here or earlier.
             run("DELETE FROM changes")
             return
-        ((end, high),) = run("SELECT end, high FROM changes ORDER BY end DESC LIMIT 1") or [(0, index)]
+        last_span = run("SELECT end, high FROM changes ORDER BY end DESC LIMIT 1")
+        last_end, last_high = last_span[0] if last_span else (0, index)
         packed = self.packed()
-        end += _SPAN_BYTES + len(packed)
-        run("INSERT INTO changes VALUES (?, ?, ?, ?)", end, min(self.low, high), index, packed)
-        run("DELETE FROM changes WHERE end < ?", end - min(max(size // _SHARE, _LEAST_BYTES), _MOST_BYTES))
+        end = last_end + _SPAN_BYTES + len(packed)
+        low = min(self.low, last_high)  # The rows of a patch reach further back than the last commit.
+        run("INSERT INTO changes VALUES (?, ?, ?, ?)", end, low, index, packed)
+        kept_bytes = min(max(file_bytes // _SHARE, _LEAST_BYTES), _MOST_BYTES)
+        run("DELETE FROM changes WHERE end < ?", end - kept_bytes)

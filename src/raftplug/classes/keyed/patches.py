@@ -1,7 +1,11 @@
-"""Patches: what turns the rows of one proven state into those of another member's later one.
+"""Resynchronizes a replica of keyed objects by the rows that changed, instead of by a snapshot of all rows.
 
-A patch is a store's stream.  Its head also has the keys that have changed, and their `low`; its rows are those of these
-keys that still exist.  It is applied to the last commit, which undoes all later changes, and becomes part of the next.
+A replica whose code gives other results than the group's must copy another member's state.  Both had equal rows at the
+last index that this replica has verified against a seal, the *base*.  A *patch* has the rows changed since.
+
+A patch has the format of a store's stream (see ../rows.py).  Its head also lists the keys that have changed, and since
+which index; its rows are those of these keys that still exist.  The replica returns to its file's last commit, which
+undoes what its own code has done since, and applies the patch to that.
 """
 
 from __future__ import annotations
@@ -12,62 +16,88 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.changes import Changes
-from raftplug.classes.store import Frames, Store, frames_of, opening
+from raftplug.classes.rows import Frames, frames_of, opening
+from raftplug.classes.store import Store
 
 PATCH: Final = "patch"
+"""The item of a head that marks a patch, and lists its keys."""
 
 
 class Patches:
-    """Those of one store.  Each method but `loading` reads only its last commit, so any thread may call it."""
+    """Makes patches from one store, and applies those of other members to it.
+
+    Each method but `loading` reads only the file's last commit, so any thread may call it.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    def doubtful(self, sure: int) -> Changes | None:
-        """The committed changes that may be later than the index `sure`.  A patch must start at their `low`."""
-        if (found := self._store.committed()) is None:
+    def doubtful(self, base: int) -> Changes | None:
+        """Return the committed changes that may be later than the index `base`; None if they are not known.
+
+        This replica's code may have written those rows wrongly, so a patch must start at their `low`.
+        """
+        commit = self._store.last_commit()
+        if commit is None:
             return None
-        with closing(found[0]) as reader:
-            return Changes.since(reader, sure)
+        with closing(commit.reader):
+            return Changes.since(commit.reader, base)
 
     def make(self, since: int) -> tuple[bytes, Iterator[bytes]] | None:
-        """The note of the last commit, if that is a checkpoint, and the patch to it, which may raise LookupError."""
-        reader, head, note = self._store.committed() or (None, b"", None)
-        if reader is None or note is None:
+        """Return the note of the last commit and the patch from an index to it; None unless it is a checkpoint.
+
+        The patch raises LookupError when it is read if the store has forgotten the changes since that index.
+        """
+        commit = self._store.last_commit()
+        if commit is None or commit.note is None:
             return None
 
         def stream() -> Iterator[bytes]:
-            with closing(reader):
-                if (changes := Changes.since(reader, since)) is None:
+            with closing(commit.reader):
+                changes = Changes.since(commit.reader, since)
+                if changes is None:
                     raise LookupError(f"the changes since entry {since} are not known")
-                yield opening(codec.encode({**codec.decode(head), PATCH: [changes.low, changes.packed()]}))
-                yield from frames_of(reader, changes)
+                head = codec.decode(commit.head)
+                head[PATCH] = [changes.low, changes.packed()]
+                yield opening(codec.encode(head))
+                yield from frames_of(commit.reader, changes)
 
-        return note, stream()
+        return commit.note, stream()
 
-    def fits(self, sure: int, pieces: Iterator[bytes]) -> bool:
-        """Whether a patch replaces every committed row that may be wrong, given that the state at `sure` was right."""
-        own, changes = self.doubtful(sure), _changes_in(codec.decode(Frames(pieces).head or b""))
+    def fits(self, base: int, pieces: Iterator[bytes]) -> bool:
+        """Return whether a patch replaces every committed row that may be wrong, if the state at `base` was right.
+
+        A row that only this replica has changed is not in the patch, and would stay wrong unnoticed.
+        """
+        own = self.doubtful(base)
+        changes = _changes_in(codec.decode(Frames(pieces).head or b""))
         return own is not None and changes.low <= own.low and changes.includes(own)
 
     @contextmanager
     def loading(self, frames: Frames, head: dict[str, Any]) -> Iterator[list[str]]:
-        """Apply a patch, add the editions of the other rows to its head, and yield the keys of its objects."""
-        store, changes, keys = self._store, _changes_in(head), list[str]()
-        own = codec.decode(store.undo())["editions"]
-        head["editions"] = [one + other for one, other in zip(own, head["editions"], strict=True)]
-        for table, names in changes.keys.items():
-            for name in sorted(names):
+        """Apply a patch to the store, complete its `head`, and yield the keys of the objects that it has brought."""
+        store = self._store
+        changes = _changes_in(head)
+        own_head = codec.decode(store.undo())
+        # The rows that stay may have schema versions that the other member has forgotten.
+        head["editions"] = [own + other for own, other in zip(own_head["editions"], head["editions"], strict=True)]
+        # A changed key without a row in the patch was deleted.
+        for table, keys in changes.keys.items():
+            for name in sorted(keys):
                 store.delete(table, name)
+        object_keys = []
         for table, rows in frames.rows():
             for row in rows:
                 store.upsert(table, row)
-            keys += [row[0].decode() for row in rows if table == "objects"]
-        store.changes.low = changes.low
-        yield keys
+            if table == "objects":
+                object_keys += [key.decode() for key, *_ in rows]
+        store.changes.low = changes.low  # The next commit records these rows as changed since then.
+        yield object_keys
 
 
 def _changes_in(head: dict[str, Any]) -> Changes:
-    changes = Changes(head[PATCH][0])
-    changes.add(head[PATCH][1])
+    """Return the keys that a patch with this head replaces."""
+    low, packed_keys = head[PATCH]
+    changes = Changes(low)
+    changes.add(packed_keys)
     return changes
