@@ -262,7 +262,7 @@ def test_only_an_edit_that_changes_objects_sweeps_them(tmp_path):
 
 
 def test_frequent_edits_do_not_keep_the_sweep_from_forgetting_shapes(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     driven, sizes = Driven(app(), tmp_path), []
     for key in "ab":
         driven.call(key, "run", "s.rows.append(1)")
@@ -274,7 +274,7 @@ def test_frequent_edits_do_not_keep_the_sweep_from_forgetting_shapes(tmp_path, m
 
 
 def test_a_corrected_migration_of_a_stored_object_can_assign_what_the_correction_adds(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     driven = Driven(app(), tmp_path)
     for number, key in enumerate("ab"):
         driven.call(key, "run", f"s.rows.append(Row({1 - number}))")

@@ -415,7 +415,7 @@ def test_the_cache_keeps_the_objects_used_last_within_its_bytes():
     for key in "abc":
         cache.add(key, Loaded((), 0, 0, None, 10))
     cache.get("a").size += 1
-    cache.change("a", cache.get("a"), 1)
+    cache.mark_changed("a", cache.get("a"), 1)
     assert [key for key in "abc" if cache.get(key)] == ["a", "c"] and not written.called
     cache.add("d", Loaded((), 0, 0, None, 99))
     assert [key for key in "abcd" if cache.get(key)] == ["d"] and [*written.call_args.args[0]] == ["a"]
@@ -427,7 +427,7 @@ def test_a_snapshot_has_a_bounded_number_of_changed_objects_and_bytes_to_write(m
     cache = Cache(10_000, 1 << 30, written.__setitem__)
     for key in (0, *range(most + 1)):
         assert not written
-        cache.change(str(key), loaded, 0)
+        cache.mark_changed(str(key), loaded, 0)
     cache.save("unchanged")
     assert "0" in written and str(most) not in written
 
@@ -525,7 +525,7 @@ def test_a_truncated_snapshot_is_refused_and_changes_nothing(carts):
 
 
 def test_timers_run_on_time_beside_a_sweep_which_reaches_every_object(carts, monkeypatch):
-    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     carts.call("a", "checkout_in", 0.15)
     carts.call("b", "annotate", "bad")
     carts.restart(Cart2)
@@ -656,7 +656,7 @@ def test_a_tick_ends_with_the_object_that_uses_up_its_bytes(carts, monkeypatch):
     for key in "abc":
         carts.call(key, "checkout_in", 1 + (key != "a"))
     carts.sleep(1)
-    monkeypatch.setattr("raftplug.classes.keyed.machine._BYTES_AT_ONCE", carts.machine._loaded.size)
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.BYTES_PER_ENTRY", carts.machine._loaded.size)
     carts.at.time_us = 2 * 10**6
     carts.machine.tick(carts.at)
     assert carts.machine.due() == carts.at.time_us

@@ -191,7 +191,7 @@ def test_a_migration_keeps_a_failed_timer_unless_it_cancels_it(driven, key, erro
 
 
 def test_an_object_that_cannot_be_migrated_keeps_its_timer_and_holds_up_no_other(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     accounts = Driven(Account, tmp_path)
     accounts.call("b", "set_error", "stuck")
     stuck, last = fail(accounts, "b"), fail(accounts, "a")

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "classes/keyed/machine.py"
+APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "classes/keyed/schema_changes.py"
 
 MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
@@ -23,7 +23,7 @@ MUTANTS = tuple(
             "",
         ),
         ("rows miss a step", "classes/keyed/steps.py", "Steps.after", "count - self.passed()", "count"),
-        ("every shape sweeps", KEYED, "KeyedMachine._reshape", "steps.changes_objects(shape)", "True"),
-        ("a step restarts the sweep", KEYED, "KeyedMachine._add_step", "if group.sweep_due is None", "if True"),
+        ("every shape sweeps", KEYED, "SchemaChange.adopt_schema", "self._steps.changes_objects(schema)", "True"),
+        ("a step restarts the sweep", KEYED, "SchemaChange._add_step", "if group.sweep_due is None", "if True"),
     )
 )

@@ -9,10 +9,15 @@ MODEL = (_TESTS + "random_requests_do_all_or_nothing_whatever_the_cache[0]",)
 MUTANTS = tuple(
     Mutant(name, _MODULE, f"Transaction.{function}", text, replacement, tests=MODEL)
     for name, function, text, replacement in (
-        ("a transaction keeps an outdated row", "_keep", "self._machine._cache.save(key)", "pass"),
-        ("a failed transaction leaves its objects cached", "_restore", "self._machine._cache.remove(key)", "pass"),
-        ("a failed transaction keeps its checksum", "execute", "machine._group, machine._changes = before", "pass"),
+        ("a transaction keeps an outdated row", "_save_row", "self._machine._cache.save(key)", "pass"),
+        ("a failed transaction leaves its objects cached", "_restore_rows", "self._machine._cache.remove(key)", "pass"),
+        (
+            "a failed transaction keeps its checksum",
+            "execute",
+            "machine._group, machine._entry_checksum = totals_before",
+            "pass",
+        ),
         ("a failed transaction sends messages", "execute", "_holds_messages = True", "_holds_messages = False"),
-        ("a transaction wakes no reader", "execute", "at.touch(*own.take_touched())", "pass"),
+        ("a transaction wakes no reader", "execute", "at.touch(*inner_at.take_touched())", "pass"),
     )
 )

@@ -1,4 +1,8 @@
-"""`Cache`: the objects in memory.  The table always has the right keys and deadlines, but may have older bodies."""
+"""A write-back cache of keyed objects, so that a call to a recently used object neither decodes nor encodes its row.
+
+The table always has the right keys and timer deadlines, because listings and ticks query it.  Only the bodies of its
+rows may be older than the cached objects.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -18,50 +22,59 @@ _MOST_CHANGED_BYTES: Final = 4 << 20
 @cython.final
 @cython.cclass
 class Loaded:
-    """An object in memory.
+    """A decoded object, which the flyweight (the one instance of the user's class) can take as its state.
 
     Attributes:
-        parts: see `State.parts`.
-        chain: the checksum of its changes.
-        due: none of its timers is earlier.
-        size: the bytes that it counts for, with its key; 0 if it does not exist yet.
-        measured: `State.size`, from its first call on.
+        parts: its attributes, timers and interface, as `State.parts` returns them.
+        schema_version: the tag with which its row will be written.
+        checksum: the running checksum of its changes.
+        due: a lower bound on the logged time of its timers; None if it has none.
+        size: the bytes that it counts for against the quota, with its key; 0 if it does not exist yet.
+        measured: the tracker of that size.  It is made at the first call, since reads need none.
     """
 
     parts: tuple[Any, ...]
-    edition: int
-    chain: cython.longlong
+    schema_version: int
+    checksum: cython.longlong
     due: Any
     size: int = cython.declare(cython.longlong, visibility="public")
     measured: Size | None
 
-    def __init__(self, parts: tuple[Any, ...], edition: int, chain: int, due: int | None, size: int) -> None:
-        self.parts, self.edition, self.chain, self.due, self.size = parts, edition, chain, due, size
+    def __init__(self, parts: tuple[Any, ...], schema_version: int, checksum: int, due: int | None, size: int) -> None:
+        self.parts = parts
+        self.schema_version = schema_version
+        self.checksum = checksum
+        self.due = due
+        self.size = size
         self.measured = None
 
 
 @cython.final
 @cython.cclass
 class Cache:
-    """Keeps the objects that were used last.
+    """Keeps the most recently used objects, and writes a changed one before it is evicted.
 
     Args:
-        most, most_bytes: its bounds.  The last object stays in any case.
+        most_objects, most_bytes: its bounds.  The last object stays in any case, since a call is working on it.
         write: stores an object in the table.
     """
 
-    _most: cython.longlong
+    _most_objects: cython.longlong
     _most_bytes: cython.longlong
     _write: Callable[[str, Loaded], None]
-    _objects: Any
-    _changed: Any
+    _objects: Any  # By key, the least recently used first.
+    _changed: Any  # Those that are newer than their rows, in the order of their first change.
     _bytes: cython.longlong
     _changed_bytes: cython.longlong
 
-    def __init__(self, most: int, most_bytes: int, write: Callable[[str, Loaded], None]) -> None:
-        self._most, self._most_bytes, self._write = most, most_bytes, write
-        self._objects, self._changed = OrderedDict(), OrderedDict()
-        self._bytes = self._changed_bytes = 0
+    def __init__(self, most_objects: int, most_bytes: int, write: Callable[[str, Loaded], None]) -> None:
+        self._most_objects = most_objects
+        self._most_bytes = most_bytes
+        self._write = write
+        self._objects = OrderedDict()
+        self._changed = OrderedDict()
+        self._bytes = 0
+        self._changed_bytes = 0
 
     @cython.ccall
     def has(self, key: str) -> cython.bint:
@@ -69,6 +82,7 @@ class Cache:
 
     @cython.ccall
     def get(self, key: str) -> Loaded | None:
+        """Return an object if it is cached, and count that as a use."""
         loaded: Loaded | None = self._objects.get(key)
         if loaded is not None:
             self._objects.move_to_end(key)
@@ -76,21 +90,27 @@ class Cache:
 
     @cython.ccall
     def add(self, key: str, loaded: Loaded) -> None:
-        """Add an object as the table has it."""
+        """Add an object whose row is up to date."""
         self._objects[key] = loaded
         self._bytes += loaded.size
-        self._trim()
+        self._evict()
 
     @cython.ccall
-    def change(self, key: str, loaded: Loaded, growth: cython.longlong) -> None:
-        """A cached object has changed, and its size by `growth`."""
+    def mark_changed(self, key: str, loaded: Loaded, growth: cython.longlong) -> None:
+        """Record that a cached object is newer than its row, and has grown by `growth` bytes."""
         self._bytes += growth
-        self._changed_bytes += growth if key in self._changed else loaded.size
+        if key in self._changed:
+            self._changed_bytes += growth
+        else:
+            self._changed_bytes += loaded.size
         self._changed[key] = loaded
-        while len(self._changed) > (_MOST_CHANGED if self._changed_bytes <= _MOST_CHANGED_BYTES else 1):
+        # One changed object may stay whatever its size, or each call to a large one would encode it.
+        while len(self._changed) > 1 and (
+            len(self._changed) > _MOST_CHANGED or self._changed_bytes > _MOST_CHANGED_BYTES
+        ):
             self.save(next(iter(self._changed)))
         if self._bytes > self._most_bytes:
-            self._trim()
+            self._evict()
 
     @cython.ccall
     def save(self, key: str) -> None:
@@ -102,6 +122,7 @@ class Cache:
             self._changed_bytes -= loaded.size
 
     def save_all(self) -> None:
+        """Write all changed objects, in the order of the table's index."""
         for key in sorted(self._changed):
             self.save(key)
 
@@ -114,14 +135,16 @@ class Cache:
             self._bytes -= loaded.size
 
     def clear(self) -> None:
-        """Forget all objects, with their changes."""
+        """Forget all objects, and lose the changes that were not written."""
         self._objects.clear()
         self._changed.clear()
-        self._bytes = self._changed_bytes = 0
+        self._bytes = 0
+        self._changed_bytes = 0
 
     @cython.cfunc
-    def _trim(self) -> None:
-        while len(self._objects) > (self._most if self._bytes <= self._most_bytes else 1):
+    def _evict(self) -> None:
+        """Evict the least recently used objects until the cache is within its bounds."""
+        while len(self._objects) > 1 and (len(self._objects) > self._most_objects or self._bytes > self._most_bytes):
             self.remove(next(iter(self._objects)))
 
 

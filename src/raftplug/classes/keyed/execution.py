@@ -1,4 +1,14 @@
-"""`KeyedExecutor`: the part of a `KeyedMachine` that every request for one object passes.  Both cores run it."""
+"""The path of a request to one keyed object.  It is the part of `KeyedMachine` that Cython compiles.
+
+A replica has one instance of the user's class, the *flyweight*.  A call goes through three stages:
+
+1. `_activate` puts the object's state into the flyweight.  It comes from the cache, or else from the object's row,
+   which first goes through the edits of the class that it has missed.  An unknown key gets a new object.
+2. The call runs as for a single instance (`Executor`), and `_admit` checks its size before it counts.
+3. If it has changed the object, `_record_change` updates the group's checksum, totals and timers, and the cache.
+
+So an object exists only once a call has changed it: a read or a failed call stores nothing.
+"""
 
 import enum
 import sys
@@ -29,60 +39,68 @@ if not cython.compiled:
 
     if TYPE_CHECKING:
         from raftplug.classes.keyed.editions import Editions
-        from raftplug.classes.keyed.machine import _Group
+        from raftplug.classes.keyed.group import GroupState
         from raftplug.classes.keyed.steps import Steps
 
 LARGEST_OBJECT: Final = 1 << 20
 PREFIX: Final = Struct("<Q")
-"""Of a row's body: `chain`."""
-_ROW_BYTES: Final = 32
+"""The beginning of a row's body: the running checksum of the object's changes."""
+_ROW_BYTES: Final = 32  # What each object counts for against the quota, beside its key and its values.
 _PRIME_61: Final = (1 << 61) - 1
 
 
 @cython.cclass
 class KeyedExecutor(Executor):
-    """Puts the object of each request into the carrier, and executes the request as for a single instance."""
+    """Puts the object of each request into the flyweight, and executes the request as for a single instance."""
 
     store: Store = cython.declare(object, visibility="public")
     _cache: Cache = cython.declare(Cache, visibility="public")
     _table: Table = cython.declare(object, visibility="public")
-    _group: "_Group" = cython.declare(object, visibility="public")
+    _group: "GroupState" = cython.declare(object, visibility="public")
     _steps: "Steps" = cython.declare(object, visibility="public")
     _editions: "Editions" = cython.declare(object, visibility="public")
-    _changes: int = cython.declare(object, visibility="public")
+    # The checksum of the changes since the last `take_changes`.
+    _entry_checksum: int = cython.declare(object, visibility="public")
     # The key and the error of the last object that failed to load.  Reads set it too, so only `status` may use it.
     _last_failure: tuple[str, str] | None = cython.declare(object, visibility="public")
+    # The object of the last `_mutate_object`, and whether it must be stored.
     _loaded: Loaded = cython.declare(Loaded, visibility="readonly")
     _is_changed: bool = cython.declare(cython.bint, visibility="public")
 
     def expect(self, requests: Iterable[Any]) -> None:
-        """These transitions or queries are next: read their rows together.  While the cache suffices, none is taken."""
-        lookups, self.store.lookups = self.store.lookups, 0
+        """Prefetch the rows of the transitions or queries that run next: one statement is cheaper than many."""
+        lookups = self.store.lookups
+        self.store.lookups = 0
         if not lookups:
-            return
-        keys, receipts = [], []
+            return  # The cache sufficed for the last batch, so it does not pay to examine this one.
+        uncached_keys = []
+        idempotency_keys = []
         for request in requests:
-            key = request.get("key") if type(request) is dict else None
-            if type(key) is str:
-                if not self._cache.has(key):
-                    keys.append(key)
-                once = call.get(calls.ONCE) if type(call := request.get("call")) is dict else None
-                if type(once) is list and once and type(once[0]) is str:
-                    receipts.append((key, once[0]))
-        self._table.prefetch(keys)
-        if receipts:
-            self.ledger.receipts.prefetch(receipts)
+            if type(request) is not dict:
+                continue
+            key = request.get("key")
+            if type(key) is not str:
+                continue
+            if not self._cache.has(key):
+                uncached_keys.append(key)
+            call = request.get("call")
+            once = call.get(calls.ONCE) if type(call) is dict else None
+            if type(once) is list and once and type(once[0]) is str:
+                idempotency_keys.append((key, once[0]))
+        self._table.prefetch(uncached_keys)
+        if idempotency_keys:
+            self.ledger.receipts.prefetch(idempotency_keys)
 
     @cython.cfunc
     def _route(self, transition: Any, at: ApplyContext) -> Any:
         if type(transition) is dict and "key" in transition and "call" in transition:
-            return self._changing(calls.checked_key(transition["key"]), at, self._call, transition["call"])
+            return self._mutate_object(calls.checked_key(transition["key"]), at, self._call, transition["call"])
         return self._apply_to_group(transition, at)
 
     def _read(self, request: Any) -> Any:
         if type(request) is dict and "key" in request and "call" in request:
             try:
-                self._enter(calls.checked_key(request["key"]), 0)
+                self._activate(calls.checked_key(request["key"]), 0)
                 return self._ask(request["call"])
             finally:
                 here.key = None
@@ -90,21 +108,27 @@ class KeyedExecutor(Executor):
 
     @cython.ccall
     def _count(self, change: bytes) -> None:
-        self._changes = crc32(change, self._changes)
-        self._group.chain = (self._group.chain * FACTOR + crc32(change) + 1) % _PRIME_61
+        """Add a change to the checksums of the entry and of the group, by which replicas notice that they differ."""
+        self._entry_checksum = crc32(change, self._entry_checksum)
+        self._group.checksum = (self._group.checksum * FACTOR + crc32(change) + 1) % _PRIME_61
 
     def take_changes(self) -> int:
-        changes, self._changes = self._changes, 0
-        return changes
+        """Return the checksum of the changes since the last call, and start a new one."""
+        checksum = self._entry_checksum
+        self._entry_checksum = 0
+        return checksum
+
+    # Loading
 
     @cython.cfunc
-    def _enter(self, key: str, time_us: Any) -> Loaded:
-        """Put an object into the carrier; if it does not exist, one that was made at this time.
+    def _activate(self, key: str, time_us: Any) -> Loaded:
+        """Put an object into the flyweight.  If it does not exist, use a new one that was made at `time_us`.
 
         Raises:
             MigrationFailed: it cannot be migrated, or does not fit this code.  Its row stays as it is.
         """
-        here.key, self._topic = key, "/" + key
+        here.key = key
+        self._topic = "/" + key
         loaded = self._cache.get(key)
         if loaded is None:
             row = self._table.get(key)
@@ -113,9 +137,9 @@ class KeyedExecutor(Executor):
             except MigrationFailed as error:
                 self._last_failure = key, str(error)
                 raise
-            if row is not None:
+            if row is not None:  # A new object depends on `time_us`, so it is cached only once it exists.
                 self._cache.add(key, loaded)
-        self.state.resume(loaded.parts, loaded.chain)
+        self.state.resume(loaded.parts, loaded.checksum)
         return loaded
 
     @cython.ccall
@@ -123,7 +147,7 @@ class KeyedExecutor(Executor):
         """Load an object, and raise MigrationFailed if it does not fit this code.
 
         That failure is a result, so it must be the same whatever the cache holds.  It is: only objects that have passed
-        here enter the cache, and a change of the code, the shape, the version or the rules empties it.
+        here enter the cache, and a change of the code, the schema, the version or the rules empties it.
         """
         outside = sys.exception()
         try:
@@ -133,9 +157,11 @@ class KeyedExecutor(Executor):
         except MigrationFailed:
             raise
         except Exception as raised:
+            # A fault of this host, such as a lack of memory or a damaged row, must not become the call's result:
+            # the other replicas would compute another one.
             if stops(raised, outside):
                 raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
-            if row is not None and not self._editions.has(row.tag):  # The row's checksum does not cover its edition.
+            if row is not None and not self._editions.has(row.tag):  # The row's checksum does not cover its tag.
                 self.store.fail("a row is damaged")
             raise MigrationFailed(
                 f"the stored object does not fit this code, and was not changed: {described(raised)}"
@@ -144,55 +170,89 @@ class KeyedExecutor(Executor):
 
     @cython.ccall
     def _load(self, key: Any, row: Row | None, time_us: int) -> Loaded:
-        state, group = self.state, self._group
-        due, edition, size, body = row or (None, group.initial[0], 0, group.initial[1])
-        known = self._read_body(edition, body)
+        """Decode a row into the flyweight and bring it up to date.  Without a row, make a new object at `time_us`."""
+        state = self.state
         if row is None:
-            state.timers.delay(time_us)
-        if not known:
-            failed = state.timers.failed()
-            self._convert_loaded(key, edition)
-            state.timers.suspects += failed  # Reads load objects too, so the index waits for the next change.
+            due = None
+            size = 0
+            schema_version, body = self._group.initial
+        else:
+            due, schema_version, size, body = row
+        known_schema_version = self._read_body(schema_version, body)
+        if row is None:
+            state.timers.delay(time_us)  # The timers of `__init__` count from the object's creation.
+        if not known_schema_version:
+            failed_timers = state.timers.failed()
+            self._catch_up(key, schema_version)
+            # A migration may have cancelled them.  Reads load objects too and must not change the index of failed
+            # timers, so that waits for the object's next change.
+            state.timers.suspects += failed_timers
         if state.version < state.definition.version:
             state.keep_early()
-        return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
+        return Loaded(state.parts(), known_schema_version or self._editions.current(), state.chain, due, size)
 
     @cython.ccall
-    def _read_body(self, edition: int, body: bytes) -> int | None:
-        """As `Editions.load`.  An upgrade from before the first shape has the rules of its time."""
-        group, by_shapes = self._group, self._steps.count > 0
-        if by_shapes and group.upgrades:
-            by_shapes = self._editions.header(edition)["version"] >= group.upgrades[-1][-1] - 1
-        return self._editions.load(edition, PREFIX.unpack_from(body)[0], body[PREFIX.size :], by_shapes)
+    def _read_body(self, schema_version: int, body: bytes) -> int | None:
+        """Decode a body into the flyweight.  Return its new schema version if it is known to need no catching up."""
+        group = self._group
+        follows_logged_schemas = self._steps.count > 0
+        if follows_logged_schemas and group.upgrades:
+            # A row that lacks an upgrade from before the first schema is loaded by the rules of that time: it takes
+            # its new attributes from this code.  So it is migrated like the rows that were converted then.
+            last_upgrade = group.upgrades[-1]
+            row_version = self._editions.header(schema_version)["version"]
+            follows_logged_schemas = row_version >= last_upgrade.machine_version - 1
+        checksum = PREFIX.unpack_from(body)[0]
+        return self._editions.load(schema_version, checksum, body[PREFIX.size :], follows_logged_schemas)
+
+    # Changing
 
     @cython.ccall
-    def _changing(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> Any:
-        """Call `work(argument, at)` with an object in the carrier, and keep what it has changed."""
+    def _mutate_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> Any:
+        """Call `work(argument, at)` with an object in the flyweight, record its changes, and return its result."""
         state = self.state
         try:
-            loaded = self._loaded = self._enter(key, at.time_us)
-            size, due, state.size = loaded.size, loaded.due, loaded.measured
+            loaded = self._activate(key, at.time_us)
+            self._loaded = loaded
+            old_size = loaded.size
+            old_due = loaded.due
+            state.size = loaded.measured
             measured = loaded.measured = state.measured()
-            self._is_changed = state.is_deleted = False
+            self._is_changed = False
+            state.is_deleted = False
             result = work(argument, at)
             if self._is_changed:
+                # `settle` makes the size exact: it goes into the group's total, which must be equal on all replicas.
                 loaded.size = _ROW_BYTES + len(key) + measured.settle()
-                self._keep(key, loaded, size, due)
+                self._record_change(key, loaded, old_size, old_due)
                 if self._group.failure:
-                    self._hasten_sweep(key, at)
+                    self._resolve_sweep_failure(key, at)
             if state.is_deleted:
                 self._delete(key, at)
             return result
         finally:
-            here.key = state.size = None
+            here.key = None
+            state.size = None
 
     def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
+        """Accept the changes of a finished call, or raise so that they are rolled back.
+
+        Raises:
+            QuotaExceeded, TooLarge: the object would grow beyond the group's quota, or the limit of one object.
+        """
         if copies and any(map(_may_not_dump, copies.values())):
-            self._editions.dump()  # Later, its failure could no longer be the call's.
-        had = self._loaded.size
-        room = min(self._quota - self._used() + had, LARGEST_OBJECT) if self._quota else UNLIMITED
-        size, left = self.state.measured(), room - _ROW_BYTES - len(here.key or "")
-        if not size.admit(log, copies, left) or (not had and size.settle() > left):
+            self._editions.dump()  # The row is written later, when a failure could no longer be the call's.
+        old_size = self._loaded.size
+        room = UNLIMITED
+        if self._quota:
+            room = min(self._quota - self._used() + old_size, LARGEST_OBJECT)
+        room_for_values = room - _ROW_BYTES - len(here.key or "")
+        measured = self.state.measured()
+        fits = measured.admit(log, copies, room_for_values)
+        if fits and not old_size:
+            # That admits any call which adds nothing.  But a new object also adds its initial state to the group.
+            fits = measured.settle() <= room_for_values
+        if not fits:
             if room < LARGEST_OBJECT:
                 raise QuotaExceeded("the objects would exceed their quota: delete some, or raise max_state_bytes")
             raise TooLarge(
@@ -202,68 +262,94 @@ class KeyedExecutor(Executor):
         self._is_changed = True
 
     @cython.cfunc
-    def _keep(self, key: str, loaded: Loaded, size: cython.longlong, due: Any) -> None:
-        """The carrier's object has changed; it had this size and this deadline."""
-        state, group = self.state, self._group
-        loaded.chain = state.chain
+    def _record_change(self, key: str, loaded: Loaded, old_size: cython.longlong, old_due: Any) -> None:
+        """Account for a change of the flyweight's object, and pass it to the cache.  A new one has `old_size` 0."""
+        state = self.state
+        group = self._group
+        loaded.checksum = state.chain
         self._count(f"{state.chain} {state.changes} {key}".encode())
-        group.objects += not size
-        group.size += loaded.size - size
+        group.size += loaded.size - old_size
+        if not old_size:
+            group.object_count += 1
         if state.timers.suspects:
             self._forget_removed_timers()
         if state.timers.table:
-            timers = state.logged_timers()
-            if (first := timers.first()) is not None:
-                loaded.due = min(first[0], loaded.due or first[0])
-                group.due = min(first[0], group.due or first[0])
-            if (first := timers.first_alarm()) is not None:
-                self.ledger.alarms.set(key, first[0])
-        if size:
-            self._cache.change(key, loaded, loaded.size - size)
-            if loaded.due != due:
+            self._index_timers(key, loaded)
+        # The table is searched for keys and deadlines, so a new object or deadline is written at once.
+        if old_size:
+            self._cache.mark_changed(key, loaded, loaded.size - old_size)
+            if loaded.due != old_due:
                 self._cache.save(key)
         else:
-            self._write(key, loaded)
+            self._write_row(key, loaded)
             self._cache.add(key, loaded)
 
-    def _write(self, key: str, loaded: Loaded) -> None:
-        self.state.resume(loaded.parts, loaded.chain)
+    @cython.cfunc
+    def _index_timers(self, key: str, loaded: Loaded) -> None:
+        """Make sure that a tick visits the flyweight's object no later than its first timer is due.
+
+        A deadline only moves earlier.  So a call that postpones a timer writes no row, and costs one needless visit.
+        """
+        timers = self.state.logged_timers()
+        first_timer = timers.first()
+        if first_timer is not None:
+            due = first_timer[0]
+            loaded.due = min(due, loaded.due or due)
+            self._group.due = min(due, self._group.due or due)
+        first_alarm = timers.first_alarm()
+        if first_alarm is not None:
+            wall_us = first_alarm[0]
+            self.ledger.alarms.set(key, wall_us)
+
+    def _write_row(self, key: str, loaded: Loaded) -> None:
+        """Encode an object into its row.  This leaves the object in the flyweight."""
+        self.state.resume(loaded.parts, loaded.checksum)
         try:
             body = self._editions.dump()
         except Exception as raised:
+            # When a row is written depends on the cache, so a failure here cannot be any call's result.
             raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
-        self._table.put(key, loaded.due, loaded.edition, loaded.size, PREFIX.pack(loaded.chain) + body)
+        self._table.put(key, loaded.due, loaded.schema_version, loaded.size, PREFIX.pack(loaded.checksum) + body)
 
-    def _wake(self, allowed: tuple[int, Any], at: ApplyContext) -> int:
-        self._loaded.due, self._is_changed = None, True
-        return self._run_timers(at, allowed[0], allowed[1])
+    def _run_timers_of_object(self, limit_and_random: tuple[int, Any], at: ApplyContext) -> int:
+        """Run the due timers of the flyweight's object, up to a limit.  Return how many have run."""
+        limit, random = limit_and_random
+        # Have `_record_change` compute the deadline anew even if no timer runs, or the object would stay due for ever.
+        self._loaded.due = None
+        self._is_changed = True
+        return self._run_timers(at, limit, random)
 
     @cython.ccall
     def _used(self) -> Any:
+        """Return the bytes that count against the quota."""
         return self._group.size + self.ledger.receipts.size + self.ledger.failed_timers.size
 
-    # `KeyedMachine` has the rare cases.
+    # `KeyedMachine` implements the rare cases, which need not be compiled.
 
     def _apply_to_group(self, transition: Any, at: ApplyContext) -> Any:
+        """Execute a transition that is no call to a single object."""
         raise NotImplementedError
 
     def _ask_group(self, request: Any) -> Any:
+        """Answer a query that is no read of a single object."""
         raise NotImplementedError
 
     def _delete(self, key: str, at: ApplyContext) -> bool:
+        """Delete an object, and return whether it existed."""
         raise NotImplementedError
 
-    def _convert_loaded(self, key: str, edition: int) -> None:
-        """Take the carrier's object through the upgrades and steps that its edition lacks."""
+    def _catch_up(self, key: str, schema_version: int) -> None:
+        """Take the flyweight's object through the upgrades and schemas that were logged since its row was written."""
         raise NotImplementedError
 
-    def _hasten_sweep(self, key: str, at: ApplyContext) -> None:
+    def _resolve_sweep_failure(self, key: str, at: ApplyContext) -> None:
+        """Tell the sweep that an object which may have held it up is converted or deleted."""
         raise NotImplementedError
 
 
 def _may_not_dump(copied: tuple[Any, Any]) -> bool:
-    """Whether a new value is of a kind that calls accept, and that snapshots check more strictly."""
-    value = copied[0]
+    """Return whether a new value is of a kind that calls accept, but that encoding a row may refuse."""
+    value, _tracked_copy = copied
     kind: Any = type(value)
     if kind in TRACKED:
         return kind is defaultdict and not isinstance(value.default_factory, type)

@@ -1,122 +1,103 @@
-"""`keyed`: the state machine that runs one `Replicated` object per key."""
+"""The state machine that runs one `Replicated` object per key, and its factory `keyed`.
+
+A request for one object takes the compiled path in execution.py.  This file has what concerns the group as a whole:
+deletions and listings, the timers of all objects, snapshots, and the check of edited code at a start.
+
+The replicated state is the rows of a `Store`, and a *head* with the rest: the `GroupState`, the pending `Steps`, the
+schema versions that rows refer to, and the `Ledger`'s counters.  One instance of the user's class, the *flyweight*,
+takes the state of each object in turn; `self.state` is always that of the object that was loaded last.
+"""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from copy import deepcopy
-from dataclasses import astuple, dataclass, field
+from contextlib import AbstractContextManager
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Final
 
 from raftplug import codec
 from raftplug._base.protocol import SUPPORTED
-from raftplug._compat.class_rules import rules_of_log
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug._machine.fingerprint import code_of
 from raftplug._machine.state_machine import Snapshot
 from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
-from raftplug.classes import calls, changes
+from raftplug.classes import calls, changes, legacy
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.parameters import PARAMETERS
-from raftplug.classes.evolution.shapes import ClassShape, interface_at
+from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL
+from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.edit_check import EditCheck, record_kinds
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
+from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.migration_steps import MigrationSteps
 from raftplug.classes.keyed.patches import PATCH, Patches
-from raftplug.classes.keyed.steps import Step, Steps
+from raftplug.classes.keyed.schema_changes import SchemaChange
+from raftplug.classes.keyed.steps import Step, Steps, Upgrade
+from raftplug.classes.keyed.sweep import Sweep, failure_text
 from raftplug.classes.keyed.transactions import Transaction
-from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.store import FILE, Frames, Store, Table, opening
-from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
 
-_OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
+_DEFAULT_OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
 _TIMERS_AT_ONCE: Final = 250
-_READ_AT_ONCE: Final = 50
-_SWEPT_AT_ONCE: Final = 50
-_BYTES_AT_ONCE: Final = 256 << 10
-_SWEEP_PAUSE_US: Final = 100_000
-_SWEEP_AGAIN_US: Final = 60_000_000
-_RETRY_US: Final = 5_000_000
-_FREE_BYTES: Final = 64 << 20
-
-
-@dataclass(slots=True)
-class _Group:
-    """The state of a group beside its rows.
-
-    Attributes:
-        version: that of the class which is in effect.
-        code: the id of the last code that was checked against the rows.
-        initial: the edition and the body from which each new object starts.
-        chain: the checksum of all changes.
-        due: no object has an earlier timer.
-        upgrades: the index, the epoch and the tick of each one before the first shape that some rows may not have had.
-        migrates: whether the class had `migrate` at one of those, or at one in `Steps`.
-        sweep_due, swept, failures: when the sweep that converts all rows goes on, its last key, and its failures.
-        failure: the error of the last object that this sweep or the one before could not load, or a timer since.
-    """
-
-    version: int
-    code: bytes
-    initial: list[Any]
-    chain: int = 0
-    objects: int = 0
-    size: int = 0
-    due: int | None = None
-    upgrades: list[list[Any]] = field(default_factory=list)
-    migrates: bool = False
-    sweep_due: int | None = None
-    swept: str = ""
-    failures: int = 0
-    failure: str | None = None
+_PREFETCHED_AT_ONCE: Final = 50
+_FREE_BYTES_TO_REBUILD: Final = 64 << 20
 
 
 class KeyedMachine(KeyedExecutor, ReplicatedMachine):
-    """The objects of a group.  One instance of their class, the *carrier*, takes the state of each in turn."""
+    """Holds the keyed objects of one replica, and applies the group's log entries to them."""
 
     def open(self, directory: Path, options: Mapping[str, int]) -> None:
-        """Begin without objects, after `start`."""
+        """Begin without objects.  Call it after `start`, while the flyweight is as `__init__` has left it."""
         self.is_attached = True
         self.state.follow(PRESENT)
-        self._directory, self._code = directory, code_of(self).id
-        self._fresh = self.state.parts(), self.state.chain
-        self._cache = Cache(options["cache_objects"], options["cache_bytes"], self._write)
+        self._directory = directory
+        self._code = code_of(self).id
+        self._constructed_parts = self.state.parts()
+        self._constructed_checksum = self.state.chain
+        self._cache = Cache(options["cache_objects"], options["cache_bytes"], self._write_row)
         self._migration_steps = MigrationSteps(type(self.subject))
-        self._begin()
+        self._begin_empty()
 
-    def _begin(self) -> None:
-        self.store = Store(self._directory / FILE, self._reset)
+    def _begin_empty(self) -> None:
+        self.store = Store(self._directory / FILE, self._reset_after_full_disk)
         self.patches = Patches(self.store)
-        self.ledger, self._table = Ledger(self.store, self._count), Table(self.store, "objects")
-        self._steps, self._changes = Steps(), 0
+        self.ledger = legacy.new_ledger(self.store, self._count)
+        self._table = Table(self.store, "objects")
+        self._steps = Steps()
+        self._entry_checksum = 0
         self._editions = Editions(self.state, self._steps)
-        self._group = _Group(self.state.definition.version, self._code, self._initial())
+        self._group = GroupState(self.state.definition.version, self._code, self._template_of_own_code())
         self._cache.clear()
         self._last_failure = None
 
-    def _reset(self) -> bool:
-        if shutil.disk_usage(self._directory).free < _FREE_BYTES + self._group.size:
+    def _reset_after_full_disk(self) -> bool:
+        """Drop the state, so that the replica can rebuild it.  Return False if the disk would only fill up again."""
+        if shutil.disk_usage(self._directory).free < _FREE_BYTES_TO_REBUILD + self._group.size:
             return False
         self.close()
-        self._begin()
+        self._begin_empty()
         return True
 
-    def _initial(self) -> list[Any]:
-        self.state.resume(*self._fresh)
+    def _template_of_own_code(self) -> list[Any]:
+        """Return the state that this code's `__init__` makes, as a value for `GroupState.initial`."""
+        self.state.resume(self._constructed_parts, self._constructed_checksum)
+        return self._dump_as_template()
+
+    def _dump_as_template(self) -> list[Any]:
+        """Return the schema version and the body of the flyweight's present state."""
         return [self._editions.current(), PREFIX.pack(self.state.chain) + self._editions.dump()]
 
     def close(self) -> None:
@@ -125,50 +106,66 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def view(self) -> Any:
         return self
 
-    # Requests
+    # Requests to the group as a whole
 
     def _apply_to_group(self, transition: Any, at: ApplyContext) -> Any:
         if type(transition) is dict and calls.DELETE in transition:
             return self._delete(calls.checked_key(transition[calls.DELETE]), at)
-        match transition if self.state.rules.has_transactions else None:
-            case {calls.ATOMICALLY: requests}:
-                return Transaction(self, requests).execute(at)
-            case {calls.ONCE: [_, _, {calls.ATOMICALLY: requests}] | [_, _, {calls.ATOMICALLY: requests}, False]}:
-                return self._once(transition, Transaction(self, requests).execute, at)
-        raise self._unaddressed(transition)
+        if self.state.rules.has_transactions:
+            match transition:
+                case {calls.ATOMICALLY: requests}:
+                    return Transaction(self, requests).execute(at)
+                # With an idempotency key: [key, seconds, request], and False if the exception of a bug is not kept.
+                case {calls.ONCE: [_, _, {calls.ATOMICALLY: requests}] | [_, _, {calls.ATOMICALLY: requests}, False]}:
+                    return self._once(transition, Transaction(self, requests).execute, at)
+        raise self._missing_key_error(transition)
 
     def _ask_group(self, request: Any) -> Any:
         match request:
             case {calls.KEYS: [str(prefix), str(after), limit]}:
                 return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
             case {calls.COUNT: None}:
-                return self._group.objects
-        raise self._unaddressed(request)
+                return self._group.object_count
+        raise self._missing_key_error(request)
 
     def _delete(self, key: str, at: ApplyContext) -> bool:
-        self._cache.remove(key)
+        """Delete an object, and return whether it existed.  It is not loaded, so it need not fit this code."""
+        self._cache.remove(key)  # This writes its changes, so the row has the size that the group has counted.
         row = self._table.get(key)
-        if row is not None:
-            self._table.delete(key)
-            self.ledger.alarms.remove(key)
-            self.ledger.failed_timers.forget_object(key)
-            self._group.objects -= 1
-            self._group.size -= row.size
-            self._count(key.encode())
-            self._hasten_sweep(key, at)
-            if self._last_failure is not None and self._last_failure[0] == key:
+        if row is None:
+            return False
+        self._table.delete(key)
+        self.ledger.alarms.remove(key)
+        self.ledger.failed_timers.forget_object(key)
+        self._group.object_count -= 1
+        self._group.size -= row.size
+        self._count(key.encode())
+        self._resolve_sweep_failure(key, at)
+        if self._last_failure is not None:
+            failed_key, _ = self._last_failure
+            if failed_key == key:
                 self._last_failure = None
-            at.touch("/" + key)
-        return row is not None
+        at.touch("/" + key)  # Wake the readers that wait for a change of this object.
+        return True
 
-    def _unaddressed(self, request: Any) -> ValueError:
+    def _missing_key_error(self, request: Any) -> ValueError:
         return ValueError(
             f'this group has one {type_name(self)} per key: use raftplug.objects, or send {{"key": KEY, "call": '
             f"[METHOD, ARGUMENT, ...]}}, not {short(request)}"
         )
 
+    def keys(self) -> Iterator[str]:
+        """Yield all keys, in order."""
+        after = ""
+        while page := self._table.keys("", after, calls.MOST_KEYS):
+            yield from page
+            after = page[-1]
+
+    # Checksums, by which replicas compare their states
+
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
-        rules = rules_of_log(True, protocol)  # No release without seals runs keyed objects.
+        """Follow the rules of a protocol version, and return the function that gives each entry's checksum."""
+        rules = legacy.rules_of_log(True, protocol)  # No release without seals runs keyed objects.
         if rules.checks_objects and not self.state.rules.checks_objects:
             self._cache.save_all()
             self._cache.clear()  # Its objects were loaded without the check.
@@ -179,280 +176,189 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         return self.take_changes()
 
     def digest(self) -> bytes:
-        return b"%d %d" % (self._group.version, self._group.chain)
+        return b"%d %d" % (self._group.version, self._group.checksum)
 
     # One object
 
     def change_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> int:
-        self._changing(key, at, work, argument)
+        """Call `work(argument, at)` with an object in the flyweight.  Return the object's size afterwards."""
+        self._mutate_object(key, at, work, argument)
         return self._loaded.size
 
-    def _convert_loaded(self, key: str, edition: int) -> None:
+    def rewrite_object(self, key: str, at: ApplyContext) -> int:
+        """Store an object with the group's present schema and version.  Return its size."""
+        return self.change_object(key, at, self._mark_changed, None)
+
+    def _mark_changed(self, _: None, at: ApplyContext) -> None:
+        self._is_changed = True
+
+    def _catch_up(self, key: str, schema_version: int) -> None:
         for upgrade in self._group.upgrades:
             self._migrate(key, *upgrade)
-        self._catch_up(key, self._steps.after(self._editions.header(edition)["steps"]))
+        steps_done = self._editions.header(schema_version)["steps"]
+        self._apply_steps(key, self._steps.after(steps_done))
 
-    def _catch_up(self, key: str, steps: list[Step]) -> None:
-        """Take the carrier's object through steps, as of their entries."""
-        for number, (shape, time_us, upgrade) in enumerate(steps):
-            # A corrected `migrate` may need what later shapes add.
-            for step in steps[number:] if upgrade else steps[number : number + 1]:
-                self.state.shaper.reshape(step.shape, time_us)
-            if upgrade:
-                self._shape = shape
-                self._migrate(key, *upgrade)
+    def _apply_steps(self, key: str, steps: list[Step]) -> None:
+        """Take the flyweight's object through steps, as of their entries."""
+        shaper = self.state.shaper
+        for position, step in enumerate(steps):
+            if step.upgrade is None:
+                shaper.reshape(step.shape, step.time_us)
+                continue
+            # The code may have a corrected `migrate`, which needs what later schemas add.
+            for later_step in steps[position:]:
+                shaper.reshape(later_step.shape, step.time_us)
+            self._migrate_with(step.shape, key, step.upgrade)
         if steps:
-            self.state.shaper.describe(self._steps.common)
+            shaper.describe(self._steps.common)
+
+    def _migrate_with(self, schema: ClassShape | None, key: str, upgrade: Upgrade) -> None:
+        """Migrate the flyweight's object, with the schema that the group had at the upgrade."""
+        self._shape = schema
+        self._migrate(key, *upgrade)
 
     def _migrate(self, key: str, index: int, epoch: int, time_us: int, wall_us: int, seed: bytes, version: int) -> None:
-        """Upgrade the carrier's object as of the entry at which the group did, whenever it is loaded."""
-        if self.state.version < version - 1:
-            at = ApplyContext()
-            at.index, at.epoch = index, epoch
-            at.set_tick(Tick(time_us, wall_us, blake2b(seed + key.encode(), digest_size=8).digest(), version))
-            self._upgrade(at)
+        """Run `migrate` on the flyweight's object, if it is older than an upgrade; the arguments are `Upgrade`'s.
 
-    # Timers and upgrades
+        `migrate` sees the entry of that upgrade, not the present one.  Otherwise the result would depend on when a
+        replica loads the object, and a read could see another state than the next call.
+        """
+        if self.state.version >= version - 1:
+            return
+        at = ApplyContext()
+        at.index = index
+        at.epoch = epoch
+        object_seed = blake2b(seed + key.encode(), digest_size=8).digest()  # Objects must not all draw the same ids.
+        at.set_tick(Tick(time_us, wall_us, object_seed, version))
+        self._upgrade(at)
+
+    # Timers
 
     def due(self) -> int | None:
-        due, sweep = self._group.due, self._group.sweep_due
-        return self.ledger.due(due if sweep is None else min(sweep, due or sweep))
+        """Return the logged time at which the group next needs a tick: for a timer, the sweep or the ledger."""
+        due = self._group.due
+        sweep_due = self._group.sweep_due
+        if sweep_due is not None:
+            due = min(sweep_due, due or sweep_due)
+        return self.ledger.due(due)
 
     def alarm(self) -> int | None:
+        """Return the time of the first timer on the wall clock, in µs since 1970."""
         return self.ledger.alarms.due if self.state.rules.has_alarms else None
 
     def tick(self, at: ApplyContext) -> None:
+        """Run the timers that are due, and advance the sweep."""
         group = self._group
         self.ledger.tick(at)
-        ringing = self.ledger.alarms.ringing(at.wall_us, _TIMERS_AT_ONCE) if self.state.rules.has_alarms else []
-        if ringing or (group.due is not None and group.due <= at.time_us):
-            timers, size, random = _TIMERS_AT_ONCE, _BYTES_AT_ONCE, at.random()
-            keys = [*dict.fromkeys([*ringing, *self._table.due(at.time_us, timers)])]
-            for number, key in enumerate(keys):
-                if not number % _READ_AT_ONCE:
-                    self._table.prefetch(keys[number : number + _READ_AT_ONCE])
-                if key in ringing:
-                    self.ledger.alarms.remove(key)  # `_keep` sets its next one.
-                try:
-                    timers -= self._changing(key, at, self._wake, (timers, random))
-                    size -= self._loaded.size
-                except MigrationFailed as error:
-                    size -= self._set_aside(key)
-                    self._retry_later(key, error, at)
-                if timers <= 0 or size <= 0:
-                    break
+        keys_with_alarms = []
+        if self.state.rules.has_alarms:
+            keys_with_alarms = self.ledger.alarms.ringing(at.wall_us, _TIMERS_AT_ONCE)
+        is_timer_due = group.due is not None and group.due <= at.time_us
+        if keys_with_alarms or is_timer_due:
+            self._run_timers_of_objects(keys_with_alarms, at)
             group.due = self._table.first_due()
         if group.sweep_due is not None and group.sweep_due <= at.time_us:
-            self._sweep(at)
+            Sweep(self).advance(at)
 
-    def _set_aside(self, key: str) -> int:
-        """Let the timers of an object wait until a sweep can load it.  Return its size."""
-        row = self._table.get(key)
-        assert row is not None
-        if row.due is not None:
-            self._table.put(key, *row._replace(due=None))
-        return row.size
-
-    def _retry_later(self, key: str, error: MigrationFailed, at: ApplyContext) -> None:
-        """Report an object whose timers were set aside, and make sure that a sweep returns to it."""
-        group, steps = self._group, self._steps
-        if group.sweep_due is None:
-            group.swept = ""
-            group.sweep_due = at.time_us + _RETRY_US
-            steps.again_us = at.time_us + _SWEEP_AGAIN_US
-        elif not self.state.rules.checks_objects:
-            return  # Earlier releases leave the sweep alone, and its timing is part of the entries' outcomes.
-        elif group.swept:
-            group.failures += 1  # The present sweep may have passed the object, so another must follow.
-        group.failure = _failure_text(key, error)
-        steps.failed = key if steps.count else None
-
-    def _sweep(self, at: ApplyContext) -> None:
-        """Store the next few objects at the group's version, and with its shape."""
-        group, steps, size = self._group, self._steps, _BYTES_AT_ONCE
-        if not group.swept:
-            if steps.failed is not None and at.time_us < steps.again_us:
-                group.sweep_due = at.time_us + _RETRY_US
-                with suppress(MigrationFailed):
-                    self._changing(steps.failed, at, self._convert, None)
-                return
-            steps.swept = steps.count
-        group.sweep_due = at.time_us + _SWEEP_PAUSE_US
-        keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
-        for group.swept in keys:
+    def _run_timers_of_objects(self, keys_with_alarms: list[str], at: ApplyContext) -> None:
+        """Run as many due timers as one entry may, so that calls do not wait for long.  The rest stay due."""
+        timers_left = _TIMERS_AT_ONCE
+        bytes_left = sweep.BYTES_PER_ENTRY
+        random = at.random()  # One generator for all objects, so that they draw different numbers.
+        keys_with_timers = self._table.due(at.time_us, _TIMERS_AT_ONCE)
+        keys = list(dict.fromkeys([*keys_with_alarms, *keys_with_timers]))
+        for position, key in enumerate(keys):
+            if position % _PREFETCHED_AT_ONCE == 0:
+                self._table.prefetch(keys[position : position + _PREFETCHED_AT_ONCE])
+            if key in keys_with_alarms:
+                self.ledger.alarms.remove(key)  # `_record_change` sets its next one.
             try:
-                self._changing(group.swept, at, self._convert, None)
-                size -= self._loaded.size
+                timers_left -= self._mutate_object(key, at, self._run_timers_of_object, (timers_left, random))
+                bytes_left -= self._loaded.size
             except MigrationFailed as error:
-                group.failures += 1
-                group.failure = _failure_text(group.swept, error)
-                steps.failed = group.swept if steps.count else None
-                size -= self._set_aside(group.swept)
-            if size <= 0:
-                return
-        if len(keys) == _SWEPT_AT_ONCE:
-            return
-        if group.failures:
-            group.swept, group.failures, group.sweep_due = "", 0, at.time_us + _SWEEP_AGAIN_US
-            if steps.count:
-                steps.again_us, group.sweep_due = group.sweep_due, at.time_us + _RETRY_US
-        else:
-            group.upgrades, group.failure = [], None
-            if steps.end_sweep():
-                group.swept = ""
-            else:
-                group.sweep_due = None
-            group.migrates &= steps.has_upgrades()
-            self._editions.refresh()
+                bytes_left -= Sweep(self).suspend_timers(key)
+                Sweep(self).revisit(key, error, at)
+            if timers_left <= 0 or bytes_left <= 0:
+                break
 
-    def _hasten_sweep(self, key: str, at: ApplyContext) -> None:
-        """An object is migrated or gone.  If it is the one that is reported, the others need not wait either."""
-        if key == self._steps.failed:
-            self._steps.failed = self._group.failure = None
-            self._group.sweep_due = at.time_us + _SWEEP_PAUSE_US
+    def _resolve_sweep_failure(self, key: str, at: ApplyContext) -> None:
+        if self._steps.failed_key is not None:
+            Sweep(self).resolve_failure(key, at)
 
-    def _convert(self, _: None, at: ApplyContext) -> None:
-        self._is_changed = True
+    # Schemas and versions
 
     def lacks_shape(self, has_values: bool = True) -> bool:
-        own, last = self.state.shaper.own, self._steps.shape
-        if own is None or last is None:
-            return own is not None and self.state.rules.has_shapes
-        if not has_values and differs_in_other_classes_only(own, last.interface, last.version, self.state):
+        """Return whether this code's schema has yet to be logged.
+
+        Args:
+            has_values: False ignores initial values and defaults, and asks only whether calls could run without it.
+        """
+        own = self.state.shaper.own
+        logged = self._steps.shape
+        if own is None:
             return False
-        if has_values and self._history_is_behind():
+        if logged is None:
+            return self.state.rules.has_shapes
+        if not has_values:
+            if differs_in_other_classes_only(own, logged.interface, logged.version, self.state):
+                return False
+            return not own.is_outlined_in(logged.interface)
+        if self._history_is_behind():
             return True
-        is_same = own.is_described_by(last.interface, own.version) and own.checksum() == last.checksum()
-        return not (is_same if has_values else own.is_outlined_in(last.interface))
+        # Unlike a single instance, the group keeps making objects, so changed initial values must be logged too.
+        is_same = own.is_described_by(logged.interface, own.version) and own.checksum() == logged.checksum()
+        return not is_same
 
     def _version_and_classes(self) -> tuple[int, dict[str, list[str]]]:
         return self._group.version, self._steps.common.get("classes", {})
 
     def has_shape(self) -> bool:
+        """Return whether the group has logged a schema."""
         return self._steps.count > 0
 
-    def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
-        group, steps = self._group, self._steps
-        if shape.version < group.version:
-            return
-        with self._changing_group():
-            steps.base = steps.base or group.initial
-            if steps.changes_objects(shape):
-                self._add_step(Step(shape, at.time_us))
-            self._start_objects_with(shape)
-            EditCheck(self).check_object("")
-        self._count(b"%d %d" % (shape.checksum(), PREFIX.unpack_from(self._group.initial[1])[0]))
-
-    @contextmanager
-    def _changing_group(self) -> Iterator[None]:
-        """No object stays in the cache.  If the block raises, the group and its steps are as before."""
-        self._cache.save_all()
-        self._cache.clear()
-        group, steps = deepcopy(self._group), self._steps.plain()
-        try:
-            yield
-        except BaseException:
-            self._group = group
-            self._steps.restore(steps)
-            raise
-        finally:
-            here.key = None
-            self._last_failure = None
-            self._editions.refresh()
-
-    def _add_step(self, step: Step) -> None:
-        """A sweep that is under way goes on, so that frequent deployments cannot keep it from ending."""
-        group, steps, due = self._group, self._steps, step.time_us + _SWEEP_PAUSE_US
-        steps.add(step)
-        if group.objects or step.upgrade:
-            group.swept = "" if group.sweep_due is None else group.swept
-            group.sweep_due = min(due, group.sweep_due or due)
-        else:
-            steps.swept = steps.count
-            steps.end_sweep()
-
-    def _start_objects_with(self, shape: ClassShape) -> None:
-        """Set the state from which new objects start."""
-        state, group, steps = self.state, self._group, self._steps
-        fields = {"fields": steps.common.get("fields", {})}
-        if shape.version == group.version:
-            interface = interface_at(fields, shape, False)
-            body = PREFIX.pack(shape.chain) + shape.initial
-            group.initial = steps.base = [self._editions.number(shape.version, interface), body]
-        else:
-            here.key = ""
-            self._read_body(*steps.base)
-            state.shaper.reshape(shape, 0)
-            interface = state.interface | {"fields": fields["fields"] | state.interface["fields"]}
-            group.initial = [self._editions.current(), PREFIX.pack(state.chain) + self._editions.dump()]
-        steps.describe(shape, interface)
+    def _reshape(self, schema: ClassShape, at: ApplyContext) -> None:
+        if schema.version < self._group.version:
+            return  # A version cannot be taken back.
+        SchemaChange(self).adopt_schema(schema, at)
+        _, template_body = self._group.initial
+        (template_checksum,) = PREFIX.unpack_from(template_body)
+        self._count(b"%d %d" % (schema.checksum(), template_checksum))
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
         if self._group.version < at.version - 1:
-            with self._numbered(at) as own:
-                self._upgrade_group(own)
-
-    def _upgrade_group(self, at: ApplyContext) -> None:
-        group, state = self._group, self.state
-        upgrade: list[Any] = [at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version]
-        shape = self._steps.shape
-        with self._changing_group():
-            self._try_migration(shape, upgrade)
-            is_last = at.version - 1 == (shape or state.definition).version
-            if not is_last:
-                here.key = ""
-                self._load("", None, 0)
-                self._shape = shape
-                self._migrate("", at.index, at.epoch, 0, *upgrade[3:])
-            group.version, group.migrates = at.version - 1, group.migrates or state.definition.migrates
-            if shape is None:
-                group.upgrades.append(upgrade)
-                group.sweep_due, group.swept, group.failures = at.time_us + _SWEEP_PAUSE_US, "", 0
-            else:
-                self._add_step(Step(shape, at.time_us, upgrade))
-            if not is_last:
-                group.initial = [self._editions.current(), PREFIX.pack(state.chain) + self._editions.dump()]
-                if shape is not None:
-                    self._steps.base = group.initial
-                    self._steps.describe(shape, state.interface)
-            elif shape is None:
-                group.initial = self._initial()
-            else:
-                self._start_objects_with(shape)
-        at.touch(ALL)
-
-    def _try_migration(self, shape: ClassShape | None, upgrade: list[Any]) -> None:
-        """Migrate copies of as many objects as one entry has time for, and raise MigrationFailed if one fails.
-
-        Success says nothing about the other objects, each of which can still fail alone.  But a version cannot be
-        taken back, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
-        """
-        size = _BYTES_AT_ONCE
-        for key in self._table.keys("", "", _SWEPT_AT_ONCE):
-            if size <= 0:
-                break
-            here.key = key
-            size -= self._load_checked(key, self._table.get(key), 0).size
-            self._shape = shape
-            self._migrate(key, *upgrade)
-
-    # Snapshots
-
-    def _head(self, index: int, term: int) -> bytes:
-        self._cache.save_all()
-        parts = {"objects": [*astuple(self._group)], "editions": self._editions.plain(), "ledger": self.ledger.plain()}
-        steps = {"steps": self._steps.plain()} if self._steps.count else {}
-        # Until the sweep after the first shape has ended, replicas may differ in rows, and in their editions' numbers.
-        alike = {changes.INDEX: index} if self._steps.passed() else {}
-        needed = {"migrate": self._needed_steps()} if self._is_migrating() else {}
-        kinds = record_kinds(self.state.definition.types)
-        code = {"kinds": kinds} | ({PARAMETERS: self.state.parameters} if self._editions.timer_calls() else {})
-        return codec.encode({"place": [index, term], **parts, **steps, **alike, **needed, **code})
+            with self._numbered(at) as upgrade_entry:
+                SchemaChange(self).raise_version(upgrade_entry)
+                upgrade_entry.touch(ALL)
 
     def _is_migrating(self) -> bool:
-        """Whether some objects may be stored at an earlier version than the group's."""
+        """Return whether some objects may be stored at an earlier version than the group's."""
         return bool(self._group.upgrades) or self._steps.has_upgrades()
+
+    # Snapshots and checkpoints
+
+    def _head(self, index: int, term: int) -> bytes:
+        """Write all changed objects to the table, and return the encoded state beside the rows."""
+        self._cache.save_all()
+        head: dict[str, Any] = {
+            "place": [index, term],
+            "objects": self._group.plain(),
+            "editions": self._editions.plain(),
+            "ledger": self.ledger.plain(),
+        }
+        if self._steps.count:
+            head["steps"] = self._steps.plain()
+        # This item lets patches start from here.  They need equal rows on all replicas, but until the sweep after the
+        # first schema has ended, rows and the numbers of their schema versions may differ.
+        if self._steps.passed():
+            head[changes.INDEX] = index
+        # The rest describes this code, so that edited code can be checked against it at its first start.
+        if self._is_migrating():
+            head["migrate"] = self._needed_steps()
+        head["kinds"] = record_kinds(self.state.definition.types)
+        if self._editions.timer_calls():
+            head[PARAMETERS] = self.state.parameters
+        return codec.encode(head)
 
     def _needed_steps(self) -> list[list[Any]]:
         """Return each version that rows may still have to leave, with the fingerprint of its step of `migrate`."""
@@ -463,32 +369,43 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         return self.store.capture(self._head(index, term))
 
     def checkpoint(self, index: int, term: int, note: bytes) -> None:
-        """Keep the present state in the directory, with a note of the replica's."""
+        """Commit the present state to the file, with the replica's own state as `note`.  No rows are copied."""
         self.store.commit(self._head(index, term), note)
 
     def last_checkpoint(self) -> tuple[bytes, bytes] | None:
-        """Before any other use: the last note, and the bytes with which `load_snapshot` returns to its state."""
+        """Return the note of the file's checkpoint, and the bytes with which `load_snapshot` returns to its state.
+
+        Call it before any other use.  It returns None if the last commit was no checkpoint.
+        """
         head, note = self.store.saved()
-        return (note, opening(head)) if head and note else None
+        if not head or not note:
+            return None
+        return note, opening(head)
 
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
-        frames, before = Frames(pieces), (self._group, self._steps, self._editions)
+        """Replace the state by that of a snapshot, a checkpoint or a patch; raise if this code cannot run it."""
+        frames = Frames(pieces)
         head = {} if frames.head is None else codec.decode(frames.head)
         if "objects" not in head:
-            self.set_snapshot(Snapshot(index, term, None))
+            self.set_snapshot(Snapshot(index, term, None))  # It raises.
+        loading: AbstractContextManager[list[str] | None]
+        loading = self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames)
+        before = self._group, self._steps, self._editions
         try:
-            with self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames) as keys:
-                self._group, self._steps = _Group(*head["objects"]), Steps(head.get("steps"))
+            with loading as patched_keys:
+                self._group = GroupState.from_plain(head["objects"])
+                self._steps = Steps(head.get("steps"))
                 self._editions = Editions(self.state, self._steps, *head["editions"])
-                self._check_code(self.keys() if keys is None else keys, head)
+                self._check_code(self.keys() if patched_keys is None else patched_keys, head)
         except BaseException:
             self._group, self._steps, self._editions = before
             raise
-        self.ledger = Ledger(self.store, self._count, head["ledger"])
+        self.ledger = legacy.new_ledger(self.store, self._count, head["ledger"])
         self._cache.clear()
         self._last_failure = None
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
+        """Refuse a snapshot of plain data, which only another kind of state machine makes."""
         raise InvalidArgument("the state is not that of keyed objects: run raftplug.keyed in a new group")
 
     def _check_code(self, keys: Iterable[str], head: dict[str, Any]) -> None:
@@ -498,38 +415,41 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             keys: those of the objects that this code has not seen.
             head: that of their snapshot, which describes the code that made it.
         """
-        group, definition = self._group, self.state.definition
-        if group.migrates and not definition.migrates and group.version <= definition.version:
+        group = self._group
+        definition = self.state.definition
+        if group.needs_migrate and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
-        if group.code != self._code:
-            in_use = self._table.tags()
-            self._editions.keep({*in_use, group.initial[0], *self._steps.base[:1]})
-            check = EditCheck(self)
-            if group.version != definition.version:
-                check.check_object("")
-            elif self._steps.count:
-                self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
-            if in_use:
-                check.check_steps(in_use, head.get("migrate", []))
-                if check.needs_objects(in_use, head.get("kinds", {})):
-                    self._check_objects(keys)
-                else:
-                    check.check_editions(in_use)
-            group.code = self._code
+        if group.checked_code != self._code:
+            self._check_edited_code(keys, head)
+            group.checked_code = self._code
         self.state.parameters = EditCheck(self).check_timers(self.keys(), head.get(PARAMETERS))
         if group.version == definition.version and not self._steps.count:
-            group.initial = self._initial()
+            group.initial = self._template_of_own_code()  # No logged schema says how new objects start.
+
+    def _check_edited_code(self, keys: Iterable[str], head: dict[str, Any]) -> None:
+        """Raise if this code could not run the objects that other code has stored."""
+        group = self._group
+        in_use = self._table.tags()
+        template_schema_version, _ = group.initial
+        # A schema version that nothing refers to any more must not refuse the edit.
+        self._editions.keep({*in_use, template_schema_version, *self._steps.base[:1]})
+        check = EditCheck(self)
+        if group.version != self.state.definition.version:
+            check.check_object("")  # The template for new objects.
+        elif self._steps.count:
+            self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next schema.
+        if not in_use:
+            return
+        check.check_steps(in_use, head.get("migrate", []))
+        if check.needs_objects(in_use, head.get("kinds", {})):
+            self._check_objects(keys)
+        else:
+            check.check_editions(in_use)  # This spares the start a pass over all rows.
 
     def _check_objects(self, keys: Iterable[str]) -> None:
         check = EditCheck(self)
         for key in keys:
             check.check_object(key)
-
-    def keys(self) -> Iterator[str]:
-        """All keys, in order."""
-        page = [""]
-        while page := self._table.keys("", page[-1], calls.MOST_KEYS):
-            yield from page
 
     # Reports
 
@@ -540,23 +460,23 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         yield from super().state_problems()
         failure = self._group.failure
         if failure is None and self._last_failure is not None:
-            failure = _failure_text(*self._last_failure)
+            failure = failure_text(*self._last_failure)
         if failure is not None:
             yield Problem("migration_failed", failure, "Deploy corrected code, or delete the object.")
 
     def state_gauges(self) -> Iterator[Gauge]:
-        yield Gauge("objects", self._group.objects, help="Keyed objects that exist.")
+        yield Gauge("objects", self._group.object_count, help="Keyed objects that exist.")
         yield Gauge("objects_migrating", self._is_migrating(), help="1 while objects may have an earlier version.")
         yield from self.ledger.gauges()
 
 
-def _failure_text(key: str, error: object) -> str:
-    return f"object {short(key)}: {error}"
-
-
 class _Factory:
+    """Makes the `KeyedMachine` of each replica.  It has the name and the docstring of the user's class."""
+
     def __init__(self, kind: type[Replicated]) -> None:
-        self.kind, self.__name__, self.__doc__ = kind, kind.__name__, kind.__doc__
+        self.kind = kind
+        self.__name__ = kind.__name__
+        self.__doc__ = kind.__doc__
 
     def __call__(self, directory: Path, options: Mapping[str, Any]) -> KeyedMachine:
         machine = KeyedMachine.around(self.kind, (), {})
@@ -565,11 +485,14 @@ class _Factory:
 
     @staticmethod
     def check_options(options: Mapping[str, Any]) -> dict[str, int]:
-        checked = dict(_OPTIONS)
+        """Return the options with their defaults, or raise InvalidArgument."""
+        checked = dict(_DEFAULT_OPTIONS)
         for name, value in options.items():
             if name not in checked:
-                raise InvalidArgument(f"unknown option {short(name)}: keyed objects have {' and '.join(_OPTIONS)}")
-            checked[name] = whole(int(value) if str(value).isdecimal() else value, name, 1, 1 << 40)
+                known = " and ".join(_DEFAULT_OPTIONS)
+                raise InvalidArgument(f"unknown option {short(name)}: keyed objects have {known}")
+            number = int(value) if str(value).isdecimal() else value  # The command line gives text.
+            checked[name] = whole(number, name, 1, 1 << 40)
         return checked
 
 

@@ -1,4 +1,8 @@
-"""The caller's side of keyed objects."""
+"""The caller's side of keyed objects: `objects` returns a mapping from keys to proxies.
+
+Each operation is written once, as a generator of steps (see facade.py).  `Objects` runs these blocking, and
+`AsyncObjects` under asyncio.
+"""
 
 from __future__ import annotations
 
@@ -32,15 +36,18 @@ class Call(Generic[T_contra, R_co]):
     """A call of a keyed object's replicated method, as an argument of `Objects.atomically`.
 
     Args:
-        key: the object's.
-        method: that of the class, as in `Call("alice", Wallet.withdraw, 30)`.
+        key: the object's key.
+        method: the method of the class, as in `Call("alice", Wallet.withdraw, 30)`.
         args, kwargs: its arguments.
     """
 
     def __init__(
         self, key: str, method: Callable[Concatenate[T_contra, P], R_co], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        self._key, self._method, self._args, self._kwargs = calls.checked_key(key), method, args, kwargs
+        self._key = calls.checked_key(key)
+        self._method = method
+        self._args = args
+        self._kwargs = kwargs
 
     @staticmethod
     def delete(key: str) -> Call[object, bool]:
@@ -48,11 +55,14 @@ class Call(Generic[T_contra, R_co]):
         return Call(key, cast("Any", calls.DELETE))
 
     def _request(self, group: Calls) -> Any:
+        """Return the call as plain data."""
         if self._method is cast("Any", calls.DELETE):
             return {calls.DELETE: self._key}
-        for name in (getattr(self._method, "__name__", ""), *group.definition.writes):
-            is_own = any(vars(each).get(name) is self._method for each in group.route.machine.__mro__)
-            if is_own and name in group.definition.writes:
+        writes = group.definition.writes
+        # The function's own name is only the first guess: the class may hold it under another one.
+        for name in (getattr(self._method, "__name__", ""), *writes):
+            is_member = any(vars(owner).get(name) is self._method for owner in group.route.machine.__mro__)
+            if is_member and name in writes:
                 return {"key": self._key, "call": group.request(name, self._args, self._kwargs)}
         raise InvalidArgument(
             f"a Call takes a method of the class {group.route.machine.__name__} that is marked @raftplug.replicated, "
@@ -60,9 +70,12 @@ class Call(Generic[T_contra, R_co]):
         )
 
 
-class _Steps(Keyed):
-    def _of(self, key: str) -> Calls:
-        if here.key is not None:
+class _ObjectsSteps(Keyed):
+    """The operations that `Objects` and `AsyncObjects` share."""
+
+    def _calls_of_object(self, key: str) -> Calls:
+        """Return the `Calls` of one object."""
+        if here.key is not None:  # A method of a keyed object is running, on every replica: each would send the call.
             raise InvalidArgument(
                 "an object cannot call another one: let the caller use `atomically`, or emit a message"
             )
@@ -77,12 +90,14 @@ class _Steps(Keyed):
             after: the last key of the page before.
             limit: the most keys to return, up to 1,000.
         """
-        bounds = [each if each == "" else calls.checked_key(each, "a prefix or key") for each in (prefix, after)]
+        bounds = [bound if bound == "" else calls.checked_key(bound, "a prefix or key") for bound in (prefix, after)]
         return self._calls.read({calls.KEYS: [*bounds, whole(limit, "limit", 1, calls.MOST_KEYS)]})
 
     def _exists(self, key: str) -> Steps[bool]:
         """Return whether a call has changed this object since it was last deleted."""
-        return (yield from self._keys(calls.checked_key(key), limit=1)) == [key]
+        # A key sorts before all others of which it is a prefix.
+        first_keys = yield from self._keys(calls.checked_key(key), limit=1)
+        return first_keys == [key]
 
     def _count(self) -> Steps[int]:
         """Return the number of objects."""
@@ -91,31 +106,38 @@ class _Steps(Keyed):
     def _delete(self, key: str) -> Steps[bool]:
         """Delete an object with its timers, and return whether it existed."""
         if self._calls.once is not None:
-            return bool((yield from self._atomically(Call.delete(key)))[0])
-        return bool((yield from self._calls.propose({calls.DELETE: calls.checked_key(key)})))
+            # Only a transaction takes an idempotency key for the group as a whole.
+            (existed,) = yield from self._atomically(Call.delete(key))
+        else:
+            existed = yield from self._calls.propose({calls.DELETE: calls.checked_key(key)})
+        return bool(existed)
 
     def _atomically(self, *given: Call[Any, Any]) -> Steps[tuple[Any, ...]]:
         calls.check_count(len(given))
-        for each in given:
-            if not isinstance(each, Call):
-                raise InvalidArgument(f'expected raftplug.Call("alice", Wallet.withdraw, 30), not {short(each)}')
-        requests = [each._request(self._calls) for each in given]
-        return tuple((yield from self._of(given[0]._key).atomically(requests))) if given else ()
+        for call in given:
+            if not isinstance(call, Call):
+                raise InvalidArgument(f'expected raftplug.Call("alice", Wallet.withdraw, 30), not {short(call)}')
+        if not given:
+            return ()
+        requests = [call._request(self._calls) for call in given]
+        results = yield from self._calls_of_object(given[0]._key).atomically(requests)
+        return tuple(results)
 
 
-_atomically, _atomically_async = sync(_Steps._atomically), coroutine(_Steps._atomically)
+_atomically = sync(_ObjectsSteps._atomically)
+_atomically_async = coroutine(_ObjectsSteps._atomically)
 
 
-class Objects(_Steps, Generic[T]):
+class Objects(_ObjectsSteps, Generic[T]):
     """The objects of a group; `raftplug.objects` makes it.
 
     `objects[key]` is a proxy, `key in objects` is `exists`, `del objects[key]` is `delete`, and `for` lists all keys.
     """
 
-    keys = sync(_Steps._keys)
-    exists = sync(_Steps._exists)
-    count = sync(_Steps._count)
-    delete = sync(_Steps._delete)
+    keys = sync(_ObjectsSteps._keys)
+    exists = sync(_ObjectsSteps._exists)
+    count = sync(_ObjectsSteps._count)
+    delete = sync(_ObjectsSteps._delete)
 
     @overload
     def atomically(self, a: Call[T, R], b: Call[T, S], /) -> tuple[R, S]: ...
@@ -134,7 +156,7 @@ class Objects(_Steps, Generic[T]):
         return _atomically(self, *calls)
 
     def __getitem__(self, key: str) -> T:
-        return cast("T", proxy_class(Proxy, self._calls.route.machine)(self._of(key)))
+        return cast("T", proxy_class(Proxy, self._calls.route.machine)(self._calls_of_object(key)))
 
     def __contains__(self, key: str) -> bool:
         return self.exists(key)
@@ -143,25 +165,26 @@ class Objects(_Steps, Generic[T]):
         return self.count()
 
     def __bool__(self) -> bool:
-        return True
+        return True  # Otherwise `if objects:` would call `__len__`, which asks the group.
 
     def __delitem__(self, key: str) -> None:
         self.delete(key)
 
     def __iter__(self) -> Iterator[str]:
-        page = [""]
-        while page := self.keys(after=page[-1]):
+        after = ""
+        while page := self.keys(after=after):
             yield from page
+            after = page[-1]
 
 
-class AsyncObjects(_Steps, Generic[T]):
+class AsyncObjects(_ObjectsSteps, Generic[T]):
     """`Objects` for asyncio: `objects[key]` is an `AsyncProxy`, and `async for` lists all keys."""
 
-    keys = coroutine(_Steps._keys)
-    exists = coroutine(_Steps._exists)
-    count = coroutine(_Steps._count)
-    delete = coroutine(_Steps._delete)
-    __iter__ = None
+    keys = coroutine(_ObjectsSteps._keys)
+    exists = coroutine(_ObjectsSteps._exists)
+    count = coroutine(_ObjectsSteps._count)
+    delete = coroutine(_ObjectsSteps._delete)
+    __iter__ = None  # Otherwise `for` would fall back to `objects[0]`, with a confusing error.
 
     @overload
     async def atomically(self, a: Call[T, R], b: Call[T, S], /) -> tuple[R, S]: ...
@@ -172,17 +195,18 @@ class AsyncObjects(_Steps, Generic[T]):
     @overload
     async def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]: ...
     async def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]:
-        """See `Objects.atomically`."""
+        """Make up to 100 calls in one log entry, all or none, and return their results; see `Objects.atomically`."""
         return await _atomically_async(self, *calls)
 
     def __getitem__(self, key: str) -> AsyncProxy[T]:
-        return cast("AsyncProxy[T]", proxy_class(AsyncProxy, self._calls.route.machine)(self._of(key)))
+        return cast("AsyncProxy[T]", proxy_class(AsyncProxy, self._calls.route.machine)(self._calls_of_object(key)))
 
     async def __aiter__(self) -> AsyncIterator[str]:
-        page = [""]
-        while page := await self.keys(after=page[-1]):
+        after = ""
+        while page := await self.keys(after=after):
             for key in page:
                 yield key
+            after = page[-1]
 
 
 def objects(
@@ -194,7 +218,7 @@ def objects(
     group: str | None = None,
 ) -> Objects[T]:
     """Return the objects of a group whose nodes run `raftplug.keyed(machine)`; the arguments are `proxy`'s."""
-    return Objects(Calls(Route(_checked(machine), client, timeout, consistency, group)))
+    return Objects(Calls(Route(_checked_class(machine), client, timeout, consistency, group)))
 
 
 def async_objects(
@@ -205,11 +229,11 @@ def async_objects(
     consistency: Consistency = LINEARIZABLE,
     group: str | None = None,
 ) -> AsyncObjects[T]:
-    """Like `objects`, for asyncio."""
-    return AsyncObjects(Calls(Route(_checked(machine), client, timeout, consistency, group)))
+    """Return the objects of a group for use with asyncio; the arguments are `proxy`'s."""
+    return AsyncObjects(Calls(Route(_checked_class(machine), client, timeout, consistency, group)))
 
 
-def _checked(machine: type) -> type:
+def _checked_class(machine: type) -> type:
     if not (isinstance(machine, type) and issubclass(machine, Replicated)):
         raise InvalidArgument(f"keyed objects need a subclass of raftplug.Replicated, not {short(machine)}")
     return machine

@@ -1,4 +1,10 @@
-"""`Steps`: the shapes and upgrades that a group of keyed objects has logged, and on which its rows catch up."""
+"""The edits of a class that some keyed objects have yet to go through.
+
+One log entry cannot rewrite millions of rows.  So an entry that changes every object, by a new schema or a new version,
+is only recorded as a *step*.  Steps are numbered, and the schema version of each row says how many it has had.  An
+object goes through its missing steps whenever it is loaded, as of their entries, so the result is the same on every
+replica and at any time.  A step is forgotten once a sweep has taken all rows through it.
+"""
 
 from __future__ import annotations
 
@@ -8,94 +14,158 @@ from raftplug.classes.evolution.history import plain_attributes
 from raftplug.classes.evolution.lineage import identities
 from raftplug.classes.evolution.shapes import ClassShape, Interface
 
-_COMMON: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape", "usage")
+_COMMON_PARTS: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape", "usage")
+"""The parts of an interface that are equal for all objects of a group."""
+
+
+class Upgrade(NamedTuple):
+    """The log entry at which a version of the class took effect: all that `migrate` can see of it.
+
+    Attributes:
+        entry_index, epoch: the entry's place in the log, from which its serial number follows.
+        time_us, wall_us: its logged time and wall clock.
+        seed: for the random numbers of `migrate`.
+        machine_version: the new version of the state machine, which is that of the class plus one.
+    """
+
+    entry_index: int
+    epoch: int
+    time_us: int
+    wall_us: int
+    seed: bytes
+    machine_version: int
 
 
 class Step(NamedTuple):
-    """An entry that changes every object.
+    """A log entry that changes every object.
 
     Attributes:
-        shape, time_us: those of the entry.
-        upgrade: if a version took effect there, the arguments of `KeyedMachine._migrate`.
+        shape: the schema that objects have after it.
+        time_us: its logged time.
+        upgrade: set if a version took effect there, so that `migrate` must run.
     """
 
     shape: ClassShape
     time_us: int
-    upgrade: list[Any] | None = None
+    upgrade: Upgrade | None = None
 
 
 class Steps:
-    """A row's edition has the number of the steps that it has had.  A sweep takes all rows past them.
+    """A group's pending steps, and its latest schema.  Snapshots hold it only from the group's first schema on.
 
     Args:
-        plain: the result of that method.
+        plain: the result of the method `plain`; None for a group without a schema.
 
     Attributes:
-        count: of all steps so far; 0 before the group's first shape.
-        swept: `count` at the beginning of the present sweep.
-        shape: the last one, which may have needed no step.
+        count: the number of steps so far, including forgotten ones; 0 before the group's first schema.
+        count_at_sweep_start: `count` when the present sweep began.  It takes every row at least that far.
+        shape: the latest schema, which may have needed no step.
         common: the parts of the interface that are equal for all objects.
-        base: the edition and the body of a new object, without what a later version adds.
-        failed: the key of the object whose failed migration is reported.
-        again_us: until this time a sweep tries only that object.
+        base: the schema version and the body of a new object, without what a later version of the class adds.
+        failed_key: the key of the object whose failed migration is reported.
+        full_sweep_at_us: until this logged time the sweep retries only that object.
     """
 
     count: int
-    swept: int
+    count_at_sweep_start: int
     shape: ClassShape | None
     common: Interface
     base: list[Any]
-    failed: str | None
-    again_us: int
+    failed_key: str | None
+    full_sweep_at_us: int
 
     def __init__(self, plain: list[Any] | None = None) -> None:
         self.restore(plain or [0, 0, None, {}, [], [], None, 0])
 
     def restore(self, plain: list[Any]) -> None:
-        self.count, self.swept, shape, self.common, self.base, pending, self.failed, self.again_us = plain
-        self.shape = shape and ClassShape(*shape)
-        self._pending = [Step(ClassShape(*each[0]), *each[1:]) for each in pending]
+        """Return to the state that the method `plain` has described."""
+        count, count_at_sweep_start, schema, common, base, pending, failed_key, full_sweep_at_us = plain
+        self.count = count
+        self.count_at_sweep_start = count_at_sweep_start
+        self.shape = schema and ClassShape(*schema)
+        self.common = common
+        self.base = base
+        self._pending = [
+            Step(ClassShape(*step_schema), time_us, upgrade and Upgrade(*upgrade))
+            for step_schema, time_us, upgrade in pending
+        ]
+        self.failed_key = failed_key
+        self.full_sweep_at_us = full_sweep_at_us
 
     def plain(self) -> list[Any]:
-        pending = [[[*each.shape], *each[1:]] for each in self._pending]
-        shape = self.shape and [*self.shape]
-        return [self.count, self.swept, shape, self.common, self.base, pending, self.failed, self.again_us]
+        """Return the state as plain data, for a snapshot."""
+        pending = [[list(step.shape), step.time_us, step.upgrade and list(step.upgrade)] for step in self._pending]
+        return [
+            self.count,
+            self.count_at_sweep_start,
+            self.shape and list(self.shape),
+            self.common,
+            self.base,
+            pending,
+            self.failed_key,
+            self.full_sweep_at_us,
+        ]
 
-    def changes_objects(self, shape: ClassShape) -> bool:
-        """Whether a shape needs a step.  New initial values, defaults, methods, classes and Enum members need none."""
+    def changes_objects(self, schema: ClassShape) -> bool:
+        """Return whether a new schema changes existing objects, and so needs a step and a sweep over all rows.
+
+        New initial values, defaults, methods, classes and Enum members need none: no stored object holds them.
+        """
         if self.shape is None:
-            return True
-        old, new = self.shape.interface, shape.interface
-        had = self.common["fields"]
-        plain = plain_attributes(new)
-        if any(plain.get(name, names) != names for name, names in plain_attributes(old).items()):
+            return True  # The first sweep adds every row to the checksums.
+        old = self.shape.interface
+        new = schema.interface
+        if _changes_plain_classes(old, new):
             return True  # Each object's history must record the edit.
-        return (
-            (self.shape.version, {*old["given"]}, identities(old)) != (shape.version, {*new["given"]}, identities(new))
-            or any({*had[name]} != {*each} for name, each in new["fields"].items() if name in had)
-            or any(each != new["required"].get(name) for name, each in old["required"].items() if name in new["fields"])
-        )
+        if self.shape.version != schema.version:
+            return True
+        if set(old["given"]) != set(new["given"]):
+            return True  # `__init__` makes other attributes.
+        if identities(old) != identities(new):
+            return True  # `__init__` sets other timers.
+        return self._changes_fields(old, new)
 
-    def describe(self, shape: ClassShape, interface: Interface) -> None:
-        """Note the last shape, and the interface that a new object has with it."""
-        self.shape, self.common = shape, {key: interface[key] for key in _COMMON if key in interface}
+    def _changes_fields(self, old: Interface, new: Interface) -> bool:
+        """Return whether a class that objects may already hold has other fields, or requires other ones."""
+        known_fields = self.common["fields"]
+        for name, fields in new["fields"].items():
+            if name in known_fields and set(known_fields[name]) != set(fields):
+                return True
+        for name, required in old["required"].items():
+            if name in new["fields"] and required != new["required"].get(name):
+                return True
+        return False
+
+    def set_latest(self, schema: ClassShape, interface: Interface) -> None:
+        """Record the latest schema, and the interface that a new object has with it."""
+        self.shape = schema
+        self.common = {part: interface[part] for part in _COMMON_PARTS if part in interface}
 
     def add(self, step: Step) -> None:
+        """Append a step, which every existing row now lacks."""
         self._pending.append(step)
-        self.count, self.again_us = self.count + 1, 0
+        self.count += 1
+        self.full_sweep_at_us = 0  # One failing object must not delay the new step for the others.
 
     def passed(self) -> int:
         """Return the number of steps that every row has had."""
         return self.count - len(self._pending)
 
     def after(self, count: int) -> list[Step]:
-        """Return the steps that a row with this number has not had."""
+        """Return the steps that a row lacks if it has had `count` of them."""
         return self._pending[max(0, count - self.passed()) :]
 
     def end_sweep(self) -> bool:
-        """Forget the steps that all rows have had, and return whether others are left."""
-        self._pending = self.after(self.swept)
+        """Forget the steps that the finished sweep has covered.  Return whether others were added meanwhile."""
+        self._pending = self.after(self.count_at_sweep_start)
         return bool(self._pending)
 
     def has_upgrades(self) -> bool:
-        return any(each.upgrade for each in self._pending)
+        """Return whether a pending step raises the version."""
+        return any(step.upgrade for step in self._pending)
+
+
+def _changes_plain_classes(old: Interface, new: Interface) -> bool:
+    """Return whether a plain class that both interfaces declare has different attributes in them."""
+    new_attributes = plain_attributes(new)
+    return any(new_attributes.get(name, attributes) != attributes for name, attributes in plain_attributes(old).items())

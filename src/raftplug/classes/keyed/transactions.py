@@ -1,8 +1,8 @@
 """Executes calls to several keyed objects in one entry, all or nothing.
 
 Each call runs as it would alone, so the cache may write or evict its object at any time.  Before the first call of an
-object, its row is brought up to date and kept, and a failure puts the rows back.  Messages and wake-ups are held back
-until the last call has succeeded.
+object, its row is brought up to date and saved, and a failure puts the saved rows back.  Emitted messages, and the
+wake-ups of waiting readers, are held back until the last call has succeeded.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from raftplug.classes.keyed.machine import KeyedMachine
 
 MOST_BYTES: Final = 16 << 20
+"""The limit of all objects of one transaction together.  Their saved rows are held in memory."""
 
 
 class Transaction:
-    """The calls of one request.
+    """Executes the calls and deletions of one request, and undoes them all if one fails.
 
     Raises:
         InvalidArgument, TooLarge: `requests` is no list of calls and deletions, or has too many.
@@ -36,68 +37,85 @@ class Transaction:
         if type(requests) is not list:
             raise InvalidArgument(f"expected a list of calls, not {short(requests)}")
         calls.check_count(len(requests))
-        self._machine, self._calls = machine, [*map(_parsed, requests)]
-        self._rows: dict[str, Row | None] = {}  # As they were before; None if the object did not exist.
-        self._alarms: dict[str, int | None] = {}  # Likewise.
+        self._machine = machine
+        self._calls = [_parsed(request) for request in requests]
+        # By key, what each object had before its first call.  None stands for no row, or no timer on the wall clock.
+        self._saved_rows: dict[str, Row | None] = {}
+        self._saved_alarms: dict[str, int | None] = {}
 
     def execute(self, at: ApplyContext) -> list[Any]:
         """Return the result of each call, or raise the exception of the first that fails, and change nothing."""
-        machine, backlog = self._machine, self._machine.ledger.backlog
-        before, own = (copy(machine._group), machine._changes), copy(at)
-        own.take_touched()  # From here on, the copy has its own topics.
-        serial = machine.ledger.serial
+        machine = self._machine
+        backlog = machine.ledger.backlog
+        totals_before = copy(machine._group), machine._entry_checksum
+        serial_before = machine.ledger.serial
+        # The calls get a copy of the entry, with a set of topics of its own, so that a failure wakes no reader.
+        inner_at = copy(at)
+        inner_at.take_touched()
         machine._holds_messages = True
         try:
             with machine.ledger.failed_timers.forgetting_on_success():
-                results = self._run(own)
+                results = self._run(inner_at)
             if backlog.emitted:
                 backlog.publish(at)
         except BaseException:
-            machine._group, machine._changes = before
-            machine.ledger.serial = serial
-            self._restore()
+            machine._group, machine._entry_checksum = totals_before
+            machine.ledger.serial = serial_before
+            self._restore_rows()
             raise
         finally:
             machine._holds_messages = False
             backlog.emitted.clear()
-        at.touch(*own.take_touched())
+        at.touch(*inner_at.take_touched())
         return results
 
     def _run(self, at: ApplyContext) -> list[Any]:
-        machine, random, results = self._machine, at.random(), []
-        had, kept_bytes, result_bytes = machine._group.size, 0, 0
+        """Execute the calls in order.  An exception leaves with the position of its call."""
+        machine = self._machine
+        random = at.random()
+        results = []
+        size_before = machine._group.size
+        saved_bytes = 0
+        result_bytes = 0
         for position, (key, call) in enumerate(self._calls):
             # A seed for each call: otherwise all would get the same `logged.uuid4`.
             at.set_tick(Tick(at.time_us, at.wall_us, random.randbytes(8), at.version))
             try:
-                kept_bytes += self._keep(key)
+                saved_bytes += self._save_row(key)
                 if call is None:
-                    results.append(machine._delete(key, at))
+                    result = machine._delete(key, at)
                 else:
-                    results.append(machine._changing(key, at, machine._apply, call))
-                if kept_bytes + max(0, machine._group.size - had) > MOST_BYTES:
+                    result = machine._mutate_object(key, at, machine._apply, call)
+                results.append(result)
+                growth = max(0, machine._group.size - size_before)
+                if saved_bytes + growth > MOST_BYTES:
                     raise TooLarge(f"the objects of these calls exceed {MOST_BYTES:,} bytes: nothing was changed")
-                if (result_bytes := result_bytes + len(codec.encode(results[-1:]))) >= LARGEST_RESULT - 2:
+                # The results are measured now, while the calls can still be undone.
+                result_bytes += len(codec.encode([result]))
+                if result_bytes >= LARGEST_RESULT - 2:
                     raise TooLarge("the results have more bytes than can be delivered: nothing was changed")
             except Exception as raised:
                 vars(raised)[FIELDS] = {**vars(raised).get(FIELDS, {}), _FAILED_CALL: position}
                 raise
         return results
 
-    def _keep(self, key: str) -> int:
-        """Keep an object's row, unless an earlier call has.  Return the bytes that this adds."""
-        if key in self._rows:
+    def _save_row(self, key: str) -> int:
+        """Remember an object's row for a rollback, unless an earlier call has.  Return the bytes that this adds."""
+        if key in self._saved_rows:
             return 0
+        # The row must be up to date, or a rollback would also undo earlier entries that only the cache has.
         self._machine._cache.save(key)
-        self._alarms[key] = self._machine.ledger.alarms.get(key)
-        row = self._rows[key] = self._machine._table.get(key)
+        self._saved_alarms[key] = self._machine.ledger.alarms.get(key)
+        row = self._machine._table.get(key)
+        self._saved_rows[key] = row
         return 0 if row is None else row.size
 
-    def _restore(self) -> None:
-        for key, row in self._rows.items():
+    def _restore_rows(self) -> None:
+        """Put the saved rows back, and drop the changed objects from the cache."""
+        for key, row in self._saved_rows.items():
             self._machine._cache.remove(key)
             self._machine.ledger.alarms.remove(key)
-            self._machine.ledger.alarms.set(key, self._alarms[key])
+            self._machine.ledger.alarms.set(key, self._saved_alarms[key])
             if row is None:
                 self._machine._table.delete(key)
             else:
@@ -105,7 +123,7 @@ class Transaction:
 
 
 def _parsed(request: Any) -> tuple[str, Any]:
-    """The key and the call of a request; the call of a deletion is None."""
+    """Return the key and the call of a request; the call of a deletion is None."""
     match request:
         case {"key": key, "call": call} if call is not None:
             return calls.checked_key(key), call

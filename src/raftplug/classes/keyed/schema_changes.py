@@ -1,0 +1,171 @@
+"""Applies the log entries that change the class of all keyed objects: a new schema, or a new version.
+
+Such an entry rewrites no row.  It records a step for the rows to go through later (see steps.py), schedules a sweep,
+and computes the state from which new objects start.  It takes effect whole or not at all.
+
+During a rollout, the schema of the next version is logged before that version is in effect.  New objects then start
+from `Steps.base`, the initial state of the version in effect, with the additions of the logged schema.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import TYPE_CHECKING, Final
+
+from raftplug._machine.apply_context import ApplyContext
+from raftplug.classes.evolution.shapes import ClassShape, interface_at
+from raftplug.classes.keyed import sweep
+from raftplug.classes.keyed.edit_check import EditCheck
+from raftplug.classes.keyed.execution import PREFIX
+from raftplug.classes.keyed.steps import Step, Upgrade
+from raftplug.classes.tracking.current import here
+
+if TYPE_CHECKING:
+    from raftplug.classes.keyed.machine import KeyedMachine
+
+_NEW_OBJECT: Final = ""
+"""The key of the template for new objects.  No real object has an empty key."""
+
+
+class SchemaChange:
+    """Applies one such entry to a machine."""
+
+    def __init__(self, machine: KeyedMachine) -> None:
+        self._machine = machine
+        self._state = machine.state
+        self._group = machine._group
+        self._steps = machine._steps
+
+    def adopt_schema(self, schema: ClassShape, at: ApplyContext) -> None:
+        """Make a logged schema the group's.  Raise, and change nothing, if this code could not run a new object."""
+        with self._all_or_nothing():
+            if not self._steps.base:
+                self._steps.base = self._group.initial
+            if self._steps.changes_objects(schema):
+                self._add_step(Step(schema, at.time_us))
+            self._start_objects_with(schema)
+            EditCheck(self._machine).check_object(_NEW_OBJECT)
+
+    def raise_version(self, at: ApplyContext) -> None:
+        """Put the entry's version into effect.
+
+        Raises:
+            MigrationFailed: `migrate` fails for one of the first objects.  Nothing has changed.
+        """
+        group = self._group
+        definition = self._state.definition
+        schema = self._steps.shape
+        upgrade = Upgrade(at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version)
+        new_version = at.version - 1  # The machine's version is that of the class plus one.
+        with self._all_or_nothing():
+            self._try_migration(schema, upgrade)
+            # A replica that replays its log may pass versions older than its code.  Nothing gives the initial state
+            # of such a version, so the template for new objects is migrated like a stored object.
+            is_latest_version = new_version == (schema or definition).version
+            if not is_latest_version:
+                self._migrate_template(schema, upgrade)
+            group.version = new_version
+            group.needs_migrate = group.needs_migrate or definition.migrates
+            self._record_upgrade(schema, upgrade)
+            if not is_latest_version:
+                group.initial = self._machine._dump_as_template()
+                if schema is not None:
+                    self._steps.base = group.initial
+                    self._steps.set_latest(schema, self._state.interface)
+            elif schema is None:
+                group.initial = self._machine._template_of_own_code()
+            else:
+                self._start_objects_with(schema)
+
+    @contextmanager
+    def _all_or_nothing(self) -> Iterator[None]:
+        """Restore the group and its steps if the block raises."""
+        machine = self._machine
+        # A cached object would miss the new step, which only a load applies.
+        machine._cache.save_all()
+        machine._cache.clear()
+        group_before = deepcopy(self._group)
+        steps_before = self._steps.plain()
+        try:
+            yield
+        except BaseException:
+            machine._group = group_before
+            self._steps.restore(steps_before)
+            raise
+        finally:
+            here.key = None
+            machine._last_failure = None
+            machine._editions.refresh()
+
+    def _try_migration(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+        """Migrate copies of as many objects as one entry has time for, and raise MigrationFailed if one fails.
+
+        Success says nothing about the other objects, each of which can still fail alone.  But a version cannot be
+        taken back, so this is the last chance to keep a rollback possible when `migrate` is plainly broken.
+        """
+        machine = self._machine
+        bytes_left = sweep.BYTES_PER_ENTRY
+        for key in machine._table.keys("", "", sweep.OBJECTS_PER_ENTRY):
+            if bytes_left <= 0:
+                break
+            here.key = key
+            bytes_left -= machine._load_checked(key, machine._table.get(key), 0).size
+            machine._migrate_with(schema, key, upgrade)
+
+    def _migrate_template(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+        """Leave the template for new objects in the flyweight, migrated to the new version."""
+        here.key = _NEW_OBJECT
+        self._machine._load(_NEW_OBJECT, None, 0)
+        # The template's timers count from 0: each new object adds the time of its creation to them.
+        self._machine._migrate_with(schema, _NEW_OBJECT, upgrade._replace(time_us=0))
+
+    def _record_upgrade(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+        """Remember an upgrade until a sweep has taken all rows through it."""
+        if schema is not None:
+            self._add_step(Step(schema, upgrade.time_us, upgrade))
+            return
+        # Without a schema there are no numbered steps, so only a sweep from the first key on covers this upgrade.
+        group = self._group
+        group.upgrades.append(upgrade)
+        group.sweep_due = upgrade.time_us + sweep.PAUSE_US
+        group.sweep_cursor = ""
+        group.sweep_failures = 0
+
+    def _add_step(self, step: Step) -> None:
+        """Record a step, and schedule the sweep that takes the rows through it."""
+        group = self._group
+        steps = self._steps
+        steps.add(step)
+        if not group.object_count and not step.upgrade:
+            # No row lacks the step, so it is forgotten at once.
+            steps.count_at_sweep_start = steps.count
+            steps.end_sweep()
+            return
+        # A sweep that is under way goes on from its cursor, so that frequent deployments cannot keep it from ending.
+        if group.sweep_due is None:
+            group.sweep_cursor = ""
+        due = step.time_us + sweep.PAUSE_US
+        group.sweep_due = min(due, group.sweep_due or due)
+
+    def _start_objects_with(self, schema: ClassShape) -> None:
+        """Make the template for new objects from a logged schema, so that it does not depend on this replica's code."""
+        machine = self._machine
+        state = self._state
+        group = self._group
+        steps = self._steps
+        known_fields = steps.common.get("fields", {})
+        if schema.version == group.version:
+            interface = interface_at({"fields": known_fields}, schema, False)
+            body = PREFIX.pack(schema.chain) + schema.initial
+            group.initial = [machine._editions.number(schema.version, interface), body]
+            steps.base = group.initial
+        else:
+            # The schema's version is not in effect yet.  New objects will be migrated, so they start like old ones.
+            here.key = _NEW_OBJECT
+            machine._read_body(*steps.base)
+            state.shaper.reshape(schema, 0)
+            interface = state.interface | {"fields": known_fields | state.interface["fields"]}
+            group.initial = machine._dump_as_template()
+        steps.set_latest(schema, interface)
