@@ -1,4 +1,8 @@
-"""Requests of other processes: decoded, answered by the part of the driver that is asked, or held for a while."""
+"""Answers the requests of other processes: clients, commands, and followers that forward for their own callers.
+
+Each request is decoded to an `Operation`, and passed to the part of the replica that handles it.  An error becomes a
+reply code, which tells the caller whether it may try again, and where.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -61,27 +65,30 @@ if not cython.compiled:
     from raftplug.wire.frames import addressed
     from raftplug.wire.remote_caller import RemoteCaller
 
-_FOR_THE_RULES: Final = frozenset(("propose", "read", "open", "index"))
-_NEED_CODE: Final = (Status.UNLOADED, Status.DIVERGED, Status.BLOCKED)
-_LONGEST_HOLD_MS: Final = 600_000  # A client asks again long before; one that has ended leaves its query for so long.
+_FAST_REQUESTS: Final = frozenset(("propose", "read", "open", "index"))
+"""The requests that a leader can serve in a fast turn: they give no other part than the rules work to do."""
+_UNSERVABLE_STATUSES: Final = (Status.UNLOADED, Status.DIVERGED, Status.BLOCKED)
+"""The statuses in which a replica lacks the code or the state to go on."""
+_LONGEST_HOLD_MS: Final = 600_000
+"""The limit on a waiting query, so that those of dead clients go away.  A live client asks again long before."""
 
 
 @cython.final
 @cython.cclass
 class Requests:
-    """Answers the requests that arrive.  The loop's thread calls all of it.
+    """Decodes, dispatches and answers the requests that arrive.
 
-    A request that needs a leader is held while leadership moves, or while the cluster has no id, instead of being sent
-    back and forth.
+    During a transfer of leadership, or until the cluster has an id, no node can serve a request that needs the leader.
+    Such a request is *held* here for a while; if it were refused, the client would bounce between the nodes.
+    Only the loop's thread uses this class.
 
     Args:
-        context: see `Context`.
-        leadership, membership, proposals, reads: answer what concerns them.
-        execution, compaction, waits, upgrades: likewise.
-        status: answers ShowStatus.
+        context: what the parts of a replica share.
+        leadership, membership, proposals, reads, execution, compaction, waits, upgrades: the parts that do the work.
+        status: returns the answer to ShowStatus.
 
     Attributes:
-        held: source, its nonce and the request, in the order in which they came.
+        held: the arguments of `receive` for each held request, in the order of arrival.
     """
 
     held: list[tuple[Id, int, bytes]] = cython.declare(list, visibility="readonly")
@@ -89,7 +96,7 @@ class Requests:
     _raft: Raft
     _standing: Standing
     _settings: Settings
-    _bounds: Any
+    _session_limits: Any
     _meters: dict[str, Any]
     _nonce: int
     _send: Send
@@ -121,7 +128,7 @@ class Requests:
         self._raft = context.raft
         self._standing = context.standing
         self._settings = context.settings
-        self._bounds = context.settings.max_sessions, context.settings.max_session_bytes
+        self._session_limits = context.settings.max_sessions, context.settings.max_session_bytes
         self._meters = context.meters
         self._nonce = context.environment.nonce
         self._send = context.send
@@ -137,12 +144,12 @@ class Requests:
 
     @cython.ccall
     def receive(self, source: Id, nonce: int, request: bytes) -> cython.bint:
-        """Take the body of a REQUEST from the process `source` with that nonce.
+        """Handle the body of a REQUEST from the process `source` with that nonce.
 
-        Returns: whether only the rules have something to do for it.
+        Returns: whether the driver's next turn may be a fast one.
 
         Raises:
-            MalformedMessage: it is not one.
+            MalformedMessage: the body is too damaged even for a reply.
         """
         addressee, body = addressed(request)
         try:
@@ -153,7 +160,8 @@ class Requests:
             raise MalformedMessage("a malformed request") from None
         caller = RemoteCaller(self._send, source, nonce, counter)
         if addressee not in (0, self._nonce):
-            # If an earlier process of this node refused it, it stays undone; if it took it, the outcome is unknown.
+            # The request is for an earlier process of this node, and the transport has delivered it again.  If that
+            # process refused it, the caller counts on it staying undone.  If it took it, the outcome is unknown.
             caller.reply(UNKNOWN, "the node has restarted")
             return False
         try:
@@ -162,17 +170,9 @@ class Requests:
                 caller.reply(MALFORMED, f"unknown request {name!r}, or invalid arguments")
             else:
                 self._answer(caller, operation)
-                return name in _FOR_THE_RULES and self._raft.role == LEADER
+                return name in _FAST_REQUESTS and self._raft.role == LEADER
         except NotLeader:
-            if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:
-                self._hold(caller, request)
-            elif self._standing.statuses[0] in _NEED_CODE and (name == "read" or self._raft.role == LEADER):
-                caller.reply(REFUSED_UNAVAILABLE, str(self._standing.refusal()))
-            else:
-                if self._raft.leader is not None:
-                    caller.note_start(None, 0)  # A redirection: the leader will count the request.
-                caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
-                return True
+            return self._hold_or_redirect(caller, name, request)
         except Overloaded as error:
             caller.reply(REFUSED_OVERLOADED, str(error))
         except ChangeRefused as error:
@@ -180,6 +180,22 @@ class Requests:
         except RaftplugError as error:
             caller.reply(MALFORMED, str(error))
         return False
+
+    @cython.cfunc
+    def _hold_or_redirect(self, caller: RemoteCaller, name: Any, request: bytes) -> cython.bint:
+        """Deal with a request that this replica cannot serve now.  Return whether it was redirected."""
+        if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:
+            self._hold(caller, request)
+            return False
+        status = self._standing.statuses[0]
+        if status in _UNSERVABLE_STATUSES and (name == "read" or self._raft.role == LEADER):
+            # The obstacle is this replica's state, not its role.  "Not the leader" would hide that from the caller.
+            caller.reply(REFUSED_UNAVAILABLE, str(self._standing.refusal()))
+            return False
+        if self._raft.leader is not None:
+            caller.note_start(None, 0)  # Keep it out of this node's metrics: the leader will count it.
+        caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
+        return True
 
     def _hold(self, caller: RemoteCaller, request: bytes) -> None:
         if self._held_bytes > self._settings.max_uncommitted_bytes:
@@ -189,22 +205,29 @@ class Requests:
             self.held.append((caller.source, caller.nonce, request))
 
     def turn(self) -> None:
-        """Answer those that are held, once leadership has moved."""
+        """Release the held requests once leadership has settled."""
         if self.held and not self._leadership.is_moving():
             self.release()
 
     def deadline(self) -> int:
-        """When those that are held are refused, since no successor was elected: µs."""
+        """Return when the held requests are refused if no successor has been elected, µs."""
         return self._leadership.deadline()
 
     def release(self) -> None:
-        """Answer those that are held."""
-        held, self.held, self._held_bytes = self.held, [], 0
-        for request in held:
-            self.receive(*request)
+        """Handle the held requests as if they had just arrived."""
+        held = self.held
+        self.held = []
+        self._held_bytes = 0
+        for source, nonce, request in held:
+            self.receive(source, nonce, request)
 
     @cython.cfunc
     def _answer(self, caller: RemoteCaller, operation: Operation) -> None:
+        """Carry out an operation.  The caller gets its reply now, or later from the part that takes it over.
+
+        Raises:
+            NotLeader: the operation needs the leader, or a state that this replica cannot show.
+        """
         leadership = self._leadership
         if type(operation) is Propose:
             caller.note_start(self._meters["write"], self._raft.now)
@@ -220,9 +243,9 @@ class Requests:
             caller.note_start(self._meters["read"], self._raft.now)
             self._ask(caller, operation.query, check_consistency(operation.consistency))
         elif type(operation) is OpenSession:
-            name = operation.name
             leadership.require_proposals()
-            payload = encode_open(leadership.logged_us(), name or "", self._bounds)
+            # The limits travel in the entry, since replicas with other settings must keep the same sessions.
+            payload = encode_open(leadership.logged_us(), operation.name or "", self._session_limits)
             self._proposals.append(SESSION_OPEN, payload, caller)
         elif type(operation) is CloseSession:
             session = operation.session
@@ -230,11 +253,10 @@ class Requests:
             if session > 0 and self._upgrades.reach(CLOSES_SESSIONS):
                 self._proposals.append(SESSION_CLOSE, session.to_bytes(8, "little"), caller)
             else:
-                caller.reply(OK, None)  # It expires.
+                caller.reply(OK, None)  # Closing only saves space: the session expires by itself.
         elif type(operation) is ReadIndex:
-            lease = operation.lease
             leadership.require()
-            self._reads.answer_index(caller, lease)
+            self._reads.answer_index(caller, operation.lease)
         elif type(operation) is Await:
             query, hold_ms, seen = operation
             self._wait(caller, query, hold_ms, seen)
@@ -249,17 +271,17 @@ class Requests:
         elif type(operation) is TransferLeadership:
             target, term, transfers = operation
             leadership.require()
+            # The request names the state that ShowLeadership reported, so a duplicate cannot move leadership again.
             if (term, transfers) == (self._raft.term, leadership.transfers):
                 caller.reply(OK, leadership.transfer(target))
             else:
                 caller.reply(MOVED, "leadership has moved, or was asked to move, since the request")
         elif type(operation) is MakeSnapshot:
-            least = operation.least
             if self._standing.is_witness:
                 raise no_state(self._raft.id)
             if not self._standing.may_vote:
                 raise ChangeRefused("this replica has stopped: `raftplug status` says why")
-            caller.reply(OK, self._compaction.ask(least, self._execution.applied))
+            caller.reply(OK, self._compaction.ask(operation.least, self._execution.applied))
         elif type(operation) is ShowStatus:
             caller.reply(OK, self._status())
 
@@ -275,13 +297,13 @@ class Requests:
 
     @cython.cfunc
     def _may_ask(self, caller: RemoteCaller, query: bytes, consistency: Any) -> cython.bint:
-        """Whether the state machine can answer; else the caller has its reply.
+        """Return whether the state machine answers queries.  If it does not, tell the caller so.
 
         Raises:
             MalformedMessage: the query is not plain data.
-            NotLeader: there is no state here that may be shown.
+            NotLeader: this replica has no state that it may show, so the caller should try another one.
         """
-        decode(query)
+        decode(query)  # Only to validate it.
         if not self._execution.has_query:
             caller.reply(FAILED, ["QueryFailed", "this state machine answers no queries"])
             return False

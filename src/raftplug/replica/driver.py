@@ -1,7 +1,17 @@
 """The driver of one replica: it persists, sends, applies and answers as `Raft.ready` asks.
 
-The driver has no thread, socket or clock.  Its owner (a `Node`, a `Replica`, a test) hands it messages and the time,
-calls `turn`, makes the write that `turn` returns durable, then calls `written`.
+`Raft` has the consensus rules ("the rules") and does no I/O.  The driver connects it to the other *parts* of a replica,
+which the package's docstring lists.  It has no thread, socket or clock.  Its owner (a `Node`, a `Replica`, a test)
+calls it in *turns*:
+
+1. `set_time`; then `receive` for each *item* (one message within a frame), and `propose` or `read` for local callers.
+2. `turn`, which sends messages and returns the next write.
+3. `written`, once that write is durable.
+4. `apply`, which runs the state machine, and `settle`, which says when the next turn is due.
+
+**Fast turns.**  In a busy group, most turns only replicate entries.  Asking every part for its timeouts in each of them
+would be costly, so `settle` stores the earliest of their deadlines in `quiet_until`, and until then `turn` skips this
+housekeeping.  Any event that may give a part work sets `quiet_until` to 0 (`touch`), which forces a *full* turn.
 """
 
 import logging
@@ -80,31 +90,34 @@ if not cython.compiled:
 
 
 _logger = logging.getLogger("raftplug")
-_new_tuple = tuple.__new__  # Quicker than to call a named tuple.
+_new_tuple = tuple.__new__  # Faster than calling a named tuple's class.
 
 
 Receive = Callable[..., None]
-"""`Driver.receive`."""
+"""The signature of `Driver.receive`."""
 
 
 @cython.final
 @cython.cclass
 @cython.infer_types(True)
 class Driver:
-    """Drives one replica of one group.  `assembly.make_driver` makes it and its parts.
+    """Drives one replica of one group.  `assembly.make_driver` creates it, and assigns its parts.
 
     Args:
-        id: this replica.
-        group: its group's name, for messages to people and to hooks.
-        settings: the limits.
-        environment: the process.
-        node: its knowledge of itself and of other nodes.
-        core: the namespace of one of the two cores.
+        id: this replica's id.
+        group: its group's name, for log messages and hooks.
+        settings: timeouts and limits.
+        environment: the services of the process, such as its clock.
+        node: what the node knows about itself and other nodes.
+        core: the namespace of the compiled or the Python core.
 
     Attributes:
+        leader: the leader that was last reported to the hooks; None if none is known.
+        nonce: identifies this process among the restarts of its node.
+        quiet_until: turns before this time are fast, µs; 0 forces a full turn.
         initial_write: unless it is None, it must be durable before the first turn.
-        admits: until this is a member, `admits(driver, source, kind, body)` says whether to take an item; then None.
-        status, inspect: the functions of `replica.status`, for this driver.
+        admits: a filter, `admits(driver, source, kind, body)`, for items until this is a member; then None.
+        status, inspect: the functions of `replica.status`, bound to this driver.
     """
 
     core: Any = cython.declare(object, visibility="readonly")
@@ -153,15 +166,16 @@ class Driver:
     failure: Failure = cython.declare(object, visibility="public")
     status: Callable[[], dict[str, Any]] = cython.declare(object, visibility="public")
     inspect: Callable[[], DriverView] = cython.declare(object, visibility="public")
-    _may_have_pieces: cython.bint
-    _has_news: cython.bint
+    _may_have_pieces: cython.bint  # Of snapshots, to write or to delete.  Fast turns check only while it is set.
+    _has_news: cython.bint  # See `take_news`.
     _on_event: Callable[..., None]
     _nonce_of: Callable[[Id], int]
-    _pinned: cython.bint
-    _round_end: cython.longlong
-    _others_due: cython.longlong
-    _writes_more: cython.bint
+    _appended_configuration: cython.bint  # After the last `Raft.ready`, so it needs another turn to be sent.
+    _round_end: cython.longlong  # The log's last index in the last turn.
+    _housekeeping_due: cython.longlong  # The earliest of the deadlines that cannot change in a fast turn.
+    _writes_more_than_entries: cython.bint  # The write under way may also have snapshot pieces or a repair note.
     _decode: Callable[[bytes], Message]
+    # What the rules had in the last full turn, to detect changes.
     _role_term: tuple[int, int]
     _repairing: cython.longlong
     _configuration: Configuration | None
@@ -175,7 +189,7 @@ class Driver:
         self.settings = settings
         self.leader = None
         self.turns = 0
-        self._may_have_pieces = True  # Of snapshots, to write or to delete.  Fast turns only ask while it is set.
+        self._may_have_pieces = True
         self._has_news = False
         self.send = environment.send
         self.clock = environment.clock
@@ -184,38 +198,44 @@ class Driver:
         self._on_event = environment.on_event
         self._nonce_of = node.nonce_of
         self.more_status = node.more_status
-        self._pinned = False  # A configuration was appended at the end of the last turn.
+        self._appended_configuration = False
         self.quiet_until = 0
-        """Until then only the rules, and what is committed, give this driver something to do: see `settle`; µs."""
-        self._others_due = 0  # The earliest deadline of the parts that have nothing to do before `quiet_until`.
-        self._writes_more = False  # The write that is under way holds more than entries.
+        self._housekeeping_due = 0
+        self._writes_more_than_entries = False
         self.standing = core.Standing()
         self.receive = self._receive
         self.admits = None
         self._decode = self.core.Message.decode
         self._role_term = (0, 0)
         self._repairing = 0
-        self._round_end = 0  # The last index at the last turn.
+        self._round_end = 0
         self._configuration = None
 
     def _receive(
         self, source: Id, nonce: int, kind: cython.longlong, body: bytes, directory_id: bytes | None = None
     ) -> None:
-        """Take an item that process `source` (of that boot nonce and data directory) sent to this group.
+        """Pass an item to the part that handles its kind.
+
+        Args:
+            source, nonce, directory_id: the sender's id, its process and its data directory.
+            kind, body: the item.
 
         Raises:
-            MalformedMessage: it is not one; nothing was changed.
+            MalformedMessage: the item is invalid; nothing was changed.
             InvariantViolated: the replica must stop.
         """
         if self.admits is not None and not self.admits(self, source, kind, body):
             return
         if not self.standing.may_vote and kind != REQUEST and self.raft.role != LEADER:
-            return  # To the other members it has crashed.
+            # A failed replica must look crashed to the other members, so that they do not count on it.  It still
+            # tells callers why it refuses them, and a failed leader needs its followers' answers to hand over.
+            return
         if kind in (APPEND, APPEND_RESPONSE):
             self._on_message(source, nonce, kind, body, directory_id)
             return
         if kind == REQUEST:
-            if not self.requests.receive(source, nonce, body):
+            allows_fast_turn: cython.bint = self.requests.receive(source, nonce, body)
+            if not allows_fast_turn:
                 self.quiet_until = 0
             return
         self.quiet_until = 0
@@ -240,7 +260,7 @@ class Driver:
     def set_time(self, now: cython.longlong) -> None:
         """Set the time of this turn, µs; call it before `receive`."""
         self.raft.set_time(now)
-        self.quiescence.look()
+        self.quiescence.refresh_contacts()
 
     def propose(self, transition: bytes, future: AnyFuture, deadline: int) -> None:
         """Propose an encoded transition; the future gets its result.  A follower forwards it.
@@ -254,30 +274,35 @@ class Driver:
 
     @cython.ccall
     def propose_all(self, proposals: deque[tuple[Any, bytes, AnyFuture, int]]) -> None:
-        """Take proposals to this driver out of a queue, one after the other: the driver and the arguments of each."""
-        raft, meter = self.raft, self.meters["write"]
+        """Empty a queue of proposals, in order.  Each is this driver followed by the arguments of `propose`."""
+        raft = self.raft
+        meter = self.meters["write"]
         own: Future
         for _, _, future, _ in proposals:
             if type(future) is Future:
-                own = future
+                own = future  # The typed variable makes this a C call in the compiled core.
                 own.note_start(meter, raft.now)
             else:
                 future.note_start(meter, raft.now)
         if not self.standing.may_write:
             while proposals:
-                proposals.popleft()[2].set_exception(self.standing.refusal())
+                _, _, future, _ = proposals.popleft()
+                future.set_exception(self.standing.refusal())
             return
         if raft.transferee is not None or not self.leadership.takes_proposals():
+            # The requester sends them to whoever leads, and retries.  A leader that hands over must not append: its
+            # successor could never catch up.
             self.quiet_until = 0
             while proposals:
-                self.requester.propose(*proposals.popleft()[1:])
+                _, transition, future, deadline = proposals.popleft()
+                self.requester.propose(transition, future, deadline)
             return
         self.proposals.append_all(proposals)
         if self.proposals.expires_at <= raft.now:
-            self.touch()  # They waited for too long, in a process that was paused: this turn answers them.
+            self.touch()  # A deadline has passed already, as after a pause of the process.  Only a full turn checks it.
 
     def propose_here(self, transition: Any) -> None:
-        """Append a transition; on a follower its state is Abandoned(NotLeader) at once.  For `little_raft`."""
+        """Append a transition for `little_raft`, which never forwards: a follower reports Abandoned(NotLeader)."""
         try:
             self.proposals.append(TRANSITION, codec.encode(transition), Future())
         except NotLeader:
@@ -286,14 +311,14 @@ class Driver:
     def read(
         self, query: Query, future: AnyFuture, deadline: int, consistency: Name = LINEARIZABLE, size: int = 0
     ) -> None:
-        """Read: the future gets query(machine), run where transitions are applied.
+        """Run `query(machine)` between two jobs of the state machine, and give the future its result.
 
         Args:
-            query: looks at the machine and changes nothing.
+            query: reads the machine, and must not change it.
             future: gets what it returns, or QueryFailed, Unavailable, Overloaded.
             deadline: when the future gets an error at the latest; microseconds of the clock.
             consistency: LINEARIZABLE, LEASE or STALE.
-            size: bytes that `query` holds.
+            size: the bytes that `query` holds, which count against the limit on waiting reads.
         """
         future.note_start(self.meters["read"], self.raft.now)
         if not self.standing.takes_read(consistency):
@@ -302,12 +327,12 @@ class Driver:
             self.reads.read(query, future, deadline, consistency, size)
 
     def wait(self, query: bytes, future: AnyFuture, deadline: int) -> None:
-        """Ask the state machine until its answer is more than "not yet".  The future gets it, or an error as of `read`.
+        """Repeat a query after each relevant change, until the state machine's answer is other than "not yet".
 
         Args:
             query: plain data, encoded.
-            future: gets the answer, decoded.
-            deadline: the future gets the answer as it is then; microseconds of the clock.
+            future: gets the decoded answer, or QueryFailed, Unavailable, Overloaded.
+            deadline: when the future gets the answer even if it is "not yet"; microseconds of the clock.
         """
         if not self.standing.may_read:
             future.set_exception(self.standing.refusal())
@@ -333,13 +358,18 @@ class Driver:
         else:
             raft.tick(now)
         self.turns += 1
-        is_quiet = now < self.quiet_until
-        if not is_quiet or (raft.role == LEADER and (raft.stable != raft.log.last_index or self.job.since is not None)):
-            is_quiet = self._check_progress(now) and is_quiet
-        if is_quiet:
+
+        is_fast = now < self.quiet_until
+        # A leader whose disk or machine hangs may have nothing but fast turns, so it is watched in those too.
+        may_be_stuck: cython.bint = raft.role == LEADER and (
+            raft.stable != raft.log.last_index or self.job.since is not None
+        )
+        if (may_be_stuck or not is_fast) and self._step_down_if_stuck(now):
+            is_fast = False
+        if is_fast:
             self.requester.set_time(now)
         else:
-            self._tend(now)
+            self._housekeep(now)
         self.pass_time()
         ready: Ready = raft.ready(may_write)
         self._round_end = raft.log.last_index
@@ -354,8 +384,9 @@ class Driver:
             self.reads.fail(ready.failed_reads)
         if ready.reads:
             self.reads.confirm(ready.reads)
-        if raft.has_news() or not is_quiet:
-            self._react(now)
+
+        if raft.has_news() or not is_fast:
+            self._handle_changes(now)
         elif raft.role == LEADER:
             self.quiescence.turn(now)
         if self.compaction.has_begun:
@@ -365,15 +396,17 @@ class Driver:
 
     @cython.ccall
     def pass_time(self) -> None:
-        """Have the state machine's time pass, if it has one and this replica leads."""
+        """Append a TICK entry if one is due.  Only the leader of a state machine that uses logged time does."""
         if self.ticks is not None:
             self.versions.turn()
             self.ticks.turn()
 
     @cython.ccall
     def time_due(self) -> cython.longlong:
-        """When `pass_time` has something to do, µs."""
-        return NEVER if self.ticks is None else min(self.ticks.deadline(), self.versions.deadline())
+        """Return when `pass_time` has something to do, µs."""
+        if self.ticks is None:
+            return NEVER
+        return min(self.ticks.deadline(), self.versions.deadline())
 
     @cython.ccall
     def awaits_quorum(self) -> cython.bint:
@@ -382,48 +415,55 @@ class Driver:
 
     @cython.ccall
     def take_news(self) -> cython.bint:
-        """Whether the leader or the members have changed since the last call."""
-        has_news, self._has_news = self._has_news, False
+        """Return whether the leader or the members have changed since the last call."""
+        has_news = self._has_news
+        self._has_news = False
         return has_news
 
     @cython.ccall
     def acknowledges(self, now: cython.longlong) -> cython.bint:
-        """Whether this is a follower that has nothing to do after a write but to answer, and to apply."""
+        """Whether `acknowledge` can replace the turn after a write: true of a follower whose turns are fast."""
         return self.raft.role == FOLLOWER and now < self.quiet_until
 
     @cython.ccall
     def acknowledge(self, now: cython.longlong) -> None:
-        """Send the answers that waited for the write."""
+        """Send the acknowledgements that waited for the write to become durable."""
         messages = self.raft.ready(False).messages
         if messages:
             self.send_messages(messages, now)
 
     @cython.cfunc
-    def _check_progress(self, now: cython.longlong) -> cython.bint:
-        """Returns False if this leader gives up leadership, since its disk or state machine is stuck."""
-        since = self.job.since
-        if since is not None and self.raft.commit <= self.execution.applied and self.reads.looking:
-            since = None  # A slow query that delays no entry.
-        if since is not None and self.reads.concurrent is not None:
-            since = max(since, self.reads.concurrent.advanced_at())
-        stuck = self.stuck.turn(now, since, self.divergences.known)
-        if stuck is not None:
-            running = self.applier.running() if stuck != "disk" else None
-            at = "" if running is None else f" at entry {running[0]}"
-            _logger.error("group %s: the %s of this node is stuck%s: it gives up leadership", self.group, stuck, at)
-        return stuck is None
+    def _step_down_if_stuck(self, now: cython.longlong) -> cython.bint:
+        """Give up leadership if the disk or the state machine makes no progress.  Return whether that happened."""
+        busy_since = self.job.since
+        if busy_since is not None and self.raft.commit <= self.execution.applied and self.reads.running:
+            busy_since = None  # A slow query that delays no entry is no reason for an election.
+        if busy_since is not None and self.reads.concurrent is not None:
+            busy_since = max(busy_since, self.reads.concurrent.advanced_at())  # A long call may report progress.
+        culprit = self.stuck.turn(now, busy_since, self.divergences.known)
+        if culprit is None:
+            return False
+        where = ""
+        if culprit != "disk":
+            entries = self.applier.running()
+            if entries is not None:
+                where = f" at entry {entries[0]}"
+        _logger.error("group %s: the %s of this node is stuck%s: it gives up leadership", self.group, culprit, where)
+        return True
 
     def _tick_halted(self, now: int) -> None:
-        """As `Raft.tick`, for a replica that has stopped: it starts no election."""
+        """Advance the timers of a replica whose state machine has failed, without ever starting an election."""
         self.raft.set_time(now)
         if self.raft.role != LEADER:
-            self.raft.draw_election_timer()
+            self.raft.draw_election_timer()  # Restarted before each tick, it never expires.
         self.raft.tick(now)
-        self.notices.send()  # Before a hand-over: a successor that the same entry stops should not lead first.
+        # Followers learn the commit index before the hand-over.  If the same entry stops the successor too, it should
+        # fail before it leads.
+        self.notices.send()
         self.failure.turn()
 
-    def _tend(self, now: int) -> None:
-        """Do what is due besides the rules' work."""
+    def _housekeep(self, now: int) -> None:
+        """Run the timeouts and periodic work of all parts.  Fast turns skip this."""
         self.quiet_until = 0
         if now >= self.replay.deadline():
             self.replay.resume()
@@ -444,42 +484,46 @@ class Driver:
         if self.requests.held:
             self.requests.turn()
 
-    def _react(self, now: int) -> None:
-        """Do what a change of the role, the term, the leader or the members asks for."""
+    def _handle_changes(self, now: int) -> None:
+        """Tell the parts of any change in role, term, leader or members."""
         raft = self.raft
         self.quiet_until = 0
         self._notice_role(now)
         if raft.repairing != self._repairing:
             self._notice_repair()
         self.directory_ids.learn_cluster_id()
-        self._pinned = self.directory_ids.pin(self.leadership.elected_us)
+        self._appended_configuration = self.directory_ids.pin(self.leadership.elected_us)
         self.quiescence.turn(now)
         if raft.configuration is not self._configuration:
             self.notice_configuration()
         if self.standing.may_vote and not self.standing.may_write:
+            # The replica runs, but its state is wrong or cannot advance.  Its readers would wait in vain.
             self.reads.refuse(self.standing.refusal, self.standing.may_answer)
             self.waits.refuse(self.standing.refusal)
 
     @cython.ccall
     def touch(self) -> None:
-        """Something else than an append or its answer concerns this driver: its next turn is a whole one."""
+        """Disable the fast path for the next turn."""
         self.quiet_until = 0
 
     @cython.ccall
     def settle(self, has_work: cython.bint) -> cython.longlong:
-        """The deadline, after `apply`, which returned `has_work`.
+        """End a turn: decide until when turns may be fast, and return when the next one is due, µs.
 
-        Until the first part besides the rules is due, a turn in which only appends or their answers arrive is short.
+        Args:
+            has_work: what `apply` returned.
         """
         due = self._parts_due()
         if not self.quiet_until:
-            self._may_have_pieces = True
+            self._may_have_pieces = True  # A full turn may have begun work on a snapshot.
         if self.quiet_until or self._is_settled():
             self.quiet_until = due
-        return 0 if has_work else min(due, self.raft.deadline())
+        if has_work:
+            return 0
+        return min(due, self.raft.deadline())
 
     def _is_settled(self) -> bool:
-        """Whether no part of the driver waits for a change of the log or the commit index."""
+        """Whether turns may be fast.  A part that waits for the log or the commit index would miss its moment."""
         return (
             self.installer.coming is None
             and not self.requests.held
@@ -492,7 +536,7 @@ class Driver:
 
     @cython.ccall
     def send_messages(self, messages: Sequence[Message], now: cython.longlong) -> None:
-        """Send messages of the rules to other members; at `now`, µs."""
+        """Send messages of the rules to other members.  `now` is in µs."""
         message: Message
         notices = self.notices
         for message in messages:
@@ -500,7 +544,8 @@ class Driver:
             if message.kind == SNAPSHOT:
                 self.snapshots.offer(message)
             elif message.kind == APPEND:
-                if message.hint:  # A notice of the commit index.
+                if message.hint:
+                    # It only announces the commit index.  It is delayed, since the next append may make it needless.
                     notices.hold(message, now)
                     continue
                 notices.overtake(peer)
@@ -508,15 +553,18 @@ class Driver:
 
     @cython.ccall
     def written(self) -> cython.bint:
-        """The write that the last `turn` returned is durable.  Returns whether there is something to do now."""
+        """Record that the write of the last `turn` is durable.  Return whether another turn is needed now."""
         raft = self.raft
-        role, commit = raft.role, raft.commit
+        role = raft.role
+        commit = raft.commit
         if raft.writing:
             raft.persisted()
-        if not self._writes_more:
-            # A leader has nothing to send or to apply until a follower answers; a witness gets what is durable only.
+        if not self._writes_more_than_entries:
+            # A follower must acknowledge.  A leader sent its entries before it wrote them, so it has work only if its
+            # own disk completed a quorum, or if there are witnesses, which get only durable entries.
             return role != LEADER or raft.commit > commit or bool(raft.configuration.witnesses)
-        self.quiet_until, self._writes_more = 0, False
+        self.quiet_until = 0
+        self._writes_more_than_entries = False
         self.installer.written()
         made = self.compaction.written()
         if made is not None:
@@ -525,28 +573,35 @@ class Driver:
 
     @cython.ccall
     def deadline(self) -> cython.longlong:
-        """When the next turn is due if nothing happens: microseconds."""
-        return 0 if self.execution.has_work() else min(self._parts_due(), self.raft.deadline())
-
-    def idle_until(self) -> int:
-        """As `deadline`, without the ticks that only save the time: one tick after a pause replaces them all."""
+        """Return when the next turn is due if nothing arrives, µs."""
         if self.execution.has_work():
             return 0
-        time_due = NEVER if self.ticks is None else min(self.ticks.required_at(), self.versions.deadline())
+        return min(self._parts_due(), self.raft.deadline())
+
+    def idle_until(self) -> int:
+        """Return when the next turn is needed, µs, ignoring the ticks that only log the time for the next leader.
+
+        Those may be missed during a pause of the process, because one tick afterwards replaces them all.
+        """
+        if self.execution.has_work():
+            return 0
+        time_due: cython.longlong = NEVER
+        if self.ticks is not None:
+            time_due = min(self.ticks.required_at(), self.versions.deadline())
         return min(self._work_due(), time_due, self.raft.deadline())
 
     @cython.cfunc
     def _parts_due(self) -> cython.longlong:
-        """When something besides the rules is due: microseconds."""
+        """Return the earliest deadline of all parts except the rules, µs."""
         return min(self._work_due(), self.time_due())
 
     @cython.cfunc
     def _work_due(self) -> cython.longlong:
-        """When something besides the rules and logged time is due: microseconds."""
-        if self._pinned or self.compaction.has_begun:
+        """Return the earliest deadline of all parts except the rules and logged time, µs."""
+        if self._appended_configuration or self.compaction.has_begun:
             return 0
         if not self.quiet_until:
-            self._others_due = min(
+            self._housekeeping_due = min(
                 self.directory_ids.deadline(self.leadership.elected_us),
                 self.requester.deadline(),
                 self.requests.deadline() if self.requests.held else NEVER,
@@ -564,18 +619,18 @@ class Driver:
             reads_due,
             waits_due,
             self.notices.due_at,
-            self._others_due,
+            self._housekeeping_due,
         )
 
     def close(self) -> None:
-        """Answer all that is pending: the other members may still execute entries that were appended."""
+        """Stop the replica, and answer every waiting caller.  Other members may still execute what was appended."""
         self.standing.change(Status.CLOSED, True, _stopped)
         if self.job.since is not None:
             self.replay.note_stop()
         self.requester.close()
         self.requester.release_session()
         self.proposals.close()
-        self.leadership.moves_until = 0
+        self.leadership.moves_until = 0  # Otherwise `release` would hold the requests again.
         self.raft.resign()
         self.requests.release()
         self.reads.close(self.raft.ready(False).failed_reads, _stopped)
@@ -584,11 +639,11 @@ class Driver:
     def tap(
         self, sent: Callable[[Send], Send] | None = None, received: Callable[[Receive], Receive] | None = None
     ) -> None:
-        """Put a function in the way of items, for the simulator and the tests; call it before the next turn.
+        """Intercept items, for the simulator and the tests.  Call it before the next turn.
 
         Args:
-            sent: is given the function that queues an item for another process, returns the one to call instead.
-            received: the same for `receive`.
+            sent: takes the present `send`, and returns the function to call instead.
+            received: takes the present `receive`, and returns the function to call instead.
         """
         if sent is not None:
             self.send = sent(self.send)
@@ -599,9 +654,12 @@ class Driver:
     def _on_message(
         self, source: Id, nonce: int, kind: cython.longlong, body: bytes, directory_id: bytes | None
     ) -> None:
+        """Decode a Raft message, and pass it to the rules; a snapshot's offer goes to the installer."""
         message: Message = self._decode(body)
         if message.kind != kind:
             raise MalformedMessage("an item whose kind is not its message's")
+        # A member that lost its disk has forgotten its votes and entries.  So an answer counts for a quorum only if
+        # it comes from the data directory by which the group knows that member.
         counts = True
         if (
             kind in (PRE_VOTE_RESPONSE, VOTE_RESPONSE, APPEND_RESPONSE)
@@ -614,35 +672,39 @@ class Driver:
                 raise MalformedMessage("a snapshot, for a state machine that takes none")
             self.installer.receive(message, source)
             return
-        self.raft.step(message, source, counts, kind != APPEND or not self.execution.is_behind())
+        # Flow control: a follower whose machine lags too far takes no entries, or they would pile up in its memory.
+        takes_entries: cython.bint = kind != APPEND or not self.execution.is_behind()
+        self.raft.step(message, source, counts, takes_entries)
         if kind == APPEND:
             if not self.quiet_until and self.directory_ids.awaits_cluster_id():
                 self.directory_ids.check_founder()
         elif kind == APPEND_RESPONSE and not message.flag and directory_id is not None:
-            self.directory_ids.notice_loss(source, nonce, directory_id)
+            self.directory_ids.notice_loss(source, nonce, directory_id)  # The rejection may reveal lost entries.
 
     def has_waiting(self) -> bool:
         """Whether requests wait for the cluster's id, or for leadership to settle."""
         return bool(self.requests.held)
 
     def send_item(self, target: Id, kind: int, body: bytes) -> None:
-        """Queue an item by `send`, which `tap` may replace."""
+        """Queue an item for another process.  Parts call this instead of keeping `send`, which `tap` may replace."""
         self.send(target, kind, body)
 
     def send_request(self, target: Id, body: bytes) -> bool:
-        """Send a REQUEST; returns whether it is addressed to one process of the target, not to any."""
+        """Send a REQUEST.  Return whether the target's process is known, so that no later one will execute it."""
         nonce = self._nonce_of(target)
         self.send(target, REQUEST, address(body, nonce))
         return nonce != 0
 
     def _on_reply(self, source: Id, body: bytes) -> None:
         nonce, counter, code, value = decode_reply(body)
-        if nonce == self.nonce:  # Else an earlier process of this node asked.
+        # Counters begin anew at a restart, so a reply to an earlier process could be mistaken for another call's.
+        if nonce == self.nonce:
             self.requester.on_reply(source, counter, code, value)
 
     def notice_configuration(self) -> None:
-        """Use a new configuration: it counts from now on, committed or not."""
-        before, self._configuration = self._configuration, self.raft.configuration
+        """Tell the parts of a new configuration.  As in Raft, it takes effect when it is appended, not committed."""
+        before = self._configuration
+        self._configuration = self.raft.configuration
         if before is not None:
             self.directory_ids.change(before, self._configuration)
         self._has_news = True
@@ -667,7 +729,7 @@ class Driver:
 
     @property
     def sessions(self) -> Sessions:
-        """Its table of sessions."""
+        """The replicated table of client sessions."""
         return self.applier.sessions
 
     @property
@@ -683,6 +745,8 @@ class Driver:
 
         Args:
             has_answered: whether this is a follower that has just answered an append.
+
+        Returns: whether more jobs are ready.
         """
         if has_answered and self.execution.puts_off():
             return self.execution.has_work()
@@ -697,32 +761,34 @@ class Driver:
 
     @cython.cfunc
     def _write(self, ready: Ready) -> Write | None:
-        """The next transaction: term, vote and entries of the rules, and pieces of snapshots."""
+        """Return the next transaction: term, vote and entries, and pieces of snapshots.  None if there is nothing."""
         raft = self.raft
         if self._may_have_pieces or not self.quiet_until:
             self._may_have_pieces = self.snapshots.is_at_work() or self.installer.coming is not None
-        is_at_work = self._may_have_pieces
-        if not (ready.write or is_at_work):
+        has_snapshot_work = self._may_have_pieces
+        if not (ready.write or has_snapshot_work):
             return None
-        if ready.snapshot is None and not is_at_work and not raft.repairing:
+        if ready.snapshot is None and not has_snapshot_work and not raft.repairing:  # The usual case.
             fields = self.group, raft.term, raft.vote, ready.first, ready.block
             return _new_tuple(Write, fields + NO_OTHERS)
-        self.quiet_until, self._writes_more = 0, True
-        install = self.installer.write() if ready.snapshot is not None else None
+
+        self.quiet_until = 0
+        self._writes_more_than_entries = True
+        installed = self.installer.write() if ready.snapshot is not None else None
         part = self.compaction.writes()
         self.installer.add_to(part)
         if not ready.write and not part:
             return None
-        own = part.made
+        made = part.made
         return Write(
             group=self.group,
             term=raft.term,
             vote=raft.vote,
             first=ready.first,
             block=ready.block,
-            snapshot=install if install is not None else own,
-            snapshot_resets_log=install is not None,
-            compact=self.compaction.deletable(own.index) if own is not None else 0,
+            snapshot=installed if installed is not None else made,
+            snapshot_resets_log=installed is not None,
+            compact=self.compaction.deletable(made.index) if made is not None else 0,
             pieces=part.pieces,
             incoming=part.incoming,
             discard=part.discard,
@@ -731,29 +797,35 @@ class Driver:
         )
 
     def _notice_role(self, now: int) -> None:
-        """Pass on a change of the role, the term or the leader."""
+        """Tell the parts and the hooks of a new role, term or leader."""
         raft = self.raft
         role_term = (raft.role, raft.term)
+        last_role, last_term = self._role_term
         if raft.role == LEADER and role_term != self._role_term:
-            self.leadership.logged_us()  # It passes from now on.
+            self.leadership.logged_us()  # The first call in a term starts the logged clock.
             self.states.begin_to_lead()
-        elif self._role_term[0] == LEADER and raft.role != LEADER:
+        elif last_role == LEADER and raft.role != LEADER:
             self.proposals.step_down()
             self.membership.step_down()
-        if raft.term != self._role_term[1]:
+        if raft.term != last_term:
             self.directory_ids.enter_term()
             self.leadership.transfers = 0
         self._role_term = role_term
-        leader = None if not self.standing.may_vote and raft.role != LEADER else raft.leader  # It hears of no other.
+
+        leader = raft.leader
+        if not self.standing.may_vote and raft.role != LEADER:
+            leader = None  # A failed replica ignores messages, so its knowledge of the leader goes stale.
         if leader != self.leader:
-            self.leader, self._has_news = leader, True
+            self.leader = leader
+            self._has_news = True
             self.requester.set_leader(self.leader)
             self.versions.offer(self.leader)
             self.report("raftplug_leader_changed", leader=self.leader, term=raft.term)
 
     def _notice_repair(self) -> None:
-        """The repair of a damaged log begins, or is over."""
-        before, self._repairing = self._repairing, self.raft.repairing
+        """Report that the repair of a damaged log has begun or ended."""
+        before = self._repairing
+        self._repairing = self.raft.repairing
         last = self.raft.log.last_index
         if self._repairing:
             text = "group %s: the log is damaged after entry %d, of %d: the leader sends the rest; no vote until then"

@@ -1,4 +1,18 @@
-"""The jobs of a state machine, one at a time: load a snapshot, answer reads, save its state, apply entries."""
+"""Schedules the work of a state machine, and decides when its results may reach callers.
+
+A state machine does one *job* at a time: it loads a snapshot, answers reads, saves its state, or applies a run of
+entries.  `MachineJob` runs each in the loop or in the machine's own thread.  `_begin` chooses the next one.
+
+Applied entries are not always answered at once.  During a deployment the members run different code, which may give
+an entry different *outcomes* (its result, and its effect on the state).  A caller must never get an outcome that a
+failover could contradict.  So an outcome is shown only if one of two kinds of entry covers it (see `agreement/`):
+
+* a *grant*, which lets the one code that all members run show its outcomes at once; or
+* a *seal*, which has the checksums of the outcomes.  Until it is committed and matches, they wait in `_held`.
+
+The `Trail` has this replica's checksums since the last seal, and says how far it may apply.  Before outcomes are shown,
+their checksums go to the *record of outcomes* on disk, by which a restart finds out whether edited code changes them.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -43,43 +57,45 @@ if not cython.compiled:
     from raftplug.storage.outcomes import GroupOutcomes
     from raftplug.storage.snapshot_format import Reader
 
-_THREAD_BUDGET_US = cython.declare(cython.longlong, 10_000)  # Of one job in a thread of its own.
-_BATCH_BYTES = cython.declare(cython.longlong, 4 << 20)
+_THREAD_BUDGET_US = cython.declare(cython.longlong, 10_000)  # The time for one job in the machine's own thread.
+_BATCH_BYTES = cython.declare(cython.longlong, 4 << 20)  # The size of a job if each job has a fixed cost.
 
 
 @cython.final
 @cython.cclass
 @cython.infer_types(True)
 class Execution:
-    """Gives the state machine its jobs, and takes their results.  The loop's thread calls all of it.
+    """Gives the state machine its jobs, and delivers their results.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        applier: the state machine.
-        job: runs the jobs.
-        membership: says whether this member has a state machine.
-        agreement: says what it may execute, and when the outcomes may be shown.
-        states, proposals, reads, installer, compaction, waits: have jobs for it, or wait for results.
+        context: what the parts of a replica share.
+        applier: calls the state machine.
+        job: runs one job at a time.
+        membership: says whether this member is a witness, which has no state machine.
+        agreement: says which entries may be executed, and when their outcomes may be shown.
+        states: has notifications for a machine that follows the progress of its transitions.
+        proposals, reads, waits: have the callers that wait for results.
+        installer, compaction: have snapshots to load and to make.
 
     Attributes:
         applied: index of the last entry that was applied.
-        put_off_at: since when entries that could be executed are left for a later turn, µs; 0 if none are.
+        put_off_at: since when committed entries have been deferred, µs; 0 if none are.  See `puts_off`.
         has_query: whether the state machine answers queries.
-        drains: whether this replica stops, and stores no more entries of another leader: see `Departure`.
+        drains: whether this replica is stopping, and takes no more entries from a leader: see `Departure`.
     """
 
     applied: int = cython.declare(cython.longlong, visibility="readonly")
     put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
     has_query: bool = cython.declare(cython.bint, visibility="readonly")
     drains: bool = cython.declare(cython.bint, visibility="public")
-    _healing: Healing
+    _resync: Healing
     _failure: Failure
     _new_sessions: Any
     _replay: Replay
     _skips: Skips
-    _scanned: cython.longlong  # The log up to there has no decision that `Skips` lacks.
-    _sealed: cython.longlong  # Nor has it a SEAL entry up to there that `Verifier` lacks.
-    _only_records: cython.bint  # `Replay.is_over`.
+    _decisions_scanned: cython.longlong  # `Skips` knows all of its decisions up to this index.
+    _seals_scanned: cython.longlong  # `Verifier` knows all SEAL entries up to this index.
+    _only_records: cython.bint  # The replay after a restart is over: there is nothing to compare outcomes with.
     _has_time: cython.bint
     _group: Name
     _raft: Raft
@@ -90,7 +106,7 @@ class Execution:
     _decode_run: Any
     _job_bytes: cython.longlong
     _answer_all: Callable[..., None]
-    _writes: Meter
+    _write_meter: Meter
     _applier: Applier
     _job: MachineJob
     _membership: Membership
@@ -98,14 +114,14 @@ class Execution:
     _trail: Trail
     _recorded: GroupOutcomes
     _held: list[Any]  # The arguments of `_deliver` for the jobs whose outcomes wait for a seal.
-    _was_granted: cython.bint  # When the present job began.
+    _was_granted: cython.bint  # Whether this code had a grant when the present job began.
     _states: TransitionStates
     _proposals: Proposals
     _reads: Reads
     _waiting_reads: Any
     _ready_reads: Any
-    _look_began: cython.longlong
-    _writes_until: cython.longlong  # Other jobs come before reads until then, one at least; 0 once that is over.
+    _reads_began: cython.longlong
+    _writes_until: cython.longlong  # See `_is_turn_of_writes`; 0 while reads have priority.
     _installer: Installer
     _compaction: Compaction
     _waits: Waits
@@ -128,8 +144,10 @@ class Execution:
     ) -> None:
         self.applied = 0
         self.put_off_at = 0
-        self._only_records = self.drains = False
-        self._scanned = self._sealed = 0
+        self.drains = False
+        self._only_records = False
+        self._decisions_scanned = 0
+        self._seals_scanned = 0
         self.has_query = applier.abilities.has_query
         self._has_time = applier.abilities.has_time
         self._group = context.group
@@ -138,54 +156,73 @@ class Execution:
         self._clock = context.environment.clock
         self._on_event = context.on_event
         self._touch = context.touch
-        self._decode_run, self._job_bytes = context.core.decode_run, context.settings.max_append_bytes
-        self._answer_all, self._new_sessions = context.core.answer, context.core.Sessions
-        self._writes = context.meters["write"]
+        self._decode_run = context.core.decode_run
+        self._job_bytes = context.settings.max_append_bytes
+        self._answer_all = context.core.answer
+        self._new_sessions = context.core.Sessions
+        self._write_meter = context.meters["write"]
         self._applier = applier
         self._job = job
         self._membership = membership
-        self._agreement, self._trail, self._held, self._was_granted = agreement, agreement.verifier.trail, [], True
+        self._agreement = agreement
+        self._trail = agreement.verifier.trail
+        self._held = []
+        self._was_granted = True
         agreement.verifier.on_proven = self._deliver_held
         applier.code = agreement.verifier.code.id
         self._states = states
         self._proposals = proposals
-        self._reads, self._waiting_reads, self._ready_reads = reads, reads.waiting, reads.ready
-        self._look_began = self._writes_until = 0
+        self._reads = reads
+        self._waiting_reads = reads.waiting
+        self._ready_reads = reads.ready
+        self._reads_began = 0
+        self._writes_until = 0
         self._installer = installer
         self._compaction = compaction
         self._waits = waits
         self._standing = context.standing
 
-    def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure, healing: Healing) -> None:
-        """Load the stored snapshot, if it is known already whether this member has a state machine.
+    def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure, resync: Healing) -> None:
+        """Connect the remaining parts, and load the stored snapshot that `reader` reads, if there is one.
+
+        A new member may not know yet whether it is a witness.  Then the load is left to a later job.
 
         Raises:
-            Corrupt: it is damaged.
-            WrongDirectory: see `Membership.check_witness`.
+            Corrupt: the snapshot is damaged.
+            WrongDirectory: it is a witness's, but the group knows this member as one with a state machine.
         """
-        self._replay, self._skips, self._failure, self._recorded = replay, skips, failure, replay.record
-        self._healing, membership = healing, self._membership
+        self._replay = replay
+        self._recorded = replay.record
+        self._skips = skips
+        self._failure = failure
+        self._resync = resync
+
+        membership = self._membership
         if reader is not None and reader.kind == WITNESS:
             membership.become(True)
             membership.check_witness(self._raft.configuration)
         membership.learn_whether_witness()
-        if reader is not None and self._standing.is_witness is False:
-            try:
-                healing.load(reader)
-                self._agreement.loaded(reader.snapshot.index, reader.agreement)
-                healing.check_loaded()
-            except MalformedMessage as error:
-                text = f"group {self._group!r}: the stored snapshot at {reader.snapshot.index}: {error}"
-                raise Corrupt(text) from None
-        elif reader is not None:
-            self._installer.load_later(reader)
-        else:
+        if reader is None:
             self._agreement.loaded(self._applier.applied, None)
+        elif self._standing.is_witness is False:
+            self._load_stored(reader)
+        else:
+            self._installer.load_later(reader)
         self._agreement.sealer.start()
         self.applied = self._applier.applied
         self._replay.catch_up(self.applied)
         if reader is None and self._applier.abilities.tracks:
-            self._compaction.pin(1)  # The state that `__init__` made is in no entry, and an edit may change it.
+            # The state that a class's `__init__` made is in no entry, and an edit may change it.  A snapshot keeps it.
+            self._compaction.pin(1)
+
+    def _load_stored(self, reader: Reader) -> None:
+        try:
+            self._resync.load(reader)
+            self._agreement.loaded(reader.snapshot.index, reader.agreement)
+            self._resync.check_loaded()
+        except MalformedMessage as error:
+            text = f"group {self._group!r}: the stored snapshot at {reader.snapshot.index}: {error}"
+            raise Corrupt(text) from None
 
     def freeze(self) -> None:
         """Apply no more entries after the present job, and make a snapshot of the state."""
@@ -193,16 +230,18 @@ class Execution:
         self._compaction.want(self.applied)
 
     def rewind(self) -> None:
-        """End a halt: the state machine is empty, and gets the snapshot and the log again."""
+        """Start again with an emptied state machine: load the snapshot and replay the log, as after a restart."""
         self._applier.rewind(self._new_sessions())
         self._installer.load_again()
         self._replay.rewind(0)
         self._skips.release()
-        self.applied, self._only_records, self._held = 0, False, []
+        self.applied = 0
+        self._only_records = False
+        self._held = []
         self._agreement.loaded(0, None)
 
-    def _scan(self) -> bool:
-        """Take the decisions on marked entries; returns False if one of them stops this replica."""
+    def _scan_decisions(self) -> bool:
+        """Read the committed decisions on entries to skip.  Return False if one of them stops this replica."""
         try:
             self._skips.scan()
         except MachineFailed as error:
@@ -215,72 +254,79 @@ class Execution:
 
     @cython.ccall
     def is_behind(self) -> cython.bint:
-        """Whether the state machine is behind the commit index by as many bytes as it may be."""
+        """Whether the log must take no more entries, because `max_unapplied_bytes` of committed ones wait."""
         raft = self._raft
         if self.drains and raft.role != LEADER:
-            return True
+            return True  # The last state that it saves must cover every seal in its log.
         if not self._standing.may_apply and self._waits_for_log():
+            return False  # Refusing the entry that it waits for would be a deadlock.
+        if raft.commit <= self.applied:
             return False
-        if raft.commit <= self.applied or self._standing.is_witness is not False:
-            return False  # A new member must receive the entry that makes it a witness, or not.
+        if self._standing.is_witness is not False:
+            return False  # A new member must receive the entry that says whether it is a witness.
         low = max(self.applied, raft.log.base_index) + 1
         if low > raft.commit:
             return False
         return bool(raft.log.bytes_between(low, raft.commit + 1) > self._settings.max_unapplied_bytes)
 
     def _waits_for_log(self) -> bool:
-        """Whether a later entry must arrive first: the decision on a held one, a seal, or the last one of a copy."""
+        """Whether applying can go on only after a later entry: the decision on a skip, a seal or a grant."""
         return self._standing.has(Status.HELD) or (self._raft.role != LEADER and self._standing.has(Status.WAITING))
 
     @cython.ccall
     def has_work(self) -> cython.bint:
-        """Whether there is a job, and the state machine has none now."""
+        """Whether a job could begin now."""
         loading = self._installer.loading
-        if self._job.since is not None or (loading is not None and self._installer.is_overtaken()):
+        if self._job.since is not None:
             return False
-        if not self._standing.may_vote:
+        if loading is not None and self._installer.is_overtaken():
+            return False  # The pieces of that snapshot are being deleted: wait for the newer one.
+        if not self._standing.may_vote:  # The replica has failed.
             return self._failure.is_retry_due() or self._has_reads()
         if self._states.notes or self._has_reads():
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
             return True
-        is_behind = loading is not None or (self._has_entries() and not self.put_off_at)
-        return is_behind and self._standing.is_witness is not None
+        can_advance = loading is not None or (self._has_entries() and not self.put_off_at)
+        return can_advance and self._standing.is_witness is not None
 
     @cython.ccall
     def puts_off(self) -> cython.bint:
-        """Whether this follower, which has answered an append, leaves what is committed for a later turn.
+        """Decide whether this follower, which has just acknowledged an append, defers applying to a later turn.
 
-        The answer wakes the leader, and that its caller: both need a processor now.  The next notice of the commit
-        index comes soon, and a whole turn leaves nothing.
+        The acknowledgement wakes the leader, and the leader its caller: on a shared host both need a processor now.
+        Entries are also cheaper to apply in one run.  The next commit notice comes soon, and its turn applies them all.
         """
         now = self._raft.now
         if self._waiting_reads or self._ready_reads or self._waits.count or self._states.are_wanted():
-            return False  # Others wait for what the state machine does.
-        if self._raft.applicable() - self.applied >= PUT_OFF_ENTRIES or now - (self.put_off_at or now) >= PUT_OFF_US:
+            return False  # Somebody here waits for the state machine.
+        if self._raft.applicable() - self.applied >= PUT_OFF_ENTRIES:
             return False
-        self.put_off_at = self.put_off_at or now
+        since: cython.longlong = self.put_off_at or now
+        if now - since >= PUT_OFF_US:
+            return False  # Otherwise a steady trickle of appends would leave stale reads ever further behind.
+        self.put_off_at = since
         return True
 
     @cython.ccall
     def turn(self) -> cython.bint:
-        """Give the state machine jobs within the time of a turn; the executor may keep one for longer.
+        """Run jobs until the turn's time budget is spent, or one goes on in the machine's own thread.
 
-        Returns: whether there is another job, and the state machine has none now.
+        Returns: whether another job could begin now.
         """
         self.put_off_at = 0
         if self._standing.is_witness is not False:
             if self._standing.is_witness is None:
                 self._membership.learn_whether_witness()
             if self._standing.is_witness:
-                self._pass_over()
+                self._advance_witness()
         if not self._standing.may_apply and self._skips.held and self._job.since is None and self._standing.may_vote:
-            self._scan()
+            self._scan_decisions()  # No job begins while an entry is held, so nothing else would find the decision.
         if not self.has_work():
             return False
         until: cython.longlong = self._clock()
         until += _THREAD_BUDGET_US if self._job.pace.on_thread else self._applier.budget_us
-        until += self._job.pace.slack_us
+        until += self._job.pace.slack_us  # On a busy host, part of the budget passes without a processor.
         while self._begin(until):
             if not self.has_work():
                 return False
@@ -292,11 +338,15 @@ class Execution:
     def _has_reads(self) -> cython.bint:
         if not self._standing.may_answer:
             return False
-        return bool(self._ready_reads or (self._waiting_reads and self._reads.may_look(self.applied)))
+        return bool(self._ready_reads or (self._waiting_reads and self._reads.is_first_runnable(self.applied)))
 
     @cython.cfunc
     def _is_turn_of_writes(self) -> cython.bint:
-        """After reads, entries and snapshots get as much time as the reads took, so that neither starves the other."""
+        """Whether an entry or a snapshot goes before the waiting reads.
+
+        After a job of reads, writes get as much time as it took, and at least one job.  Otherwise a steady stream of
+        reads would starve them.
+        """
         if not self._writes_until or self._standing.is_witness is not False:
             return False
         if self._clock() >= self._writes_until:
@@ -305,9 +355,10 @@ class Execution:
             return True
         return self.applied >= self._compaction.due_from and self._is_snapshot_due()
 
-    def _pass_over(self) -> None:
-        """As a witness, count what is committed as applied, and the snapshot as loaded; no hook is called for it."""
-        raft, install = self._raft, self._installer.loading
+    def _advance_witness(self) -> None:
+        """Count committed entries as applied, and a snapshot as loaded: a witness has no state machine to run."""
+        raft = self._raft
+        install = self._installer.loading
         self._membership.check_witness(raft.configuration_at(raft.applicable()))
         self._reads.refuse(self._standing.refusal)
         self._waits.refuse(self._standing.refusal)
@@ -325,24 +376,28 @@ class Execution:
 
     @cython.cfunc
     def _begin(self, until: cython.longlong) -> cython.bint:
-        """Begin the next job; returns False if there is none.  A snapshot comes before all that follows it."""
-        applier, job, is_witness = self._applier, self._job, self._standing.is_witness
+        """Begin the most urgent job, which should end by the time `until`.  Return False if there is none."""
+        applier = self._applier
+        job = self._job
+        is_witness = self._standing.is_witness
         install = self._installer.loading
         if install is not None and self._installer.is_overtaken():
             return False
         if not self._standing.may_vote:
+            # A failed replica has work only after a full disk: to try again, or to answer stale reads.
             if self._failure.is_retry_due():
                 self._failure.retry()
             else:
-                self._begin_look(until)
+                self._begin_reads(until)
         elif install is not None and install.reader is not None and is_witness is False:
+            # A received snapshot comes first: the entries that follow it need its state.
             reader = install.reader
-            job.run(lambda: self._healing.load(reader), lambda is_taken: self._end_load(install, is_taken))
+            job.run(lambda: self._resync.load(reader), lambda is_taken: self._end_load(install, is_taken))
         elif self._states.notes:
             notes = self._states.take_notes()
             job.run(lambda: applier.tell_all(notes), lambda _: None)
         elif self._has_reads() and not self._is_turn_of_writes():
-            self._begin_look(until)
+            self._begin_reads(until)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))
         elif self._has_entries():
@@ -352,70 +407,92 @@ class Execution:
         return True
 
     @cython.cfunc
-    def _begin_look(self, until: cython.longlong) -> None:
-        self._look_began = self._clock()
-        looks = self._reads.refresh_term(self.applied)
-        queries = [read.query for read in self._reads.looking]
-        self._job.run(lambda: self._applier.look(looks, until, queries), self._end_look)
+    def _begin_reads(self, until: cython.longlong) -> None:
+        self._reads_began = self._clock()
+        functions = self._reads.begin_batch(self.applied)
+        encoded = [read.query for read in self._reads.running]  # A keyed machine prefetches their rows.
+        self._job.run(lambda: self._applier.look(functions, until, encoded), self._end_reads)
 
     @cython.cfunc
     def _begin_entries(self, until: cython.longlong) -> None:
+        """Begin a job that applies the next run of committed entries."""
         log = self._raft.log
         first: cython.longlong = self.applied + 1
-        end: cython.longlong = min(log.fit(first, self._job_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
-        if self._applier.has_fixed_cost:
-            end = max(end, min(log.fit(first, _BATCH_BYTES), self._raft.applicable() + 1, first + self._applier.size))
-        end = self._limit(first, end)
+        committed_end: cython.longlong = self._raft.applicable() + 1
+        end: cython.longlong = min(log.fit(first, self._job_bytes), committed_end, first + JOB_ENTRIES)
+        if self._applier.has_fixed_cost:  # Such a machine needs large jobs to spread that cost.
+            end = max(end, min(log.fit(first, _BATCH_BYTES), committed_end, first + self._applier.size))
+        end = self._limit_job(first, end)
         if end <= first:
-            self._agreement.verifier.update()
+            self._agreement.verifier.update()  # It sets the status that says why no entry may be applied.
             return
+
         self._was_granted = self._trail.is_granted
         self._applier.is_checked = self._applier.is_sealed and (not self._was_granted or end > self._trail.limit)
         if self._applier.shape is not None:
             self._applier.author = self._author(first)
-        tell: cython.bint = self._states.are_wanted()
-        wanted: cython.bint = len(self._proposals.pending) > 0
+        tells_states: cython.bint = self._states.are_wanted()
+        has_callers: cython.bint = len(self._proposals.pending) > 0
+
+        # The compiled core can decode a run of plain transitions at once.  Then their payloads need no copies.
         decoded = None
-        if self._decode_run is not None and end - first > 1 and not tell and self._applier.takes_decoded(end - first):
+        count: cython.longlong = end - first
+        if self._decode_run is not None and count > 1 and not tells_states and self._applier.takes_decoded(count):
             decoded = self._decode_run(log, first, end)
-        entries = (
-            log.entries(first, end) if decoded is None else [(TRANSITION, log.term_at(first), b"")] * (end - first)
-        )
+        entries = log.entries(first, end) if decoded is None else [(TRANSITION, log.term_at(first), b"")] * count
         self._job.run(
-            lambda: self._applier.apply(first, entries, until, tell, wanted, decoded),
+            lambda: self._applier.apply(first, entries, until, tells_states, has_callers, decoded),
             lambda outcomes: self._answer(first, entries, outcomes),
         )
 
     @cython.cfunc
     def _author(self, first: cython.longlong) -> Any:
-        """See `Applier.author`: entries without a seal are executed only by the code that decides them."""
+        """Return the id of the code that decides the outcomes from index `first` on; empty if any code may.
+
+        Only that code's schema takes effect, so that all replicas get the same state whichever code they run.
+        """
         seals = self._agreement.verifier.seals
+        # An entry that has no seal yet is executed only by the code that decides it.
         author = seals.pending[0].code.id if seals.pending else self._applier.code
-        return b"" if author == STABLE or first < seals.waived else author
+        if author == STABLE or first < seals.waived:
+            return b""
+        return author
 
     @cython.cfunc
-    def _limit(self, first: cython.longlong, end: cython.longlong) -> cython.longlong:
-        """The end of a job that could take the entries in [first, end): before one that needs a job of its own."""
-        raft, skips = self._raft, self._skips
-        if self._scanned < raft.commit:
+    def _limit_job(self, first: cython.longlong, end: cython.longlong) -> cython.longlong:
+        """Return where a job for the entries in [first, end) must end; at most `first` if none may be applied."""
+        raft = self._raft
+        skips = self._skips
+        # The decision to skip an entry is a later no-op.  It must be known before that entry is executed.
+        if self._decisions_scanned < raft.commit:
             base: cython.longlong = raft.log.base_index
-            if 0 < raft.log._find(NOOP, max(self._scanned, base) + 1) <= raft.commit and not self._scan():
+            noop_index: cython.longlong = raft.log._find(NOOP, max(self._decisions_scanned, base) + 1)
+            if 0 < noop_index <= raft.commit and not self._scan_decisions():
                 return first
-            self._scanned = raft.commit
-        if self._sealed < raft.applicable():
-            at: cython.longlong = raft.log._find(SEAL, max(self._sealed, raft.log.base_index) + 1)
-            self._sealed = raft.applicable()
-            if 0 < at <= self._sealed:
+            self._decisions_scanned = raft.commit
+        # A new seal or grant changes `trail.limit`: a job must end where the state is compared with a seal.
+        if self._seals_scanned < raft.applicable():
+            seal_index: cython.longlong = raft.log._find(SEAL, max(self._seals_scanned, raft.log.base_index) + 1)
+            self._seals_scanned = raft.applicable()
+            if 0 < seal_index <= self._seals_scanned:
                 self._agreement.verifier.update()
-        low, high = self._replay.careful
-        if first <= high:
-            end = min(end, max(first + 1, low))
-        return min(self._trail.limit + 1, end if skips.next >= end else skips.reach(first, end))
+        # Entries that may have stopped the last run are applied singly, so that another stop names the guilty one.
+        first_suspect, last_suspect = self._replay.careful
+        if first <= last_suspect:
+            end = min(end, max(first + 1, first_suspect))
+        allowed_end: cython.longlong = self._trail.limit + 1
+        if skips.next < end:
+            end = skips.reach(first, end)
+        return min(allowed_end, end)
 
     @cython.cfunc
     def _answer(self, first: cython.longlong, entries: list[tuple[int, int, bytes]], outcomes: list[Outcome]) -> None:
-        """Take the outcomes of the entries from index `first` on: as many were applied as there are outcomes."""
-        applier, trail = self._applier, self._trail
+        """End a job of entries: deliver its outcomes, or hold them until they are sealed.
+
+        There are fewer outcomes than entries if the job ran out of time.
+        """
+        applier = self._applier
+        trail = self._trail
         self.applied = applier.applied
         if applier.is_sealed:
             trail.append(applier.checksums, applier.orders, applier.changed, applier.digest)
@@ -425,78 +502,102 @@ class Execution:
             self._take_digests()
         if applier.used_parts:
             self._agreement.verifier.check_use()
-        if applier.first_shape:  # Edited code would add to an earlier snapshot, and fail the comparison at that entry.
+        if applier.first_shape:
+            # The group's first schema needs a snapshot.  Edited code would add its own attributes to an earlier one,
+            # and then fail the comparison at that entry.
             self._compaction.want(applier.first_shape)
             applier.first_shape = 0
+
+        # The grant may have been revoked while the job ran, so it must hold at both ends.
         is_granted: cython.bint = self._was_granted and trail.is_granted
         if is_granted and self.applied < trail.limit:
             self._deliver(first, entries, outcomes, applier.checksums)
-        else:  # Hold.
+        else:
             self._held.append((first, entries, outcomes, applier.checksums))
             if not is_granted and applier.changed >= first:
                 self._agreement.verifier.doubt(first)
-            if not applier.is_sealed:
+            if not applier.is_sealed:  # A group that has no seals yet has none to wait for.
                 self._deliver_held()
             self._agreement.verifier.update()
+
         if trail.changed >= trail.alarm:
             self._agreement.sealer.notice()
         if not self._standing.may_apply and self._standing.has(Status.STOPPING):
-            self._compaction.want(self.applied)
+            self._compaction.want(self.applied)  # `freeze` came during this job, and asked for an earlier index.
         if self._has_time:
             touched = self._applier.take_touched()
             if touched and self._waits.count:
                 self._waits.touch(touched)
 
     def _take_digests(self) -> None:
-        digests, trail = self._applier.digests, self._trail
+        """Pass on the digests of the state that the job took: to the next seal, or to the vote of older groups."""
+        digests = self._applier.digests
+        trail = self._trail
+        last_index, _ = digests[-1]
         if not self._applier.is_sealed:
             self._touch()
             self._agreement.vote.add(digests)
-        elif digests[-1][0] > trail.verified:
+        elif last_index > trail.verified:
             trail.digests.update(digests)
-            trail.compared = digests[-1][0]
+            trail.compared = last_index
             self._agreement.sealer.notice()
         digests.clear()
 
     def _deliver_held(self) -> None:
+        """Deliver the held outcomes, in order, for as long as seals or a grant cover the state."""
         while self._held and self._agreement.verifier.is_proven:
             first, entries, outcomes, checksums = self._held.pop(0)
             self._deliver(first, entries, outcomes, checksums)
 
     @cython.cfunc
     def _deliver(self, first: cython.longlong, entries: list[Any], outcomes: list[Outcome], checksums: Any) -> None:
-        """Record the outcomes of a job, then answer their callers.  Raises as `Replay.take`."""
+        """Record the outcomes of a job, then answer their callers.
+
+        Raises:
+            MachineFailed: an outcome differs from the one that was recorded before a restart.
+        """
         last: cython.longlong = first + len(outcomes) - 1
         if not self._record(first, last, checksums):
             self._held.insert(0, (first, entries, outcomes, checksums))
             self._agreement.verifier.update()
             return
+        # In the usual case `_answer_all` resolves local futures by itself.  Otherwise it leaves all to `answer_one`.
         usual = not (self._states.truncated or self._proposals.truncated) and self._standing.may_write
-        self._writes.now = self._clock() if self._proposals.pending else 0
+        # One reading of the clock serves the latency measurements of the whole job.
+        self._write_meter.now = self._clock() if self._proposals.pending else 0
         self._answer_all(first, entries, outcomes, self._proposals.pending, usual, self.answer_one)
-        self._writes.now = 0
+        self._write_meter.now = 0
 
     @cython.cfunc
     def _record(self, first: cython.longlong, last: cython.longlong, checksums: Any) -> cython.bint:
-        """Returns False if the outcomes must not be shown after all."""
+        """Add a job's checksums to the record of outcomes.  Return False if they must not be shown after all."""
         trail = self._trail
         chain: cython.longlong = max(0, self._raft.log.checksum_at(last))  # A snapshot may have replaced the log.
         claim = trail.claim() if trail.verified else b""
         if self._only_records:
             self._recorded.append(first, last, chain, checksums, claim)
-        elif trail.verified and (index := self._replay.first_difference(first, checksums)):
-            self._agreement.verifier.differ(index, index, self._agreement.verifier.code)
-            return False
         else:
-            self._replay.take(first, last, chain, checksums[:0] if first <= self._applier.on_disk else checksums, claim)
+            if trail.verified:
+                # In a group with seals, a replay that differs is cured by copying a state.  In others, `take` raises.
+                differs_at = self._replay.first_difference(first, checksums)
+                if differs_at:
+                    verifier = self._agreement.verifier
+                    verifier.differ(differs_at, differs_at, verifier.code)
+                    return False
+            if first <= self._applier.on_disk:
+                checksums = checksums[:0]  # The machine had these entries on its own disk: their outcomes are unknown.
+            self._replay.take(first, last, chain, checksums, claim)
             self._only_records = self._replay.is_over() and last >= self._applier.on_disk
-        if self._recorded.is_failing and trail.verified < trail.changed >= first:  # A release would miss them.
+        if self._recorded.is_failing and trail.changed > trail.verified and trail.changed >= first:
+            # The record cannot be written.  If this code were then replaced, the group could not find out that these
+            # unsealed outcomes were shown, and might decide them anew.  So they wait for their seal.
             self._only_records = False
             self._agreement.verifier.doubt(first)
             return False
         return True
 
     def answer_one(self, index: int, kind: cython.longlong, term: int, pended: Any, code: int, value: Any) -> None:
+        """Notify all who wait for one applied entry.  `pended` is its item of `Proposals.pending`, or None."""
         if kind == CONFIGURATION:
             self._touch()
             self._membership.apply(index)
@@ -505,29 +606,38 @@ class Execution:
         if self._proposals.truncated:
             self._proposals.answer_truncated(index, term, code, value)
         if pended is not None:
-            self._proposals.answer(pended[2], pended[0], term, code, value)
+            proposed_term, _, caller = pended
+            self._proposals.answer(caller, proposed_term, term, code, value)
 
-    def _end_look(self, found: list[tuple[Any, BaseException | None]]) -> None:
-        self._writes_until = max(1, 2 * self._clock() - self._look_began)
-        self._reads.end_to_look(found, None if self._standing.may_answer else self._standing.refusal)
+    def _end_reads(self, found: list[tuple[Any, BaseException | None]]) -> None:
+        now: cython.longlong = self._clock()
+        took_us = now - self._reads_began
+        self._writes_until = max(1, now + took_us)
+        # The state may have turned out to be wrong while the job ran.
+        refusal = None if self._standing.may_answer else self._standing.refusal
+        self._reads.end_batch(found, refusal)
 
     def _end_load(self, install: SnapshotInstall, is_taken: bool = True) -> None:
-        """The state machine has taken over a snapshot of another member's, or has no use for a patch."""
+        """End a job that loaded a snapshot.  `is_taken` is False for a patch that did not fit this replica's state."""
         index = install.snapshot.index
         self._touch()
         self._installer.loaded(install)
         if not is_taken:
             return
         if index < self.applied:
-            self._replay.rewind(self.applied)
-        self.applied, self._only_records, self._held, self._writes_until = index, False, [], 0
+            self._replay.rewind(self.applied)  # A resync went back in time: reads wait until it has caught up again.
+        self.applied = index
+        self._only_records = False
+        self._held = []  # These outcomes came from the state that was replaced.
+        self._writes_until = 0
         self._replay.catch_up(self.applied)
         self._replay.record.trim(index)
         self._skips.release()
         self._compaction.failed = False
         if install.reader is not None and not self._standing.is_witness:
             self._agreement.loaded(index, install.reader.agreement)
-            self._healing.check_loaded()
+            self._resync.check_loaded()
+        # The entries that the snapshot covers are never applied here, so nothing else would wake those who wait.
         self._waits.touch_all()
         self._states.forget(index)
         self._proposals.cover(index)

@@ -1,4 +1,13 @@
-"""The state of a driver, for people and for tests."""
+"""Describes a replica: its row in `raftplug status`, its problems, and whether its group can take writes.
+
+* `status` returns the row.  Its `Problem`s are collected from the parts of the driver, and from what the node knows
+  about its connections.
+* `assess` judges the whole group from one replica's knowledge: what keeps it from acknowledging a write, and how many
+  more nodes may fail.  The health checks use it too.
+* `inspect` shows internals to the simulator and the tests.
+
+Operators need all this most when something is broken, so an error in the state machine's own reports is ignored.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +28,7 @@ from raftplug.wire.obstacle import NOT_ACKNOWLEDGING, WAITING, Codes, acknowledg
 if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
 
-_MOST_OF_MACHINE: Final = 10
+_MOST_MACHINE_PROBLEMS: Final = 10  # The state machine's own list could be endless.
 
 
 class DriverView(NamedTuple):
@@ -35,7 +44,7 @@ class DriverView(NamedTuple):
         loading: the durable snapshot that the state machine has not taken over yet.
         directories: the data directories of the members that answered in this term.
         lost: the members that lost entries which they had acknowledged in this term.
-        held: how many there are of each thing that must end, by name.
+        held: the length of each queue that must become empty in an idle group, by name; tests find leaks with it.
     """
 
     nonce: int
@@ -51,11 +60,11 @@ class DriverView(NamedTuple):
 
 
 def inspect(driver: Driver) -> DriverView:
-    """The state that no other call shows, for the simulator and the tests."""
+    """Return a copy of the internals that no other call shows."""
     return DriverView(
         nonce=driver.nonce,
         proposals=len(driver.proposals.pending),
-        queries=len(driver.reads.looking),
+        queries=len(driver.reads.running),
         transfers=driver.leadership.transfers,
         diverged=tuple(driver.divergences.known.values()),
         digests=tuple(driver.agreement.vote.latest()),
@@ -68,7 +77,7 @@ def inspect(driver: Driver) -> DriverView:
             "reads to confirm": len(driver.reads.confirming),
             "reads to apply for": len(driver.reads.waiting) + len(driver.reads.ready),
             "deferred reads": len(driver.reads.deferred),
-            "reads of the state machine": len(driver.reads.looking),
+            "reads of the state machine": len(driver.reads.running),
             "waiting queries": len(driver.waits),
             "requests that wait for a leader": len(driver.requests.held),
             "changes of members": len(driver.membership.waiting),
@@ -80,13 +89,16 @@ def inspect(driver: Driver) -> DriverView:
 
 
 def _sizes(driver: Driver) -> dict[str, int]:
-    log, sessions, snapshot = driver.raft.log, driver.applier.sessions, driver.snapshots.current
-    own = {}
+    """Return the sizes that the machine reports, and the bytes of the log, the snapshot, the sessions and the quota."""
+    log = driver.raft.log
+    sessions = driver.applier.sessions
+    snapshot = driver.snapshots.current
+    reported = {}
     with suppress(Exception):  # The method is optional, and status must work whatever it does.
         sizes = driver.applier.machine.state_sizes()
-        own = {name: size for name, size in sizes.items() if type(name) is str and type(size) is int}
+        reported = {name: size for name, size in sizes.items() if type(name) is str and type(size) is int}
     return {
-        **{name: size for name, size in own.items() if name.isidentifier() and 0 <= size < LIMIT},
+        **{name: size for name, size in reported.items() if name.isidentifier() and 0 <= size < LIMIT},
         "log": log.bytes_between(log.base_index + 1, log.last_index + 1) if len(log) else 0,
         "snapshot": snapshot.size if snapshot is not None else 0,
         "sessions": sessions.size(),
@@ -95,44 +107,69 @@ def _sizes(driver: Driver) -> dict[str, int]:
 
 
 def _problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
-    raft = driver.raft
+    """Yield the problems of the replica itself."""
     if driver.failure.problem is not None:
         yield driver.failure.problem
-    state, quota = sizes.get("state", 0), sizes["quota"]
-    if quota and quota - state <= min(driver.settings.max_transition_bytes, quota // 10):
+    yield from _quota_problems(driver, sizes)
+    with suppress(Exception):  # The method is optional, and status must work whatever it does.
+        reported = islice(driver.applier.machine.state_problems(), _MOST_MACHINE_PROBLEMS)
+        yield from [problem for problem in reported if isinstance(problem, Problem)]
+    yield from _snapshot_problems(driver)
+    yield from _apply_problems(driver)
+    yield from _agreement_problems(driver)
+    yield from _recovery_problems(driver)
+
+
+def _quota_problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
+    state = sizes.get("state", 0)
+    quota = sizes["quota"]
+    # Writes that would exceed the quota fail, so a full state stays somewhat below it.
+    margin = min(driver.settings.max_transition_bytes, quota // 10)
+    if quota and quota - state <= margin:
         yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
-    quota = quota or driver.settings.max_state_bytes  # None is logged for a machine that cannot see it.
+    # A machine that reports no size is judged by its snapshot.  No quota is logged for one that cannot enforce it.
+    quota = quota or driver.settings.max_state_bytes
     if "state" not in sizes and 0 < quota < sizes["snapshot"] - sizes["sessions"]:
         yield Problem(
             "quota_reached",
             f"the last snapshot has {sizes['snapshot']:,} bytes, more than the quota of {quota:,}; the state machine "
             "reports no size, and may grow without limit",
         )
-    with suppress(Exception):  # As in `_sizes`.
-        own = islice(driver.applier.machine.state_problems(), _MOST_OF_MACHINE)
-        yield from [each for each in own if isinstance(each, Problem)]
-    entries = driver.applied - raft.log.base_index
+
+
+def _snapshot_problems(driver: Driver) -> Iterator[Problem]:
+    entries = driver.applied - driver.raft.log.base_index
     if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
         yield Problem("no_snapshots", "the state machine makes no snapshots: the log is never compacted")
-    if (old := driver.membership.backups.problem()) is not None:
-        yield old
+    if (old_backup := driver.membership.backups.problem()) is not None:
+        yield old_backup
     if driver.compaction.failed:
         yield Problem("snapshot_failed", "the state machine failed to make a snapshot")
     if (shortage := driver.snapshots.shortage.problem(driver.clock())) is not None:
         yield shortage
+
+
+def _apply_problems(driver: Driver) -> Iterator[Problem]:
     if driver.applier.problem is not None:
         yield Problem("digest_failed", driver.applier.problem)
-    if driver.ticks is not None and (text := driver.ticks.problem()) is not None:
-        yield Problem("ticks_behind", text)
-    since, running = driver.job.since, driver.applier.running()
-    took_ms = 0 if since is None else (driver.clock() - since) // 1000
+    behind = driver.ticks.problem() if driver.ticks is not None else None
+    if behind is not None:
+        yield Problem("ticks_behind", behind)
+    busy_since = driver.job.since
+    running = driver.applier.running()
+    took_ms = 0 if busy_since is None else (driver.clock() - busy_since) // 1000
     if running is not None and took_ms >= TIMEOUTS * driver.settings.election_timeout_ms:
         yield Problem("apply_stuck", f"the state machine has been applying {entries_named(*running)} for {took_ms} ms")
-    if (text := driver.skips.problem()) is not None:
-        yield Problem("entry_held", text)
-    current = raft.configuration.members() if raft.role == LEADER else ()  # Only a leader learns of others' repair.
+    if (held := driver.skips.problem()) is not None:
+        yield Problem("entry_held", held)
+
+
+def _agreement_problems(driver: Driver) -> Iterator[Problem]:
+    raft = driver.raft
+    # Only a leader learns that another member was repaired, so a follower's report on it could be stale.
+    reported_members = raft.configuration.members() if raft.role == LEADER else ()
     for id, divergence in driver.divergences.known.items():
-        if not divergence.is_edit and (id == driver.id or id in current):
+        if not divergence.is_edit and (id == driver.id or id in reported_members):
             yield Problem("diverged", str(divergence))
         elif id == driver.id and driver.agreement.problem is None:
             yield Problem("code_differs", str(divergence))
@@ -141,11 +178,16 @@ def _problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield driver.agreement.problem
     if driver.applier.failed_migration is not None:
         yield Problem("migration_failed", driver.applier.failed_migration)
+
+
+def _recovery_problems(driver: Driver) -> Iterator[Problem]:
+    raft = driver.raft
     yield from coded("entries_lost", driver.directory_ids.problems())
     if raft.repairing:
-        last, bound = raft.log.last_index, raft.repairing
-        yield Problem("log_repair", f"repairs its damaged log: {last:,} of {bound:,} entries; no vote until then")
-    download, loading = driver.installer.download, driver.installer.loading
+        progress = f"{raft.log.last_index:,} of {raft.repairing:,} entries"
+        yield Problem("log_repair", f"repairs its damaged log: {progress}; no vote until then")
+    download = driver.installer.download
+    loading = driver.installer.loading
     if download is not None:
         pieces = f"{download.have} of {download.snapshot.count} pieces are here"
         yield Problem("snapshot_install", f"fetches the snapshot at {download.snapshot.index}: {pieces}")
@@ -154,7 +196,7 @@ def _problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
 
 
 def own_problems(driver: Driver) -> list[Problem]:
-    """The problems of a replica, without those of its node and its connections."""
+    """Return the problems of a replica, without those of its node and its connections."""
     return list(_problems(driver, _sizes(driver)))
 
 
@@ -195,8 +237,8 @@ def assess(
     if raft.role == LEADER and not raft.quiesced:  # A node is still heard after its replica has failed or was lost.
         oldest = raft.now - 2000 * driver.settings.election_timeout_ms
         missing.update(id for id, progress in raft.progress.items() if progress.contact < oldest)
-    codes = {id: set(each) for id, each in disks.items()}
-    codes.setdefault(driver.id, set()).update(each.code for each in problems)
+    codes = {id: set(disk_codes) for id, disk_codes in disks.items()}  # The codes of each node's known problems.
+    codes.setdefault(driver.id, set()).update(problem.code for problem in problems)
     overdue = set(driver.membership.acknowledgements.overdue()) - missing
     for id in overdue:
         codes.setdefault(id, set()).add(NOT_ACKNOWLEDGING)
@@ -212,12 +254,15 @@ def assess(
 
 
 def _known_voters(driver: Driver) -> Sequence[Id]:
-    """A joining replica knows only its leader, to which it forwards writes."""
+    """Return the voters.  A joining replica knows none, so its leader, to which it forwards writes, stands in."""
     raft = driver.raft
-    return raft.configuration.voters or ([] if raft.leader is None else [raft.leader])
+    if raft.configuration.voters or raft.leader is None:
+        return raft.configuration.voters
+    return [raft.leader]
 
 
 def _obstacle(driver: Driver, missing: set[Id], codes: Codes) -> Problem | None:
+    """Return the first reason why the group cannot acknowledge a write; None if it can."""
     raft = driver.raft
     if "group_failed" in codes[driver.id]:
         return Problem("group_failed", "it has failed on this node")
@@ -226,12 +271,16 @@ def _obstacle(driver: Driver, missing: set[Id], codes: Codes) -> Problem | None:
     voters = _known_voters(driver)
     leader = None if raft.leader in missing else raft.leader
     obstacle = judge(voters, leader, missing, codes)
+    # During a change of members, the outgoing voters need a quorum too.
     obstacle = obstacle or judge(raft.configuration.outgoing or voters, leader, missing, codes)
     return obstacle or _lack_of_state(driver, missing)
 
 
 def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:
-    """A leader knows that all members differ seconds before they give up their search for a state to copy."""
+    """Return a problem if this leader and all members that it hears have diverged, so that none has a state to copy.
+
+    The leader knows that seconds before the members give up their search and report it themselves.
+    """
     differing = driver.divergences.known
     if driver.raft.role != LEADER or driver.id not in differing:
         return None
@@ -241,11 +290,14 @@ def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:
 
 
 def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:
-    raft, timeout_ms = driver.raft, driver.settings.election_timeout_ms
+    """Yield the problems of this node's connections to the leader and the voters."""
+    raft = driver.raft
+    timeout_ms = driver.settings.election_timeout_ms
     if raft.leader is None:
         yield Problem("no_leader", "knows no leader")
     for peer in peers:
-        id, round_trip_ms = peer["id"], (peer["round_trip_us"] or 0) // 1000
+        id = peer["id"]
+        round_trip_ms = (peer["round_trip_us"] or 0) // 1000
         if id == raft.leader and not peer["reachable"]:  # Learners and witnesses keep a leader until the next one.
             yield Problem("no_leader", f"does not hear its leader {id}")
         if not raft.configuration.is_voter(id):
@@ -261,18 +313,26 @@ def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Probl
 
 
 def status(driver: Driver) -> dict[str, Any]:
-    """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
+    """Return this replica's row for `raftplug status`, and what a client needs to merge rows.  None means unknown."""
     raft = driver.raft
     notes = driver.versions.notes() + driver.agreement.notes()
     if driver.on_thread and not driver.job.pace.is_pinned:
         notes.append(f"a state machine call took {driver.job.pace.took_ms} ms; it runs in its own thread")
-    contact, has_failed = None, driver.failure.problem is not None
-    leader = None if has_failed and raft.role != LEADER else raft.leader
-    if raft.role != LEADER and leader is not None:
+
+    has_failed = driver.failure.problem is not None
+    role = raft.role
+    leader = raft.leader
+    if has_failed and role != LEADER:  # It ignores messages, so the rules' role and leader are stale.
+        role = FOLLOWER
+        leader = None
+    contact = None
+    if role != LEADER and leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
-    more, sizes = driver.more_status(driver.group), _sizes(driver)
+
+    more = driver.more_status(driver.group)
+    sizes = _sizes(driver)
     problems = [*_problems(driver, sizes), *coded("transport", more.get("problems", []))]
-    if not (more.get("waiting") or has_failed):
+    if not (more.get("waiting") or has_failed):  # Otherwise "no leader" would be a symptom beside its cause.
         problems += _connectivity(driver, more.get("peer_states", []))
     missing = {peer["id"] for peer in more.get("peer_states", []) if not peer["reachable"]}
     assessment = assess(driver, problems, missing.__contains__, more.pop("disks", {}), more.pop("unheard", {}))
@@ -284,7 +344,7 @@ def status(driver: Driver) -> dict[str, Any]:
         "survives": assessment.survives,
         "unacknowledging": assessment.unacknowledging,
         "id": driver.id,
-        "role": ROLE_NAMES[FOLLOWER if has_failed and raft.role != LEADER else raft.role],
+        "role": ROLE_NAMES[role],
         "leader": leader,
         "term": raft.term,
         "last": raft.log.last_index,
@@ -294,7 +354,7 @@ def status(driver: Driver) -> dict[str, Any]:
         "apply": "thread" if driver.on_thread else "loop",
         "contact_ms": contact,
         "quiesced": bool(raft.quiesced),
-        "quiet": bool(raft.quiesced),  # Its name in release 5ebeb5a.
+        "quiet": bool(raft.quiesced),  # The name that an earlier release used.
         "protocol": driver.applier.sessions.protocol.version,
         "epoch": driver.applier.sessions.protocol.epoch,
         "machine_version": driver.applier.abilities.shown_version(driver.applier.sessions.tick.version),

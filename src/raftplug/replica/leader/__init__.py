@@ -1,9 +1,10 @@
 """What a leader does besides replication.
 
-leadership.py  counts logged time, and transfers leadership
-ticks.py       logs that time
-versions.py    finds the version at which the state machines apply
+leadership.py  says whether it may take requests, keeps the logged time, and transfers leadership
+ticks.py       logs that time, for state machines that have timers
+versions.py    finds the highest version of the state machine that all members have
 upgrades.py    logs the protocol version, the limits, and the epoch after a restore
-stuck.py       steps down if it makes no progress
-quiescence.py  lets an idle group go quiet
+stuck.py       gives up leadership if its disk or its state machine hangs
+full_disk.py   gives up leadership if its disk is full
+quiescence.py  stops the heartbeats of an idle group
 """

@@ -1,4 +1,8 @@
-"""A replica whose disk is full neither leads nor campaigns, so it has to make the others elect a leader."""
+"""Makes the other members elect a leader when this node's disk is full.
+
+A replica that cannot write can neither lead nor campaign.  Its node still sends heartbeats, though, so the others would
+be slow to notice.  `NodeLoop` calls these functions to prompt them.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,26 @@ if TYPE_CHECKING:
 
 
 def hand_over(driver: Driver, now: int) -> None:
-    """Resign, and ask the voter that lacks least to campaign.  A transfer would wait for this disk."""
-    raft, oldest = driver.raft, now - 1000 * driver.settings.election_timeout_ms
-    leads = raft.role == LEADER
-    if leads and (others := heard(raft, oldest, driver.divergences.known)):
-        successor = max(others, key=lambda id: raft.progress[id].match)
-        driver.send_item(successor, TIMEOUT_NOW, driver.core.Message(TIMEOUT_NOW, raft.term).encode())
+    """Resign, and ask the voter with the longest log to campaign.  An ordinary transfer would wait for this disk."""
+    raft = driver.raft
+    was_leader = raft.role == LEADER
+    if was_leader:
+        one_timeout_ago = now - 1000 * driver.settings.election_timeout_ms
+        candidates = heard(raft, one_timeout_ago, driver.divergences.known)
+        if candidates:
+            successor = max(candidates, key=lambda id: raft.progress[id].match)
+            driver.send_item(successor, TIMEOUT_NOW, driver.core.Message(TIMEOUT_NOW, raft.term).encode())
     raft.resign()
-    if leads:
-        driver.turn(now, False)  # Tells observers and callers: this commit may be the last thing in the node's turn.
+    if was_leader:
+        # Tell hooks and callers now: the failed commit may have been the last step of the node's turn.
+        driver.turn(now, False)
 
 
 def wake_voters(driver: Driver) -> None:
-    """Quiesced voters take this node's heartbeats for their leader's.  Any message wakes them; they ignore this one."""
+    """Restart the election timers of quiesced members, which take this node's heartbeats for their leader's.
+
+    Any Raft message wakes them.  A pre-vote response of term 0 has no other effect.
+    """
     for id in driver.raft.configuration.members():
         if id != driver.id:
             driver.send_item(id, PRE_VOTE_RESPONSE, driver.core.Message(PRE_VOTE_RESPONSE, 0).encode())

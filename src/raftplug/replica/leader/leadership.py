@@ -1,4 +1,12 @@
-"""A leader's logged time, and transfers of leadership."""
+"""The state of a leader's term: whether it may take requests, what time it logs, and transfers of leadership.
+
+**Taking requests.**  Winning the election is not enough.  The cluster must have its id, and this replica's state must
+not be known to be wrong.  Proposals also need code that may execute them, and a wall clock that can be trusted.
+
+**Logged time.**  State machines and sessions have no clock, since all replicas must compute the same.  They use the
+time that the leader writes into entries.  A new leader continues from the last time in its log, by its own monotonic
+clock.  So logged time never runs backwards, and stands still while the group has no leader.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -20,19 +28,20 @@ if not cython.compiled:
 @cython.cclass
 @cython.infer_types(True)
 class Leadership:
-    """The present term of a leader.  The loop's thread calls all of it.
+    """Answers questions about this replica's term as the leader.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         applier: its sessions hold the last logged time.
         directory_ids: says whether the cluster has an id.
 
     Attributes:
         elected_us: when this replica was elected, µs.
         transfers: how often it was asked to hand over in this term.
-        moves_until: until then a successor is awaited, µs.
-        open_term: the term in which this replica takes proposals if it leads; NEVER is any.  See `Sealer`.
-        wall_us: the wall clock to log in this turn, µs since 1970, as `knows_time` has read it; None if it found none.
+        moves_until: until when a successor is expected after a transfer, µs.
+        open_term: the last term in which this replica may take proposals; NEVER allows all.  `Sealer` lowers it while
+            this replica's code may not execute new entries.
+        wall_us: the wall clock to log in this turn, µs since 1970, as `knows_time` has read it; None if it is in doubt.
     """
 
     elected_us: int = cython.declare(cython.longlong, visibility="readonly")
@@ -45,9 +54,9 @@ class Leadership:
     _directory_ids: DirectoryIds
     _standing: Standing
     _applier: Applier
-    _term: cython.longlong
-    _id_term: cython.longlong  # In which the cluster was last seen to have an id.
-    _logged_us: cython.longlong
+    _term: cython.longlong  # The term to which `elected_us` belongs.
+    _cluster_id_term: cython.longlong  # The cluster is known to have an id in this term, which saves asking again.
+    _logged_at_election_us: cython.longlong
     _logs_time: cython.bint
     _time_to_log: Callable[[], int | None]
     _wall_read_at: cython.longlong
@@ -64,8 +73,8 @@ class Leadership:
         self._standing = context.standing
         self._applier = applier
         self._term = 0
-        self._id_term = -1
-        self._logged_us = 0
+        self._cluster_id_term = -1
+        self._logged_at_election_us = 0
         self._logs_time = applier.abilities.has_time
         self._time_to_log = context.environment.wall_us
         if context.node.time_to_log is not None:
@@ -75,23 +84,29 @@ class Leadership:
         self.wall_us = None
 
     def require(self) -> None:
-        """Raises NotLeader unless this replica leads, and may acknowledge something."""
+        """Raise NotLeader unless this replica leads, and may answer requests."""
         if self._raft.role != LEADER or not self.may_acknowledge():
             raise NotLeader
 
     @cython.ccall
     def require_proposals(self) -> None:
-        """Raises NotLeader unless it takes proposals: to answer one, a leader must execute all entries before it."""
+        """Raise NotLeader unless this replica takes proposals.
+
+        That also applies to opening a session: to answer any entry, the leader must execute all entries before it.
+        """
         if not self.takes_proposals():
             raise NotLeader
 
     @cython.ccall
     def may_acknowledge(self) -> cython.bint:
-        """Whether this replica's state is right, as far as it knows, and the cluster has an id."""
-        if self._id_term != self._raft.term:
+        """Whether this replica's state is right, as far as it knows, and the cluster has an id.
+
+        Until the id is fixed, the bootstrap is not final, so nothing may be promised to a caller.
+        """
+        if self._cluster_id_term != self._raft.term:
             if self._directory_ids.awaits_cluster_id():
                 return False
-            self._id_term = self._raft.term
+            self._cluster_id_term = self._raft.term
         return self._standing.may_lead
 
     @cython.ccall
@@ -117,37 +132,40 @@ class Leadership:
         return self._raft.role == LEADER and self._standing.may_write and not self.takes_proposals()
 
     def await_successor(self) -> None:
-        """Leadership is being handed over: it moves for an election timeout more."""
+        """Expect a successor for one more election timeout.  Each turn of a transfer calls this."""
         self.moves_until = self._raft.now + self._election_us
 
     def is_moving(self) -> bool:
-        """Whether this leader hands over, or did and has no successor yet; or whether it is paused."""
+        """Whether requests should be held: this leader is paused, hands over, or did and has no successor yet."""
         raft = self._raft
         if self._is_paused():
             return True
         return raft.transferee is not None or (raft.leader is None and raft.now < self.moves_until)
 
     def deadline(self) -> int:
-        """When leadership moves no more although there is no successor: µs."""
-        return NEVER if self._directory_ids.awaits_cluster_id() or self._is_paused() else self.moves_until
+        """Return when the wait for a successor ends, µs.  A pause ends by an event, so it has no deadline."""
+        if self._directory_ids.awaits_cluster_id() or self._is_paused():
+            return NEVER
+        return self.moves_until
 
     @cython.ccall
     def logged_us(self) -> cython.longlong:
-        """Logged time, by which sessions expire: the last logged time plus the monotonic time since the election."""
+        """Return the logged time now, µs: the last time in the log, plus the monotonic time since the election."""
         raft = self._raft
         if raft.term != self._term:
-            # Also before the turn that notices the election: counted from an earlier time, all the time since then
-            # would pass at once, and end every session.
-            self._term, self.elected_us = raft.term, raft.now
-            self._logged_us = self._applier.sessions.now_us
+            # A request may arrive before the driver has noticed the election, so the clock starts here.  Counted from
+            # an earlier election, all the time since then would pass at once, and end every session.
+            self._term = raft.term
+            self.elected_us = raft.now
+            self._logged_at_election_us = self._applier.sessions.now_us
         elapsed_us = raft.now - self.elected_us
         # Entries that this replica had not applied when it was elected may carry a later time.
-        self._logged_us = max(self._logged_us, self._applier.sessions.now_us - elapsed_us)
-        return self._logged_us + elapsed_us
+        self._logged_at_election_us = max(self._logged_at_election_us, self._applier.sessions.now_us - elapsed_us)
+        return self._logged_at_election_us + elapsed_us
 
     def leave_out(self, paused_us: int) -> None:
-        """Take a time that has just passed, and in which nothing was logged, out of logged time."""
-        self._logged_us -= paused_us
+        """Exclude a pause of this process from logged time: nobody could renew a lease meanwhile."""
+        self._logged_at_election_us -= paused_us
 
     def transfer(self, target: Any) -> Any:
         """Begin to hand over to `target`; None leaves the choice to the rules.  Returns the target.

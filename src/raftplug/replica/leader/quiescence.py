@@ -2,8 +2,8 @@
 
 A quiesced group sends no heartbeats, checks no quorum and has no election timer.  Instead the *nodes* watch each other:
 with each heartbeat a node sends every other one with which it shares a group one empty item, for all groups together,
-unless heartbeats of busy groups go there anyway (`NodeLoop`).  The protocol, of which nothing decides about terms,
-votes or entries:
+unless heartbeats of busy groups go there anyway (`NodeLoop`).  The protocol never affects terms, votes or entries,
+so a fault in it can delay an election but not break Raft's safety:
 
 * A leader that was idle for a while (`Raft.is_idle`: all committed, no read, transfer or change under way) asks every
   follower that holds its whole log, with each heartbeat: QUIESCE, with its term and last index.
@@ -12,7 +12,7 @@ votes or entries:
 * Once all have agreed, before its next heartbeat, the leader quiesces.  A follower that lags, or does not answer,
   keeps it awake.  Only a member whose *node* is lost to the leader's is left out; those that agreed are a quorum.
 
-These end it:
+The group wakes on:
 
 * any message of the rules that arrives, and whatever a leader has to do: a proposal, a read, a change, a transfer;
 * a node that is lost (not heard for an election timeout), comes back, or is another process than before (its frames
@@ -48,7 +48,7 @@ _BODY = Struct("<QQ")  # term, last index
 @cython.cclass
 @cython.infer_types(True)
 class Quiescence:
-    """Whether one replica's group is quiesced.
+    """Quiesces and wakes one replica, as the leader or as a follower.  Only the loop's thread uses it.
 
     Args:
         raft: its rules.
@@ -58,6 +58,10 @@ class Quiescence:
             quiesces.
         is_lost: whether a node has not been heard for an election timeout, and its return will be noticed.
         is_distant: whether a node answers so late that waking the group would cost an election; it is not asked.
+
+    Attributes:
+        ask_from: the leader asks its followers at the first heartbeat after this time, µs.
+        agreed: the followers that have agreed, and when; None if none has.
     """
 
     ask_from: int = cython.declare(cython.longlong, visibility="readonly")
@@ -90,32 +94,43 @@ class Quiescence:
         self._heartbeat_us = 1000 * settings.heartbeat_ms
         self._idle_us = 1000 * settings.quiesce_after_ms
         self.ask_from = -self._heartbeat_us
-        self.agreed = None  # The members that agreed, and when.
+        self.agreed = None
         self._asked = None  # The leader that asked in this turn, and its message.
 
     @cython.ccall
     def turn(self, now: cython.longlong) -> None:
-        """After each turn of the rules, and what they send: agree, or ask if idle for long enough; microseconds."""
+        """As a follower, answer a request to quiesce; as a leader that was idle for long enough, send one.
+
+        Call it after the turn's Raft messages were sent.  `now` is in µs.
+        """
         raft = self._raft
         if self._asked is not None:
-            (source, body), self._asked = self._asked, None
-            if raft.role == FOLLOWER and raft.leader == source and self._is_so(body):
+            source, body = self._asked
+            self._asked = None
+            if raft.role == FOLLOWER and raft.leader == source and self._is_idle_at(body):
                 raft.quiesce()
                 self._send(source, QUIESCE_RESPONSE, body)
         if raft.role != LEADER or raft.quiesced or self._heard_at is None:
             return
         if not raft.is_idle():
             self.postpone(now)
-        elif now >= (self.ask_from // self._heartbeat_us + 1) * self._heartbeat_us:
-            self.ask_from = now
-            last = raft.log.last_index
-            body = _BODY.pack(raft.term, last)
-            # A leader that hears no answers must not keep its followers quiesced: they would elect another too late.
-            recent = now - 2000 * self._settings.heartbeat_ms
-            for peer, progress in raft.progress.items():
-                if progress.match == last and progress.contact >= recent and not self._is_distant(peer):
-                    self._send(peer, QUIESCE, body)
-            self._consider(now)
+            return
+        next_heartbeat: cython.longlong = (self.ask_from // self._heartbeat_us + 1) * self._heartbeat_us
+        if now >= next_heartbeat:
+            self._ask_followers(now)
+            self._quiesce_if_agreed(now)
+
+    def _ask_followers(self, now: int) -> None:
+        """Send QUIESCE to each follower that has the whole log."""
+        raft = self._raft
+        self.ask_from = now
+        last = raft.log.last_index
+        body = _BODY.pack(raft.term, last)
+        # A leader that hears no answers must not keep its followers quiesced: they would elect another too late.
+        recent = now - 2000 * self._settings.heartbeat_ms
+        for peer, progress in raft.progress.items():
+            if progress.match == last and progress.contact >= recent and not self._is_distant(peer):
+                self._send(peer, QUIESCE, body)
 
     def receive(self, source: Id, kind: int, body: bytes) -> None:
         """Take a QUIESCE or a QUIESCE_RESPONSE.
@@ -129,28 +144,31 @@ class Quiescence:
         if self._heard_at is None:
             return
         if kind == QUIESCE:
-            self._asked = source, body  # The answer follows those of the messages before: a later one would wake.
-        elif raft.role == LEADER and source in raft.progress and self._is_so(body):
+            # `turn` answers, after the replies to earlier Raft messages.  Arriving later, those would wake the leader.
+            self._asked = source, body
+        elif raft.role == LEADER and source in raft.progress and self._is_idle_at(body):
             raft.progress[source].contact = raft.now
             # An answer from before the group woke would make it quiesce too early, and wake, again and again.
             if not raft.quiesced and raft.now >= self.ask_from:
                 self.agreed = self.agreed or {}
                 self.agreed[source] = raft.now
-                self._consider(raft.now)
+                self._quiesce_if_agreed(raft.now)
 
     @cython.ccall
     def postpone(self, now: cython.longlong) -> None:
-        """The leader is not idle."""
-        self.ask_from, self.agreed = now + self._idle_us, None
+        """Begin the idle period anew, because the leader has work."""
+        self.ask_from = now + self._idle_us
+        self.agreed = None
 
-    def _is_so(self, body: bytes) -> bool:
-        """Whether the sender has the same term and last index, and nothing is under way here."""
+    def _is_idle_at(self, body: bytes) -> bool:
+        """Whether this replica is idle, at the term and last index that a message names."""
         raft = self._raft
         return _BODY.unpack(body) == (raft.term, raft.log.last_index) and bool(raft.is_idle())
 
-    def _consider(self, now: int) -> None:
+    def _quiesce_if_agreed(self, now: int) -> None:
         """Quiesce once every member whose node is heard has agreed."""
-        raft, oldest = self._raft, now - 1000 * self._settings.election_timeout_ms
+        raft = self._raft
+        oldest = now - 1000 * self._settings.election_timeout_ms
         agreed = {peer for peer, at in (self.agreed or {}).items() if at > oldest}
         awaited = [peer for peer in raft.progress if peer not in agreed and not self._is_lost(peer)]
         if not awaited and raft.configuration.has_quorum(agreed | {raft.id}):
@@ -158,25 +176,32 @@ class Quiescence:
             raft.quiesce()
 
     @cython.ccall
-    def look(self) -> None:
-        """Before anything happens to a quiesced group, count its members as heard when their nodes were."""
+    def refresh_contacts(self) -> None:
+        """Count the members of a quiesced group as heard when their nodes were.  Call it first in a turn.
+
+        They have sent nothing while the group was quiesced, so a leader that wakes would otherwise take them for lost.
+        """
         if self._raft.quiesced and self._heard_at is not None:
             self.ask_from = self._raft.now + self._idle_us
             for peer, progress in self._raft.progress.items():
                 progress.contact = max(progress.contact, self._heard_at(peer))
 
     def contact(self) -> int:
-        """When the leader was last heard, microseconds; of a quiesced group its node."""
+        """Return when the leader was last heard, µs; in a quiesced group, when its node was."""
         raft = self._raft
-        return int(self._heard_at(raft.leader) if raft.quiesced and self._heard_at is not None else raft.contact)
+        if raft.quiesced and self._heard_at is not None:
+            return int(self._heard_at(raft.leader))
+        return int(raft.contact)
 
     def concerns(self, node: Id) -> bool:
         """Whether the group is quiesced, or about to be, and the loss or return of `node` must wake it."""
         raft = self._raft
-        about = raft.quiesced or self._asked is not None or self.agreed is not None
-        return bool(about) and (raft.leader == node or node in raft.progress)
+        is_quiescing = raft.quiesced or self._asked is not None or self.agreed is not None
+        return bool(is_quiescing) and (raft.leader == node or node in raft.progress)
 
     def unquiesce(self) -> None:
-        """A node that concerns this group was lost, has returned, or is another process than before."""
-        self._asked = self.agreed = None  # The messages of its earlier process do not count.
+        """Wake the group, because one of its nodes was lost, has returned, or has restarted."""
+        # What the node's earlier process asked or agreed to no longer counts.
+        self._asked = None
+        self.agreed = None
         self._raft.unquiesce(True)

@@ -1,7 +1,8 @@
-"""A leader that makes no progress lets another one lead: its disk hangs, or its state machine does not come back.
+"""Makes a leader give up leadership if its disk hangs, or a call of its state machine does not return.
 
-A slow disk or machine costs no election, so the timeout is long.  Every replica may be stuck (on a transition without
-an end): then a transfer does not help, so the timeout doubles each time.
+Raft alone would not replace such a leader, because it still sends heartbeats.  The timeout is long, so that a disk or
+machine that is merely slow causes no election.  An endless transition blocks every replica, and then a transfer does
+not help: so the timeout for the machine doubles with each transfer.
 """
 
 from collections.abc import Iterable
@@ -29,6 +30,10 @@ class Stuck:
     Args:
         raft: its rules.
         settings: the election timeout.
+
+    Attributes:
+        stable: the last durable index while a write is under way; otherwise -1.
+        stable_us: since when `stable` has had this value, µs.
     """
 
     stable: int = cython.declare(cython.longlong, visibility="readonly")
@@ -36,22 +41,24 @@ class Stuck:
     _raft: Raft
     _election_us: cython.longlong
     _patience_us: cython.longlong
-    _machine_us: cython.longlong
-    _tried: cython.longlong
+    _machine_patience_us: cython.longlong
+    _transfers: cython.longlong
 
     def __init__(self, raft: Raft, settings: Settings) -> None:
         self._raft = raft
         self._election_us = 1000 * settings.election_timeout_ms
-        self._patience_us = self._machine_us = TIMEOUTS * self._election_us
-        self.stable = -1  # The last durable index while a write is under way, else -1 …
-        self.stable_us = 0  # … and since when, µs.
-        self._tried = 0  # How often leadership was handed over.
+        self._patience_us = TIMEOUTS * self._election_us
+        self._machine_patience_us = self._patience_us
+        self.stable = -1
+        self.stable_us = 0
+        self._transfers = 0
 
     @cython.ccall
     def begin_write(self, now: cython.longlong) -> None:
-        """Measure from `now`, µs, how long the write that is under way takes; again after each progress."""
+        """Start timing the write that is under way at `now`, µs, unless it is being timed already."""
         if self.stable != self._raft.stable:
-            self.stable, self.stable_us = self._raft.stable, now
+            self.stable = self._raft.stable
+            self.stable_us = now
 
     @cython.ccall
     def turn(self, now: cython.longlong, working_since: int | None, unfit: Iterable[Id]) -> str | None:
@@ -66,31 +73,33 @@ class Stuck:
         """
         raft = self._raft
         if raft.stable == raft.log.last_index or raft.role != LEADER:
-            self.stable = -1  # No write is under way, perhaps for long: a quiesced group has no turns.
+            # Stop timing.  A quiesced group has no turns, and its idle time must not count for its next write.
+            self.stable = -1
         else:
             self.begin_write(now)
         if working_since is None:
-            self._machine_us = self._patience_us
+            self._machine_patience_us = self._patience_us
         if raft.role != LEADER or raft.transferee is not None:
             return None
-        disk = self.stable >= 0 and now - self.stable_us >= self._patience_us
-        machine = working_since is not None and now - working_since >= self._machine_us
-        if not (disk or machine):
+        disk_is_stuck = self.stable >= 0 and now - self.stable_us >= self._patience_us
+        machine_is_stuck = working_since is not None and now - working_since >= self._machine_patience_us
+        if not (disk_is_stuck or machine_is_stuck):
             return None
         others = heard(raft, now - self._election_us, unfit)
         if not others:
-            return None
-        if disk:  # To be asked to campaign, another one would need what this disk does not take.
+            return None  # A stuck leader is no worse than none.
+        if disk_is_stuck:  # A transfer would wait for this disk.
             raft.resign()
             return "disk"
-        self._machine_us = 2 * (now - (working_since or 0))
-        self._tried += 1
-        raft.transfer(others[self._tried % len(others)])
+        self._machine_patience_us = 2 * (now - (working_since or 0))
+        self._transfers += 1
+        raft.transfer(others[self._transfers % len(others)])  # In rotation, in case one of them cannot take over.
         return "state machine"
 
 
 def heard(raft: Raft, oldest: int, unfit: Iterable[Id]) -> list[Id]:
-    """The other voters that may lead and have answered this leader since then, microseconds."""
-    configuration, unfit = raft.configuration, set(unfit)
-    others = [id for id in configuration.voters if configuration.may_lead(id) and id != raft.id and id not in unfit]
+    """Return this leader's possible successors: the voters that may lead, and have answered after `oldest`, µs."""
+    configuration = raft.configuration
+    excluded = {raft.id, *unfit}
+    others = [id for id in configuration.voters if configuration.may_lead(id) and id not in excluded]
     return [id for id in others if raft.progress[id].contact > oldest]

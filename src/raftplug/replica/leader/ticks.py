@@ -1,12 +1,20 @@
-"""A leader's TICK entries, from which a state machine with `apply_at` takes its time.
+"""A leader's TICK entries, which give a state machine its time.
 
-A leader appends one after its no-op, one before the first proposal of a turn if logged time has passed by a
-`Settings.tick_ms`, and one when something expires in the state, by that time or the wall clock.
-While a deadline in logged time is pending it also logs its time now and then, since the next leader goes on from the
-last logged time.  An idle group without deadlines has none.  Nor has a leader while its wall clock is in doubt: see
+A state machine must not read a clock, or the replicas would compute different states.  So the leader logs the time, and
+every replica takes it from the same entry.  A tick has *logged time* (monotonic: see `leadership.py`), the wall clock,
+a random seed, and the version of the state machine.  The leader appends one:
+
+* at the start of its term, and when all members have a higher version of the machine;
+* before proposals, if the last tick is older than `Settings.tick_ms`;
+* when a *deadline* of the state (in logged time) or an *alarm* (by the wall clock) is reached;
+* now and then while a deadline is pending.  The next leader continues from the last logged time, so without these
+  ticks, frequent elections could keep a deadline from ever passing.
+
+An idle group without deadlines has no ticks.  Nor has a leader whose wall clock is in doubt: see
 `raftplug.node.peers.timekeeper`.
 
-Once in a term, a tick carries the shape of a `Replicated` class if the state lacks it; so does each that upgrades.
+A tick also carries the *schema* of a `Replicated` class (its attributes and their defaults) if the state lacks it or
+the version rises.  So all replicas gain a new attribute at the same index.
 """
 
 from random import Random
@@ -26,28 +34,31 @@ if not cython.compiled:
     from raftplug.replica.leader.upgrades import Upgrades
     from raftplug.replica.leader.versions import Versions
 
-_BEHIND: Final = 1_000
-"""After so many ticks in a row that leave something overdue the next ones follow more slowly, and `status` says it."""
-_PAUSE_US: Final = 100_000  # Between two ticks then.
-_SOONEST_US: Final = 250_000
-_USUAL_US: Final = 1_000_000
-_SHARE: Final = 8
-"""While a deadline is pending, ticks are apart by an eighth of the time that this leader has led, but at least by
-`_SOONEST_US`; and at most by `_USUAL_US`, or an eighth of the time that is left.  A change of the leader loses that."""
+_MOST_OVERDUE_TICKS: Final = 1_000
+"""After so many ticks in a row that leave a deadline overdue, ticks slow down, and `status` reports a problem.
+
+Otherwise a machine that never clears a deadline would flood the log.
+"""
+_OVERDUE_PAUSE_US: Final = 100_000  # Between two ticks then.
+
+# These three space the ticks that only save the time: see `Ticks._due`.
+_SHORTEST_SAVE_US: Final = 250_000
+_USUAL_SAVE_US: Final = 1_000_000
+_SAVE_DIVISOR: Final = 8
 
 
 @cython.final
 @cython.cclass
 @cython.infer_types(True)
 class Ticks:
-    """Appends TICK entries.  The loop's thread calls all of it.
+    """Decides when a TICK entry is due, and appends it.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        applier: the state machine.
-        leadership: knows logged time.
-        versions: of the members' state machines.
-        upgrades: logs the epoch and the limits, which come before the first tick.
+        context: what the parts of a replica share.
+        applier: knows the next deadline and alarm of the state machine.
+        leadership: knows the logged time and the wall clock.
+        versions: knows the versions of the members' state machines.
+        upgrades: logs the epoch and the limits, which must precede the first tick.
     """
 
     _raft: Raft
@@ -58,15 +69,16 @@ class Ticks:
     _leadership: Leadership
     _versions: Versions
     _upgrades: Upgrades
+    _limits_term: cython.longlong  # The last term in which this leader logged its limits.
+    _schema_term: cython.longlong  # The last term in which it logged a schema,
+    _schema: bytes | None  # and that schema.
+    _overdue_ticks: cython.longlong  # How many ticks in a row have left a deadline overdue.
+    # The last tick that this replica appended.
     _term: cython.longlong
-    _limits_term: cython.longlong
-    _shape_term: cython.longlong
-    _shape: bytes | None  # The one that was logged in that term.
     _index: cython.longlong
     _time_us: cython.longlong
-    _led_us: cython.longlong
+    _led_us: cython.longlong  # How long after the election it was appended.
     _version: cython.longlong
-    _behind: cython.longlong
 
     def __init__(
         self, context: Context, applier: Applier, leadership: Leadership, versions: Versions, upgrades: Upgrades
@@ -79,44 +91,49 @@ class Ticks:
         self._leadership = leadership
         self._versions = versions
         self._upgrades = upgrades
-        self._limits_term = self._shape_term = 0
-        self._shape = None
-        self._term = 0  # In which the last one was appended …
-        self._index = 0  # … and where,
-        self._time_us = 0  # … with this time,
-        self._led_us = 0  # … so long after the election,
-        self._version = 0  # … at this version,
-        self._behind = 0  # … after so many in a row that left something overdue.
+        self._limits_term = 0
+        self._schema_term = 0
+        self._schema = None
+        self._overdue_ticks = 0
+        self._term = 0
+        self._index = 0
+        self._time_us = 0
+        self._led_us = 0
+        self._version = 0
 
     @cython.ccall
     def begin_proposals(self) -> None:
-        """Proposals follow: they need the present time."""
+        """Append a tick unless the last one is recent, so that the proposals that follow see the present time."""
         is_due = self._raft.term != self._term or self._leadership.logged_us() - self._time_us >= self._every_us
-        if (is_due or self._owes_shape()) and self._leadership.knows_time():
+        if (is_due or self._owes_schema()) and self._leadership.knows_time():
             self._append()
 
     @cython.cfunc
-    def _owes_shape(self) -> cython.bint:
+    def _owes_schema(self) -> cython.bint:
+        """Whether the state lacks this code's schema, and this leader has not logged it yet."""
         if not (self._applier.lacks_shape and self._applier.is_sealed):
             return False
-        # The shape of one code changes within a term if the protocol rises.
-        return self._shape_term != self._raft.term or self._shape != self._applier.shape
+        # The term alone does not tell: the schema of one code changes if the protocol version rises.
+        return self._schema_term != self._raft.term or self._schema != self._applier.shape
 
     @cython.ccall
     def turn(self) -> None:
-        """Append a tick if this leader has none yet, or something expires."""
+        """Append a tick if one is due."""
         if self.deadline() <= self._raft.now:
             _, due = self._applier.deadline
-            self._behind = self._behind + 1 if due <= self._time_us else 0
+            if due <= self._time_us:  # The last tick should have cleared it.
+                self._overdue_ticks += 1
+            else:
+                self._overdue_ticks = 0
             self._append()
 
     @cython.ccall
     def deadline(self) -> cython.longlong:
-        """When the next tick is due if there is no proposal: µs of the clock."""
+        """Return when the next tick is due if there is no proposal, in µs of the monotonic clock."""
         return self._due(True)
 
     def required_at(self) -> int:
-        """As `deadline`, without the ticks that only save the time for the next leader."""
+        """Return when the next tick is needed, ignoring those that only save the time for the next leader."""
         return self._due(False)
 
     @cython.cfunc
@@ -126,25 +143,31 @@ class Ticks:
             return NEVER
         if not self._leadership.knows_time():
             return NEVER  # The node visits this group again when it may know.
-        if raft.term != self._term or self._versions.agreed() > self._version or self._owes_shape():
+        if raft.term != self._term or self._versions.agreed() > self._version or self._owes_schema():
             return 0
-        seen, due = self._applier.deadline
-        if seen < self._index:
-            return NEVER  # The state machine has not seen the last one yet.
+        as_of_index, due = self._applier.deadline
+        if as_of_index < self._index:
+            return NEVER  # The last tick is not applied yet, and may clear this deadline.
         alarm: cython.longlong = NEVER if self._applier.alarm == NEVER else self._alarm()
         if due == NEVER:
             return alarm
-        if self._behind >= _BEHIND:
-            due = max(due, self._time_us + _PAUSE_US)
+        if self._overdue_ticks >= _MOST_OVERDUE_TICKS:
+            due = max(due, self._time_us + _OVERDUE_PAUSE_US)
         if saves_time:
-            pause_us = min(max(_SOONEST_US, self._led_us // _SHARE), max(_USUAL_US, (due - self._time_us) // _SHARE))
+            # A change of the leader loses the time since the last tick.  That should be a small share both of this
+            # leader's term so far, and of the time that the deadline has left.
+            by_term_us = max(_SHORTEST_SAVE_US, self._led_us // _SAVE_DIVISOR)
+            by_deadline_us = max(_USUAL_SAVE_US, (due - self._time_us) // _SAVE_DIVISOR)
+            pause_us = min(by_term_us, by_deadline_us)
             due = min(due, self._time_us + pause_us)
-        return min(alarm, max(0, raft.now + due - self._leadership.logged_us()))
+        left_us = due - self._leadership.logged_us()
+        return min(alarm, max(0, raft.now + left_us))
 
     @cython.cfunc
     def _alarm(self) -> cython.longlong:
-        """When the wall clock, which counts whole ms, reaches the machine's alarm unless it is set meanwhile."""
-        left_us = (self._applier.alarm + 999) // 1000 * 1000 - self._leadership.wall_us
+        """Return when the wall clock reaches the machine's alarm, in µs of the monotonic clock."""
+        alarm_us = (self._applier.alarm + 999) // 1000 * 1000  # Rounded up, since the wall clock counts whole ms.
+        left_us = alarm_us - self._leadership.wall_us
         return self._raft.now + left_us if left_us > 0 else 0
 
     def has_alarm(self) -> bool:
@@ -152,25 +175,35 @@ class Ticks:
         return self._applier.alarm != NEVER
 
     def problem(self) -> str | None:
-        """The state machine's fault, for `status`."""
-        if self._behind < _BEHIND or self._applier.deadline[1] > self._time_us:
+        """Return a text for `status` if the state machine keeps leaving deadlines overdue."""
+        _, due = self._applier.deadline
+        if self._overdue_ticks < _MOST_OVERDUE_TICKS or due > self._time_us:
             return None
-        return f"the state machine is behind: {self._behind} calls of tick have left overdue deadlines"
+        return f"the state machine is behind: {self._overdue_ticks} calls of tick have left overdue deadlines"
 
     def _append(self) -> None:
+        """Append a tick, after the epoch and the limits if this term has not logged them yet."""
+        raft = self._raft
+        applier = self._applier
         self._upgrades.begin_epoch()
-        raft, time_us = self._raft, self._leadership.logged_us()
+        time_us = self._leadership.logged_us()
         if self._limits_term != raft.term and self._upgrades.log_limits():
             self._limits_term = raft.term
         self._led_us = raft.now - self._leadership.elected_us
-        applier, logged = self._applier, self._version if self._term == raft.term else 0
-        self._version = max(self._versions.agreed(), applier.sessions.tick.version)
+
+        # A tick of an earlier term may have been truncated, so its version does not count.
+        logged_version = self._version if self._term == raft.term else 0
+        applied_version = applier.sessions.tick.version
+        self._version = max(self._versions.agreed(), applied_version)
+        is_upgrade = self._version > max(logged_version, applied_version)
+
         tick = Tick(time_us, self._leadership.wall_us, self._generator.randbytes(8), self._version)
-        is_upgrade = self._version > max(logged, applier.sessions.tick.version)
-        has_shapes = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
-        if applier.shape is not None and has_shapes and (is_upgrade or self._owes_shape()):
-            self._index, self._shape_term = raft.propose(TICK, tick.with_shape(applier.code, applier.shape)), raft.term
-            self._shape = applier.shape
+        logs_schemas = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
+        if applier.shape is not None and logs_schemas and (is_upgrade or self._owes_schema()):
+            self._index = raft.propose(TICK, tick.with_shape(applier.code, applier.shape))
+            self._schema_term = raft.term
+            self._schema = applier.shape
         else:
             self._index = raft.propose(TICK, tick.encode())
-        self._term, self._time_us = raft.term, time_us
+        self._term = raft.term
+        self._time_us = time_us

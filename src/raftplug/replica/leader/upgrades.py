@@ -1,4 +1,14 @@
-"""A leader's entries that raise the protocol version, set limits, or begin an epoch: see `raftplug._base.protocol`."""
+"""Raises a group's protocol version during a rolling upgrade of raftplug, and logs its limits and its epoch.
+
+A new release may add kinds of entries, which an older member would misread.  So a group keeps its *protocol version*
+(see `raftplug._base.protocol`) until a feature needs a higher one and all members support it.  The leader then logs a
+*fence*: an entry that older releases refuse, so that they stop there instead of diverging.
+
+A member that does not answer may run an older release, so the leader waits for it; `_awaited` says for how long.
+
+Two other values must be equal on all replicas, and are therefore logged: the limits on the state's size, and the
+*epoch*, an offset that keeps fencing tokens increasing after a backup is restored.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +26,10 @@ _PATIENCE: Final = 60
 
 
 class Upgrades:
-    """Logs a protocol version when it is first needed, and the epoch after a restore.  The loop's thread calls it.
+    """Appends the entries that change a group's `Protocol` and limits.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         applier: its sessions hold the group's `Protocol`.
     """
 
@@ -29,14 +39,15 @@ class Upgrades:
         self._wall_us = context.environment.wall_us
         self._applier = applier
         self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
-        self._epoch_term = 0
-        self._asked_at, self._election_us = NEVER, 1000 * context.settings.election_timeout_ms
+        self._epoch_term = 0  # The last term in which it appended an epoch.
+        self._asked_at = NEVER  # When it first waited for the members' versions.
+        self._election_us = 1000 * context.settings.election_timeout_ms
         self._needs_seals = bool(context.settings.strict_outcomes or applier.abilities.is_keyed)
         self._has_state = False
         self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
 
     def reach(self, version: int) -> bool:
-        """Whether this leader may append an entry of that protocol version; logs the version if all members have it.
+        """Raise the group to a protocol version if possible.  Return whether the next entry may rely on it.
 
         Raises:
             NotLeader: nothing was appended.
@@ -46,7 +57,8 @@ class Upgrades:
             return True
         if not self.is_known(version):
             return False
-        raft.propose(CONFIGURATION, next(fence for fence, begun in FENCES.items() if begun == version))
+        fence = next(payload for payload, begun in FENCES.items() if begun == version)
+        raft.propose(CONFIGURATION, fence)  # An older release would silently skip an entry of a new kind.
         self._logged = raft.term, version
         return True
 
@@ -54,23 +66,36 @@ class Upgrades:
         """Whether the group has that protocol version, or all of its members support it."""
         if self._applier.sessions.protocol.version >= version:
             return True
-        return all(map(self._protocol_of, self._awaited(version))) and not self.is_missing(version)
+        all_have_answered = all(self._protocol_of(member) for member in self._awaited(version))
+        return all_have_answered and not self.is_missing(version)
 
     def _awaited(self, version: int) -> Iterable[Id]:
-        """The members that must have answered: at first all, then those that may have a state of an earlier release."""
-        raft, members = self._raft, self._raft.configuration.members()
+        """Return the members whose protocol version must be known before the group's rises.
+
+        At first these are all.  Later, only those that may hold a state of an earlier release, since the fence would
+        lock them out.  A member that never started must not hold the group back for ever.
+        """
+        raft = self._raft
+        members = raft.configuration.members()
         self._asked_at = min(self._asked_at, raft.now)
-        patience = 1 if version <= HAS_SEALS and self.waits_for_seals() else _PATIENCE
+        patience = _PATIENCE
+        if version <= HAS_SEALS and self.waits_for_seals():
+            patience = 1  # The group serves nobody meanwhile.
         if raft.now - self._asked_at < patience * self._election_us:
             return members
         if not self._may_predate(version):
             return ()
-        have_run = raft.configuration.directory_ids
-        return have_run.keys() & members if raft.id in have_run else members
+        have_run = raft.configuration.directory_ids  # A member's data directory is logged once it has answered.
+        if raft.id not in have_run:
+            return members  # Not even the leader's is, so the list proves nothing.
+        return have_run.keys() & members
 
     def _may_predate(self, version: int) -> bool:
-        """Whether a release without that version may have made the state.  None without seals runs keyed objects."""
-        return self.has_state() and not (self._applier.abilities.is_keyed and version <= HAS_SEALS)
+        """Whether a release without that protocol version may have made the group's state."""
+        if not self.has_state():
+            return False
+        # Every release that runs keyed objects has seals.
+        return not (self._applier.abilities.is_keyed and version <= HAS_SEALS)
 
     def has_state(self) -> bool:
         """Whether this leader's log has had a transition, or begins with a snapshot."""
@@ -85,18 +110,22 @@ class Upgrades:
 
     def is_missing(self, version: int) -> bool:
         """Whether this node, or a member that has answered, does not support that protocol version."""
-        others = filter(None, map(self._protocol_of, self._raft.configuration.members()))
-        return min([self._protocol_of(self._raft.id), *others]) < version
+        reported = [self._protocol_of(member) for member in self._raft.configuration.members()]
+        known = [supported for supported in reported if supported]
+        return min([self._protocol_of(self._raft.id), *known]) < version
 
     def reach_rules(self) -> bool:
-        """Whether the machine follows its present rules in this leader's next entry; logs their version if it can."""
+        """Raise the group to the latest rules for `Replicated` classes that all members have.
+
+        Returns: whether the next entry follows this release's rules; always true for other state machines.
+        """
         if not self._applier.abilities.tracks:
             return True
         version = self.common_rules()
         return version > 0 and self.reach(version) and version == CLASS_RULES[-1]
 
     def common_rules(self) -> int:
-        """The latest version with new rules for classes that no member is known to lack; 0 if there is none."""
+        """Return the latest protocol version with new rules for classes that no member is known to lack, or 0."""
         return max((version for version in CLASS_RULES if not self.is_missing(version)), default=0)
 
     def log_limits(self) -> bool:

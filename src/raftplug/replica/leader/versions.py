@@ -1,8 +1,10 @@
-"""The version at which a group applies: the lowest that the state machines of all members have.
+"""Finds the version at which a group applies entries: the lowest that the state machines of all members have.
 
-The leader asks the members for theirs, once a second while its own is above the group's.  Once all have a higher one,
-its next TICK entry says so, and every replica applies what follows at that version.  It never goes back: a member with
-an older state machine stops there, and says which version it needs.
+A state machine declares a `version`, and may behave differently at a higher one.  Nodes are upgraded one at a time, yet
+all replicas must change their behaviour at the same entry.  So the leader asks the members for their versions, once a
+second while its own is above the group's.  When all have a higher one, its next TICK entry says so.
+
+The group's version never goes back: a member with an older state machine stops there, and says which version it needs.
 """
 
 from struct import Struct
@@ -28,10 +30,10 @@ _EVERY_US: Final = 1_000_000
 @cython.cclass
 @cython.infer_types(True)
 class Versions:
-    """Asks the members for the versions of their state machines, and answers.  The loop's thread calls all of it.
+    """Asks the members for the versions of their state machines, and answers.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         applier: the state machine.
         upgrades: knows the members' protocol versions.
 
@@ -44,9 +46,9 @@ class Versions:
     _send: Send
     _upgrades: Upgrades
     _applier: Applier
-    _own: cython.longlong
-    _known: dict[Id, int]
-    _term: cython.longlong
+    _own_version: cython.longlong
+    _member_versions: dict[Id, int]
+    _term: cython.longlong  # In which `_member_versions` was collected.  Older answers may be out of date.
     _ask_at: cython.longlong
 
     def __init__(self, context: Context, applier: Applier, upgrades: Upgrades) -> None:
@@ -54,79 +56,83 @@ class Versions:
         self._send = context.send
         self._upgrades = upgrades
         self._applier = applier
-        self._own = applier.abilities.version
+        self._own_version = applier.abilities.version
         self.is_held = False
-        self._known = {}
+        self._member_versions = {}
         self._term = 0
         self._ask_at = 0
 
     @cython.ccall
     def agreed(self) -> cython.longlong:
-        """The highest version that every member has, as far as they have answered in this term."""
+        """Return the highest version that every member has confirmed in this term; 0 if the version must not rise."""
         if self.is_held or self._applier.failed_migration is not None:
             return 0
-        if self._own <= self._applier.sessions.tick.version:
-            return self._own
+        if self._own_version <= self._applier.sessions.tick.version:
+            return self._own_version
         if self._applier.abilities.tracks and self._awaits_rules():
-            return 0  # A migration before them would follow the earlier ones.
-        known = self._known if self._term == self._raft.term else {}
-        return min([self._own] + [known.get(member, 0) for member in self._others()])
+            return 0  # The migration to the new version should run under the new rules.
+        known = self._member_versions if self._term == self._raft.term else {}
+        return min([self._own_version] + [known.get(member, 0) for member in self._others()])
 
     def _awaits_rules(self) -> bool:
-        """Whether the group is about to get seals, or later rules for classes."""
+        """Whether the group is about to get seals, or a protocol version with new rules for `Replicated` classes."""
         if not self._applier.is_sealed:
             return not self._upgrades.is_missing(HAS_SEALS)
         return self._applier.sessions.protocol.version < self._upgrades.common_rules()
 
     def notes(self) -> list[str]:
-        """The members that keep the group at an older version, for the leader's `status`."""
+        """Return a line for the leader's `status` about each member that keeps the group at an older version."""
         if self.deadline() == NEVER or self._term != self._raft.term:
             return []
-        older = [member for member in self._others() if 0 < self._known.get(member, 0) < self._own]
         shown = self._applier.abilities.shown_version
-        own = shown(self._own)
-        return [f"{each} has state machine version {shown(self._known[each])}, this node {own}" for each in older]
+        notes = []
+        for member in self._others():
+            version = self._member_versions.get(member, 0)
+            if 0 < version < self._own_version:
+                own = shown(self._own_version)
+                notes.append(f"{member} has state machine version {shown(version)}, this node {own}")
+        return notes
 
     def offer(self, leader: Id | None) -> None:
         """Tell a new leader this member's version, if that is above the group's: it may have asked too early."""
-        if leader is not None and leader != self._raft.id and self._own > self._applier.sessions.tick.version:
-            self.receive(leader, b"")
+        if leader is not None and leader != self._raft.id and self._own_version > self._applier.sessions.tick.version:
+            self.receive(leader, b"")  # As if it had asked.
 
     @cython.ccall
     def turn(self) -> None:
-        """Ask, if it is due."""
+        """Ask the members that are not known to have this leader's version, if that is due."""
         raft = self._raft
         if raft.now < self.deadline():
             return
         if self._term != raft.term:
-            self._term, self._known = raft.term, {}
+            self._term = raft.term
+            self._member_versions = {}
         self._ask_at = raft.now + _EVERY_US
         for member in self._others():
-            if self._known.get(member, 0) < self._own:
+            if self._member_versions.get(member, 0) < self._own_version:
                 self._send(member, MACHINE_VERSION, b"")
 
     @cython.ccall
     def deadline(self) -> cython.longlong:
-        """When the members are asked next: µs."""
-        if self._raft.role != LEADER or self._own <= self._applier.sessions.tick.version:
+        """Return when the members are asked next, µs."""
+        if self._raft.role != LEADER or self._own_version <= self._applier.sessions.tick.version:
             return NEVER
         return self._ask_at if self._term == self._raft.term else 0
 
     def receive(self, source: Id, body: bytes) -> None:
-        """Take the question of a leader, or the answer of a member.
+        """Handle a leader's question, which is empty, or a member's answer.
 
         Raises:
             MalformedMessage: it is neither.
         """
         if not body:
-            self._send(source, MACHINE_VERSION, _VERSION.pack(self._own))
+            self._send(source, MACHINE_VERSION, _VERSION.pack(self._own_version))
         elif len(body) == _VERSION.size:
-            (self._known[source],) = _VERSION.unpack(body)
+            (self._member_versions[source],) = _VERSION.unpack(body)
         else:
             raise MalformedMessage("the version of a state machine with a wrong length")
 
     def _others(self) -> list[Id]:
+        """Return the other members that have a state machine."""
         configuration = self._raft.configuration
-        return [
-            each for each in configuration.members() if each != self._raft.id and each not in configuration.witnesses
-        ]
+        return [id for id in configuration.members() if id != self._raft.id and id not in configuration.witnesses]

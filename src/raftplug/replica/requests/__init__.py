@@ -1,9 +1,9 @@
 """The requests that wait for a replica's state machine.
 
-proposals.py         entries that wait for their outcome
-reads.py             queries, by each consistency
-concurrent_reads.py  queries for a machine that is in a long job
-waits.py             queries that are parked until the state changes
+proposals.py         writes: entries that were appended here, and whose callers wait for the outcome
+reads.py             queries, with linearizable, lease or stale consistency
+concurrent_reads.py  queries that a machine can answer while it is busy with a long job
+waits.py             blocking queries, which are parked until the state changes
 """
 
 from raftplug._compat.aliases import forwarded

@@ -1,7 +1,12 @@
-"""Offers waiting queries to a state machine that is in a long job: see `query_while_busy` in `StateMachine`.
+"""Lets a state machine answer queries while it is busy with a long job, such as a large SQL transaction.
 
-A linearizable read may pass a committed entry whose effect no replica had shown when the read began.  To find that out,
-the leader asks every other replica for the index of its last change.  If one does not tell, the read waits.
+The machine must define `query_while_busy` (see `StateMachine`).  Each query is *offered* to it with a *backlog*:
+the committed transitions that the answer must reflect, but that no finished job has applied.  The machine answers if
+they do not affect the query, and otherwise declines.
+
+A declined read has a second chance.  Linearizability lets it ignore a committed entry whose effect no replica had
+shown when the read began.  So the leader *polls* all other replicas for the index of their last change, and offers the
+read again with a backlog that ends there.  If one of them does not answer, the read waits for the job.
 """
 
 from __future__ import annotations
@@ -9,6 +14,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import LEADER, SESSION_TRANSITION, STALE, TRANSITION
@@ -18,40 +24,49 @@ from raftplug.codec import decode, encode
 from raftplug.replica.environment import Context
 
 Backlog = Sequence[tuple[int, Any]] | None
-_LONG_US: Final = 10_000
-_AGAIN_US: Final = 100_000  # Between two offers of a read that was declined.
+"""The index and the transition of each entry that an answer must reflect; None if they are unknown or too many."""
+
+_LONG_JOB_US: Final = 10_000  # Reads simply wait for a shorter job.
+_REOFFER_US: Final = 100_000  # Between two offers of a read that was declined.
+# The limits of a backlog, which is decoded in the loop's thread.
 _MOST_ENTRIES: Final = 2000
 _MOST_BYTES: Final = 4 << 20
 
 
 class _Declined(Exception):
-    """The query must wait."""
+    """The busy machine cannot answer this query now."""
 
 
-class _Busy(NamedTuple):
-    """What a read looks at in place of the state machine."""
+class _BusyMachine(NamedTuple):
+    """Stands in for the state machine, and turns a read's call of `query` into one of `query_while_busy`."""
 
     machine: Any
     backlog: Backlog
 
     def query(self, request: Any) -> Any:
-        if (answer := self.machine.query_while_busy(request, self.backlog)) is NotImplemented:
+        answer = self.machine.query_while_busy(request, self.backlog)
+        if answer is NotImplemented:
             raise _Declined
         return answer
 
 
 class _Poll(NamedTuple):
-    """The futures of the other replicas' last changes, and the reads that began before these were asked for."""
+    """A question to all other replicas: what is the index of your last change?
+
+    Attributes:
+        reads: those that began before it was sent.  For later reads its answers may be out of date.
+        answers: a future for each replica.
+    """
 
     reads: set[Any]
     answers: dict[Id, Any]
 
 
 class ConcurrentReads:
-    """The loop's thread calls all of it.
+    """Offers waiting reads to a busy state machine.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         requester: asks the other replicas.
         machine: has the method `query_while_busy`.
         progress: gives the last index that finished jobs have applied, and when the present job began, if any.
@@ -60,84 +75,124 @@ class ConcurrentReads:
     def __init__(
         self, context: Context, requester: Any, machine: Any, progress: Callable[[], tuple[int, int | None]]
     ) -> None:
-        self._raft, self._standing, self._core = context.raft, context.standing, context.core
-        self._requester, self._machine, self._progress = requester, machine, progress
+        self._raft = context.raft
+        self._standing = context.standing
+        self._core = context.core
+        self._requester = requester
+        self._machine = machine
+        self._progress = progress
         self._election_us = 1000 * context.settings.election_timeout_ms
-        self._stored = context.raft.log.last_index  # Before a crash, an unfinished job may have shown these entries.
+        self._last_index_at_start = context.raft.log.last_index
         self._poll: _Poll | None = None
-        self._declined: set[Any] = set()  # Those for the next poll.
-        self._again_at = 0
-        self._job: tuple[int, int | None] = (0, None)  # The following belong to it.
+        self._declined: set[Any] = set()  # The reads for the next poll.
+        self._reoffer_at = 0
+        self._progress_mark: Any = None  # The last value of the machine's `progress_while_busy`.
+        self._advanced_at = 0
+
+        self._job: tuple[int, int | None] = (0, None)  # What `progress` gave last.  The rest belongs to that job.
         self._offered: set[Any] = set()
-        self._transitions: list[tuple[int, Any]] = []
-        self._decoded = 0
-        self._advance: tuple[Any, int] = (None, 0)
+        self._transitions: list[tuple[int, Any]] = []  # A cache of the longest backlog so far.
+        self._decoded_up_to = 0
 
     def advanced_at(self) -> int:
-        """When `progress_while_busy` was last seen to change, µs: a call that advances is not stuck."""
+        """Return when `progress_while_busy` was last seen to change, µs.  A call that advances is not stuck."""
         with suppress(Exception):  # The method is optional.
-            if (mark := self._machine.progress_while_busy()) != self._advance[0]:
-                self._advance = mark, self._raft.now
-        return self._advance[1]
+            mark = self._machine.progress_while_busy()
+            if mark != self._progress_mark:
+                self._progress_mark = mark
+                self._advanced_at = self._raft.now
+        return self._advanced_at
 
     def due(self) -> int:
-        """When to offer a read that begins to wait now, µs."""
-        return int(max(self._raft.now, (self._progress()[1] or self._raft.now) + _LONG_US))
+        """Return when to offer a read that begins to wait now: once the present job counts as long, µs."""
+        now = self._raft.now
+        _, busy_since = self._progress()
+        return int(max(now, (busy_since or now) + _LONG_JOB_US))
 
     def next_due(self) -> int:
-        """When to call `answers` again while reads wait, µs."""
-        return int(self._raft.now + _LONG_US)
+        """Return when to call `answers` again while reads wait, µs."""
+        return int(self._raft.now + _LONG_JOB_US)
 
     def answers(self, reads: list[Any]) -> Iterator[tuple[Any, Any]]:
-        """Yield each read that the machine answers now, with its value."""
-        applied, since = job = self._progress()
+        """Offer reads to the machine, and yield each that it answers, with its value."""
+        job = self._progress()
+        applied, busy_since = job
         if job != self._job:
-            self._job, self._offered, self._transitions, self._decoded = job, set(), [], applied
-        if since is None or self._raft.now - since < _LONG_US or not self._standing.may_answer:
+            self._job = job
+            self._offered = set()
+            self._transitions = []
+            self._decoded_up_to = applied
+        if not self._may_offer(applied, busy_since):
             return
-        if applied < self._stored:
-            return
-        if self._raft.now >= self._again_at:
-            self._offered, self._again_at = set(), self._raft.now + _AGAIN_US
+        if self._raft.now >= self._reoffer_at:
+            self._offered = set()
+            self._reoffer_at = self._raft.now + _REOFFER_US
+
         reads = [read for read in reads if read.is_plain and read.is_open() and read.index <= self._raft.commit]
         peers = self._peers(applied)
-        polled, shown = (set(reads) - self._offered, 0) if peers == set() else self._end_poll(peers)
-        offered, self._offered = self._offered, set(reads)
+        if peers == set():  # No other replica can have shown anything, so no poll is needed.
+            polled = set(reads) - self._offered
+            shown_up_to = 0
+        else:
+            polled, shown_up_to = self._end_poll(peers)
+        offered_before = self._offered
+        self._offered = set(reads)
         for read in reads:
-            if read in polled or read not in offered:
-                index = min(read.index, shown) if read in polled else read.index
-                try:
-                    yield read, read.look(_Busy(self._machine, self._backlog(applied, index)))
-                except Exception:  # `query` reports an error in its turn.
-                    if read not in polled and index > applied:
-                        self._declined.add(read)
+            if read in polled:
+                index = min(read.index, shown_up_to)
+            elif read not in offered_before:
+                index = read.index
+            else:
+                continue
+            try:
+                yield read, read.run(_BusyMachine(self._machine, self._backlog(applied, index)))
+            except Exception:  # Declined or failed.  If the query is at fault, its ordinary run will report that.
+                if read not in polled and index > applied:  # A shorter backlog may help.
+                    self._declined.add(read)
+
         self._declined &= self._offered
         if peers and self._declined and self._poll is None and hasattr(self._machine, "last_change_query"):
             self._begin_poll(peers)
 
+    def _may_offer(self, applied: int, busy_since: int | None) -> bool:
+        if busy_since is None or self._raft.now - busy_since < _LONG_JOB_US:
+            return False
+        # Before a crash, an unfinished job may have shown any stored entry.  A read must not go back behind those.
+        return self._standing.may_answer and applied >= self._last_index_at_start
+
     def _peers(self, applied: int) -> set[Id] | None:
-        """The other replicas that may have applied a later entry; None if they are not known."""
-        raft, configuration = self._raft, self._raft.configuration
-        if raft.role != LEADER or applied < raft.log.base_index or raft.configuration_at(applied) != configuration:
+        """Return the other replicas that may have applied a later entry; None if they are not known."""
+        raft = self._raft
+        configuration = raft.configuration
+        if raft.role != LEADER or applied < raft.log.base_index:
             return None
+        if raft.configuration_at(applied) != configuration:
+            return None  # A member that has since been removed may have shown more.
         return set(raft.progress) - {raft.id, *configuration.witnesses}
 
     def _begin_poll(self, peers: set[Id]) -> None:
-        self._poll, self._declined = _Poll(self._declined, {id: self._core.Future() for id in peers}), set()
+        self._poll = _Poll(self._declined, {id: self._core.Future() for id in peers})
+        self._declined = set()
         ask = Ask(encode(self._machine.last_change_query), STALE)
         for id, answer in self._poll.answers.items():
             self._requester.ask(ask, answer, self._raft.now + self._election_us, id)
 
     def _end_poll(self, peers: set[Id] | None) -> tuple[set[Any], int]:
-        """The reads of a poll that all have answered, and the last index that any replica may have shown before it."""
-        if (poll := self._poll) and all(each.done() for each in poll.answers.values()):
-            self._poll = None
-            with suppress(Exception):
-                if peers == set(poll.answers):
-                    return poll.reads, max(int(decode(each.result(0))) for each in poll.answers.values())
+        """Return the reads of a successful poll, and the last index that any replica may have shown before it.
+
+        There are no reads while the poll is under way, if a replica failed to answer, or if the members have changed.
+        """
+        poll = self._poll
+        if poll is None or not all(answer.done() for answer in poll.answers.values()):
+            return set(), 0
+        self._poll = None
+        with suppress(Exception):
+            if peers == set(poll.answers):
+                return poll.reads, max(int(decode(answer.result(0))) for answer in poll.answers.values())
         return set(), 0
 
     def _backlog(self, applied: int, index: int) -> Backlog:
+        """Return the transitions after `applied`, up to and including `index`."""
         log = self._raft.log
         if index <= applied:
             return ()
@@ -145,14 +200,18 @@ class ConcurrentReads:
             return None
         if index - applied > _MOST_ENTRIES or log.bytes_between(applied + 1, index + 1) > _MOST_BYTES:
             return None
-        if index > self._decoded:
-            self._transitions += list(self._decode(range(self._decoded + 1, index + 1)))
-            self._decoded = index
-        return self._transitions[: bisect_right(self._transitions, index, key=lambda each: each[0])]
+        if index > self._decoded_up_to:
+            self._transitions += list(self._decode(range(self._decoded_up_to + 1, index + 1)))
+            self._decoded_up_to = index
+        count = bisect_right(self._transitions, index, key=itemgetter(0))
+        return self._transitions[:count]
 
     def _decode(self, indexes: Iterable[int]) -> Iterator[tuple[int, Any]]:
         log = self._raft.log
         for index in indexes:
-            if (kind := log.kind_at(index)) in (TRANSITION, SESSION_TRANSITION):
-                payload = log.payload_at(index)
-                yield index, decode(payload if kind == TRANSITION else self._core.decode_transition(payload)[4])
+            kind = log.kind_at(index)
+            if kind == TRANSITION:
+                yield index, decode(log.payload_at(index))
+            elif kind == SESSION_TRANSITION:
+                _, _, _, _, transition = self._core.decode_transition(log.payload_at(index))
+                yield index, decode(transition)

@@ -1,4 +1,12 @@
-"""Proposals of a leader: appended within its bounds, and answered once it is known what became of each."""
+"""Appends a leader's proposals within its limits, and tells each caller what became of its entry.
+
+An entry is identified by its index and term.  When an entry is applied at the index of a proposal, the terms show
+whether it is that proposal or another leader's.  The errors are promises to the caller:
+
+* `Overloaded` and `NotLeader` say that the transition was not executed and never will be, so it may be proposed again.
+* `OutcomeUnknown` says that it may be executed yet.  Any appended entry may: another member can have a copy, and commit
+  it as the next leader.  So a timeout, a step-down and a stop all end in this error.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -28,19 +36,20 @@ if not cython.compiled:
 @cython.cclass
 @cython.infer_types(True)
 class Proposals:
-    """The entries that were proposed here and have no answer yet.  The loop's thread calls all of it.
+    """The entries that were proposed here and have no answer yet.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        states: gets the appended transitions.
-        is_behind: whether the state machine is behind by as much as it may be.
-        ticks: give the state machine its time; None if it sees none.
+        context: what the parts of a replica share.
+        states: is told of appended transitions, for machines and hooks that follow their progress.
+        is_behind: returns whether the state machine has reached its limit of unapplied entries.
+        ticks: logs the time before proposals; None if the state machine uses no time.
 
     Attributes:
-        pending: by index: the term in which the entry was proposed, its deadline (µs), and the caller.
-        truncated: index, term, deadline and caller of entries that the log lost; they may return.
-        expires_at: no caller has an earlier deadline; µs.
-        failed: how many were refused for overload, or ended without a result.
+        pending: by index: the term in which the entry was proposed, its deadline (µs), and the caller.  Plain tuples,
+            because one is made for each write.
+        truncated: index, term, deadline and caller of entries cut from the log; a later leader may restore them.
+        expires_at: when `expire` is due, µs.
+        failed: how many proposals were refused for overload, or ended without a result.
     """
 
     pending: dict[int, tuple[int, int, Caller]] = cython.declare(dict, visibility="readonly")
@@ -54,8 +63,8 @@ class Proposals:
     _standing: Standing
     _is_behind: Callable[[], bool]
     _ticks: Ticks | None
-    _report_at: cython.longlong  # When slow proposals are next reported to their callers; 0 if none is pending.
-    _report_up_to: cython.longlong
+    _progress_due: cython.longlong  # When remote callers next get a progress report; 0 if none waits.
+    _progress_up_to: cython.longlong  # Entries up to this index will then have waited for a whole interval.
 
     def __init__(
         self,
@@ -75,70 +84,82 @@ class Proposals:
         self._standing = context.standing
         self._is_behind = is_behind
         self._ticks = ticks
-        self._report_at = self._report_up_to = 0
+        self._progress_due = 0
+        self._progress_up_to = 0
 
     # -- appending ---------------------------------------------------------------------------------------------------
 
     @cython.ccall
     def append_all(self, proposals: deque[tuple[Any, bytes, AnyFuture, int]]) -> None:
-        """Append all proposals of a queue, each (driver, transition, future, deadline); the leader calls it.
+        """As the leader, append a queue of local proposals, each (driver, transition, future, deadline).
 
-        Those beyond the bounds end as Overloaded.
+        Those beyond the limits fail with Overloaded.
         """
-        error, places, room = self.room()
-        if self._ticks is not None and room >= 0 and places > 0:
+        refusal, free_entries, free_bytes = self.room()
+        # Refused proposals must cause no ticks, or an overloaded leader's log would still grow without limit.
+        if self._ticks is not None and free_bytes >= 0 and free_entries > 0:
             self._ticks.begin_proposals()
-        queued = self._states.note_queued if self._states.are_wanted() else None
-        soonest: cython.longlong = self._append_proposals(self._raft, proposals, self.pending, places, room, queued)
+        on_queued = self._states.note_queued if self._states.are_wanted() else None
+        soonest: cython.longlong = self._append_proposals(
+            self._raft, proposals, self.pending, free_entries, free_bytes, on_queued
+        )
         self.expires_at = min(self.expires_at, soonest)
         while proposals:
             self.failed += 1
-            proposals.popleft()[2].set_exception(Overloaded(error))
+            _, _, future, _ = proposals.popleft()
+            future.set_exception(Overloaded(refusal))
 
     @cython.ccall
     def append(self, kind: int, payload: bytes, caller: Caller) -> None:
-        """Append one entry, whose outcome `caller` gets without a deadline.
+        """Append one entry for `caller`.  It has no deadline here: a remote caller keeps its own.
 
         Raises:
             NotLeader, Overloaded: nothing was appended.
         """
-        error, places, room = self.room()
-        if room < 0 or places <= 0:
+        refusal, free_entries, free_bytes = self.room()
+        if free_bytes < 0 or free_entries <= 0:
             self.failed += 1
-            raise Overloaded(error)
+            raise Overloaded(refusal)
         if self._ticks is not None:
             self._ticks.begin_proposals()
-        index, term = self._raft.propose(kind, payload), self._raft.term
+        index = self._raft.propose(kind, payload)
+        term = self._raft.term
         if self._states.are_wanted():
             self._states.note(index, kind, term, payload, TransitionState.Queued)
         self.pending[index] = (term, NEVER, caller)
-        if not self._report_at:
+        if not self._progress_due:
             self._arm_report()
 
     def _arm_report(self) -> None:
-        self._report_at = self._raft.now + 333 * self._settings.election_timeout_ms
-        self._report_up_to = self._raft.log.last_index
-        self.expires_at = min(self.expires_at, self._report_at)
+        """Schedule the next progress report, in a third of an election timeout."""
+        self._progress_due = self._raft.now + 333 * self._settings.election_timeout_ms
+        self._progress_up_to = self._raft.log.last_index
+        self.expires_at = min(self.expires_at, self._progress_due)
 
     def _report_progress(self) -> None:
-        """Keep the callers of slow proposals from retrying, which would log their transitions again."""
-        remote = [(index, each[2]) for index, each in self.pending.items() if isinstance(each[2], RemoteCaller)]
-        for index, caller in remote:
-            if index <= self._report_up_to:
+        """Tell the remote callers of slow proposals to wait on.  A retry would log their transitions again."""
+        remote = self._remote_callers()
+        for index, caller in remote.items():
+            if index <= self._progress_up_to:
                 caller.report_progress()
-        self._report_at = 0
+        self._progress_due = 0
         if remote:
             self._arm_report()
 
+    def _remote_callers(self) -> dict[int, RemoteCaller]:
+        """Return the waiting callers in other processes, by index."""
+        return {index: caller for index, (_, _, caller) in self.pending.items() if isinstance(caller, RemoteCaller)}
+
     @cython.ccall
     def room(self) -> tuple[str, int, int]:
-        """The text of Overloaded, and how many entries, and bytes, this leader may append now.
+        """Return the text for a refusal, and how many entries and bytes this leader may append now.
 
-        An entry may be appended while the bytes are not below 0, however long it is.
+        An entry of any length may be appended while the bytes are not negative, so that a large one cannot starve.
         """
         if self._is_behind():
             return "the leader has reached its limit of unapplied entries: try again later", 0, 0
-        log, low = self._raft.log, self._raft.commit + 1  # Never below the log's base.
+        log = self._raft.log
+        low = self._raft.commit + 1  # Never below the log's base.
         uncommitted = log.bytes_between(low, log.last_index + 1) if low <= log.last_index else 0
         text = "the leader has reached its limit of uncommitted transitions: try again later"
         settings = self._settings
@@ -154,10 +175,17 @@ class Proposals:
     # -- answering ---------------------------------------------------------------------------------------------------
 
     def truncate(self, entries: Sequence[tuple[int, int, int, bytes]]) -> None:
-        """Set truncated entries aside: others may be proposed at their indexes before the outcome is known."""
+        """Move the callers of truncated entries to `truncated`.
+
+        They cannot be answered yet, and new proposals may need their indexes in `pending`.
+        """
         for index, _, term, _ in entries:
-            if index in self.pending and self.pending[index][0] == term:
-                self.truncated.append((index, *self.pending.pop(index)))
+            if index not in self.pending:
+                continue
+            proposed_term, deadline, caller = self.pending[index]
+            if proposed_term == term:
+                del self.pending[index]
+                self.truncated.append((index, proposed_term, deadline, caller))
 
     @cython.ccall
     def answer(self, caller: Caller, proposed_term: int, term: int, code: int, value: Any) -> None:
@@ -165,7 +193,7 @@ class Proposals:
         if proposed_term != term:
             text = "another leader's entry overwrote the transition: it was not executed, propose it again"
             self._fail(caller, NotLeader(text), REFUSED_UNAVAILABLE)
-        elif not self._standing.may_write:
+        elif not self._standing.may_write:  # This replica's state may be wrong, and so may the result.
             self._fail(caller, OutcomeUnknown(f"it was executed, but {self._standing.refusal()}"), UNKNOWN)
         elif isinstance(caller, RemoteCaller):
             caller.reply(code, value)
@@ -176,44 +204,61 @@ class Proposals:
 
     def answer_truncated(self, index: int, term: int, code: int, value: Any) -> None:
         """Answer the callers of truncated entries at `index`, now that an entry of `term` was applied there."""
-        for _, proposed_term, _, caller in [each for each in self.truncated if each[0] == index]:
-            self.answer(caller, proposed_term, term, code, value)
-        self.truncated = [each for each in self.truncated if each[0] != index]
+        kept = []
+        for at, proposed_term, deadline, caller in list(self.truncated):
+            if at == index:
+                self.answer(caller, proposed_term, term, code, value)
+            else:
+                kept.append((at, proposed_term, deadline, caller))
+        self.truncated = kept
+
+    def _take(self, matches: Callable[[int, int], bool]) -> list[Any]:
+        """Remove the pending and truncated entries for which `matches(index, deadline)`, and return their callers."""
+        callers = []
+        for index, (_, deadline, caller) in list(self.pending.items()):
+            if matches(index, deadline):
+                del self.pending[index]
+                callers.append(caller)
+        kept = []
+        for index, term, deadline, caller in self.truncated:
+            if matches(index, deadline):
+                callers.append(caller)
+            else:
+                kept.append((index, term, deadline, caller))
+        self.truncated = kept
+        return callers
 
     def cover(self, index: int) -> None:
-        """A snapshot covers the entries up to `index`: whether it holds those that were proposed here is unknown."""
-        covered = [self.pending.pop(pended)[2] for pended in [pended for pended in self.pending if pended <= index]]
-        covered += [each[3] for each in self.truncated if each[0] <= index]
-        self.truncated = [each for each in self.truncated if each[0] > index]
-        for caller in covered:
+        """Fail the proposals up to `index`, which a received snapshot covers: it does not say which it includes."""
+        for caller in self._take(lambda at, _: at <= index):
             text = "the leader's snapshot replaced the log before the transition was applied here"
             self._fail(caller, OutcomeUnknown(text), UNKNOWN)
 
     def expire(self, now: int) -> None:
-        """End the calls past their deadline as unknown: their entries may be committed yet.  `now` is in µs."""
-        past = [self.pending.pop(index)[2] for index in [i for i, each in self.pending.items() if each[1] <= now]]
-        past += [caller for _, _, deadline, caller in self.truncated if deadline <= now]
-        self.truncated = [each for each in self.truncated if each[2] > now]
-        for caller in past:
+        """Fail the proposals past their deadline, and send the progress reports that are due.  `now` is in µs."""
+        for caller in self._take(lambda _, deadline: deadline <= now):
             self._fail(caller, OutcomeUnknown("no quorum confirmed the transition in time"), UNKNOWN)
-        deadlines = [deadline for _, deadline, _ in self.pending.values()] + [each[2] for each in self.truncated]
-        if 0 < self._report_at <= now:
+        deadlines = [deadline for _, deadline, _ in self.pending.values()]
+        deadlines += [deadline for _, _, deadline, _ in self.truncated]
+        if 0 < self._progress_due <= now:
             self._report_progress()
-        deadlines.append(self._report_at or NEVER)
+        deadlines.append(self._progress_due or NEVER)
         self.expires_at = min(deadlines, default=NEVER)
 
     def step_down(self) -> None:
-        """End the requests of other processes: they can ask the next leader, and their session makes that safe.
+        """Fail the requests of other processes: they can ask the next leader, and their sessions prevent duplicates.
 
-        The futures of this process wait on.
+        Local proposals have no session, so they cannot be repeated.  They wait to see what is applied at their index.
         """
-        for index in [index for index, entry in self.pending.items() if isinstance(entry[2], RemoteCaller)]:
-            caller = self.pending.pop(index)[2]
+        for index, caller in self._remote_callers().items():
+            del self.pending[index]
             self._fail(caller, OutcomeUnknown("the leader stepped down before the answer"), UNKNOWN)
 
     def close(self, reason: str = "this node stopped before the transition was applied") -> None:
-        """End all of them as unknown: the other members may execute what was appended."""
-        for caller in [each[2] for each in self.pending.values()] + [each[3] for each in self.truncated]:
+        """Fail all proposals with an unknown outcome: the other members may still execute them."""
+        callers = [caller for _, _, caller in self.pending.values()]
+        callers += [caller for _, _, _, caller in self.truncated]
+        for caller in callers:
             self._fail(caller, OutcomeUnknown(reason), UNKNOWN)
         self.pending.clear()
         self.truncated.clear()

@@ -1,12 +1,18 @@
 """Reads of the state machine: linearizable, by a lease, or stale.
 
-A linearizable read waits until a quorum confirms that this leader still leads, then until the entries that were
-committed when it was asked are applied; then it looks at the state machine (ReadIndex, Ongaro 2014 §6.4).  A follower
-asks its leader for that index.  With a lease the leader need not ask the quorum (§6.4.1).  A stale read only looks,
-once a restarted replica has caught up with what it served before: see `replay`.
+A linearizable read follows ReadIndex (Ongaro 2014 §6.4), and passes through the queues of `Reads`:
 
-While a query of another process is slow, its caller gets progress reports instead of retrying, and answers each with
-`Keep`.  So the query runs once, and lasts as long as its caller waits.
+1. `confirming`: a quorum confirms that this leader still leads.  The commit index at the start is the *read index*.
+   A follower asks its leader for it instead.  With a lease, the leader need not ask the quorum (§6.4.1).
+2. `waiting`: the entries up to the read index are applied.
+3. `ready`, then `running`: a job of the state machine answers a batch of reads.
+4. `deferred`, only if the machine returns a future: another thread finishes the answer.
+
+A stale read begins in `ready`.  After a restart it still waits until the replica has caught up with the state that it
+served before, so that time does not run backwards for its callers: see `apply/replay.py`.
+
+While the query of another process is slow, its caller gets progress reports, so that it does not retry.  It answers
+each with `Keep`, which extends the deadline.  So the query runs once, and lasts as long as its caller waits.
 """
 
 from collections import deque
@@ -42,53 +48,59 @@ if not cython.compiled:
     from raftplug.replica.standing import Refusal, Standing
     from raftplug.wire.remote_caller import RemoteCaller
 
-_REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
-_QUEUED_TIMEOUTS: Final = 8  # Behind a query that has run for so long, callers are left to try another node.
+# These three count election timeouts.
+_REMOTE_TIMEOUTS: Final = 4  # The deadline of a remote read.  By then its caller has asked again or sent `Keep`.
+_QUEUED_TIMEOUTS: Final = 8  # Reads behind a query that has run for so long get no progress reports.
 _LEADER_TIMEOUTS: Final = 8  # How long a stale read waits for a leader, if it needs one.
 _NO_RECORD: Final = (
     "this replica has restarted, and cannot repeat alone what it had applied, so its state may be older than one that "
     "it has served: it needs a leader, or `raftplug members recover` if the other nodes are lost"
 )
-_MOST_LOOKS: Final = 256  # In one job: the state machine seldom has time for more.
+_MOST_READS_PER_JOB: Final = 256  # The state machine seldom has time for more.
 
 Finish = Callable[[RaftplugError | None, Any], None]
+"""Ends a read.  It takes an error, or None and the result."""
 
 
 @cython.final
 @cython.cclass
 class Read:
-    """A read under way: it waits for its index, for the entries up to there, or for the state machine.
+    """One read that has no answer yet.
 
     Args:
-        look: looks at the state machine; None if only the read index is wanted.
-        finish: called once, with an error, or with None and what `look` returned.
+        run: takes the state machine and returns the result; None if a follower only wants the read index.
+        finish: called once, with an error, or with None and what `run` returned.
         deadline: microseconds.
 
     Attributes:
         index: the entry that must be applied first; 0 while it is unknown, and for a stale read.
-        is_plain: whether `look` only calls the machine's `query`.
+        is_plain: whether `run` only calls the machine's `query`, so that `ConcurrentReads` may answer it.
         query: the encoded argument of that call, if another process asks; else empty.
     """
 
-    look: Query | None = cython.declare(object, visibility="readonly")
+    run: Query | None = cython.declare(object, visibility="readonly")
     deadline: int = cython.declare(cython.longlong, visibility="public")
     index: int = cython.declare(cython.longlong, visibility="readonly")
     is_plain: bool = cython.declare(cython.bint, visibility="readonly")
     query: bytes = cython.declare(bytes, visibility="readonly")
     _finish: Any
 
-    def __init__(self, look: Query | None, finish: Finish, deadline: int, is_plain: bool = False) -> None:
-        self.look = look
+    def __init__(self, run: Query | None, finish: Finish, deadline: int, is_plain: bool = False) -> None:
+        self.run = run
         self.is_plain = is_plain
         self.deadline = deadline
-        self.index, self.query = 0, b""
+        self.index = 0
+        self.query = b""
         self._finish = finish
 
     @cython.ccall
     def answer(self, error: Any, value: Any = None) -> None:
-        """Answer; only the first answer counts."""
-        finish, self._finish = self._finish, None
-        self.look, self.query = None, b""  # The rules may hold the read for longer.
+        """End the read with an error or a value.  Only the first answer counts."""
+        finish = self._finish
+        self._finish = None
+        # Free the query now: `Raft` may keep this object until a quorum answers.
+        self.run = None
+        self.query = b""
         if finish is not None:
             finish(error, value)
 
@@ -100,27 +112,27 @@ class Read:
 @cython.final
 @cython.cclass
 class Reads:
-    """The reads of one replica, each in one of five queues.  The loop's thread calls all of it.
+    """Takes the reads of one replica from their arrival to their answer.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        requester: asks the leader.
+        context: what the parts of a replica share.
+        requester: asks the leader for a read index.
         replay: brings a restarted replica to a state that it may show.
-        concurrent: answers queries during a long job, if the state machine can.
+        concurrent: answers queries during a long job; None if the state machine cannot.
 
     Attributes:
-        confirming: the rules have them, for a quorum to confirm.
-        waiting: until their index is applied; ascending.
-        ready: for the state machine, in the order in which they became so.
-        looking: the state machine answers them now.
-        deferred: another thread of the state machine finishes them.
-        expires_at: no read has an earlier deadline; µs.
+        confirming: the reads for which a quorum must confirm leadership; an ordered set.
+        waiting: those whose index is not applied yet, in ascending order.
+        ready: those that wait for a job of the state machine, the oldest first.
+        running: those in the present job.
+        deferred: those that another thread of the state machine finishes, with their futures.
+        expires_at: when `expire` is due, µs.
     """
 
     confirming: dict[Read, None] = cython.declare(dict, visibility="readonly")
     waiting: deque[Read] = cython.declare(object, visibility="readonly")
     ready: deque[Read] = cython.declare(object, visibility="readonly")
-    looking: list[Read] = cython.declare(list, visibility="readonly")
+    running: list[Read] = cython.declare(list, visibility="readonly")
     deferred: dict[Read, futures.Future[Any]] = cython.declare(dict, visibility="readonly")
     expires_at: int = cython.declare(cython.longlong, visibility="readonly")
     concurrent: Any = cython.declare(object, visibility="readonly")
@@ -136,8 +148,8 @@ class Reads:
     _bytes: cython.longlong
     _remote: dict[Any, Any]
     _finished: Any
-    _report_at: cython.longlong
-    _looked_at: cython.longlong
+    _progress_due: cython.longlong
+    _batch_began_at: cython.longlong
 
     def __init__(
         self, context: Context, requester: Requester, replay: Replay, concurrent: ConcurrentReads | None
@@ -147,7 +159,7 @@ class Reads:
         self.confirming = {}
         self.waiting = deque()
         self.ready = deque()
-        self.looking = []
+        self.running = []
         self.deferred = {}
         self.expires_at = NEVER
         self._standing = context.standing
@@ -157,23 +169,28 @@ class Reads:
         self._requester = requester
         self._call = context.environment.call
         self._election_us = 1000 * context.settings.election_timeout_ms
-        self._count = self._bytes = 0  # Of the admitted reads that have no answer.
-        self._remote = {}  # The read, its caller and the time of arrival.
-        self._finished = deque()  # Any thread appends.
-        self._report_at = NEVER
-        self._looked_at = -NEVER  # When the state machine last began to look.
+        self._count = 0  # The number of admitted reads that have no answer,
+        self._bytes = 0  # and their size.
+        self._remote = {}  # By `RemoteCaller.key`: the read, its caller and the time of arrival.
+        self._finished = deque()  # Read, value and exception of finished deferred reads.  Any thread appends.
+        self._progress_due = NEVER
+        self._batch_began_at = -NEVER
 
     # -- asking ------------------------------------------------------------------------------------------------------
 
     def read(self, query: Query, future: AnyFuture, deadline: int, consistency: Name, size: int = 0) -> None:
-        """See `Driver.read`."""
+        """Begin a read for a caller in this process.  `Driver.read` describes the arguments."""
         try:
             self._admit(self._attempt(query, future, deadline, consistency, size), consistency, size)
         except (InvalidArgument, Overloaded) as error:
             future.set_exception(error)
 
     def _attempt(self, query: Query, future: AnyFuture, deadline: int, consistency: Name, size: int) -> Read:
-        """`finish` must not refer to itself: the cycle would keep each answer until the next garbage collection."""
+        """Return one attempt at a local read.  If leadership changes, it begins another, so the caller sees no error.
+
+        Each attempt has a new `finish`.  One that referred to itself would form a cycle, and keep each answer alive
+        until the next garbage collection.
+        """
 
         def finish(error: RaftplugError | None, value: Any) -> None:
             if isinstance(error, NotLeader) and self._raft.now < deadline and not self._standing.has(Status.CLOSED):
@@ -185,16 +202,17 @@ class Reads:
             else:
                 future.set_result(value)
 
-        return Read(query, finish, deadline, size > 0)
+        return Read(query, finish, deadline, size > 0)  # Only encoded queries, which are plain, have a size.
 
     def answer_query(self, caller: RemoteCaller, query: bytes, consistency: Name) -> None:
         """Answer a query of another process, as plain data.
 
         Raises:
-            InvalidArgument: there are no leases.
+            InvalidArgument: it asks for a lease, and leases are disabled.
             Overloaded: too many reads wait.
         """
-        key, now = caller.key(), self._raft.now
+        key = caller.key()
+        now = self._raft.now
 
         def finish(error: RaftplugError | None, value: Any) -> None:
             self._release(len(query))
@@ -205,7 +223,7 @@ class Reads:
                 caller.reply(REFUSED_TOO_LARGE, error.message)
             elif isinstance(error, QueryFailed):
                 caller.reply(FAILED, self._results.reply_of(error))
-            else:
+            else:  # The fault is this replica's, not the query's.  This code sends the caller to another one.
                 caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
         deadline = now + _REMOTE_TIMEOUTS * self._election_us
@@ -217,12 +235,15 @@ class Reads:
             self._arm_report()
 
     def keep(self, caller: RemoteCaller) -> None:
-        """The caller of a slow query still waits: extend the deadline."""
-        if (found := self._remote.get(caller.key())) is not None:
-            found[0].deadline = self._raft.now + _REMOTE_TIMEOUTS * self._election_us
+        """Extend the deadline of a slow query, whose caller says that it still waits."""
+        found = self._remote.get(caller.key())
+        if found is not None:
+            read, _, _ = found
+            read.deadline = self._raft.now + _REMOTE_TIMEOUTS * self._election_us
 
     @cython.cfunc
     def _admit(self, read: Read, consistency: Name, size: cython.longlong) -> None:
+        """Begin a read within the limits, which bound the memory of a replica that cannot answer."""
         settings = self._settings
         if self._count >= settings.max_pending or self._bytes > settings.max_uncommitted_bytes:
             raise Overloaded(f"{self._count} reads of {self._bytes} bytes wait on this node already: try again later")
@@ -236,7 +257,7 @@ class Reads:
         self._bytes -= size
 
     def answer_index(self, caller: RemoteCaller, lease: bool) -> None:
-        """Give a follower the read index; this replica leads."""
+        """As the leader, give a follower the read index once it is confirmed."""
 
         def finish(error: RaftplugError | None, _: Any) -> None:
             if error is None:
@@ -247,13 +268,13 @@ class Reads:
         read = Read(None, finish, NEVER)
         self._raft.read(read, lease)
 
-    def begin(self, look: Query, finish: Finish, deadline: int, consistency: Name) -> None:
-        """Begin a read outside the bounds; `finish` gets NotLeader if it must be begun again.
+    def begin(self, run: Query, finish: Finish, deadline: int, consistency: Name) -> None:
+        """Begin a read for `Waits`, which has limits of its own.  `finish` gets NotLeader if it must be repeated.
 
         Raises:
-            InvalidArgument: there are no leases.
+            InvalidArgument: it asks for a lease, and leases are disabled.
         """
-        self._begin(Read(look, finish, deadline), consistency)
+        self._begin(Read(run, finish, deadline), consistency)
 
     @cython.cfunc
     def _begin(self, read: Read, consistency: Name) -> None:
@@ -266,8 +287,8 @@ class Reads:
             self.ready.append(read)
             self._arm_offer()
             if not self._standing.may_answer:
-                self._replay.resume()
-                if self._replay.needs_leader():
+                self._replay.resume()  # After a restart, catch up now instead of waiting for a leader.
+                if self._replay.needs_leader():  # Then say so soon, rather than at the caller's deadline.
                     read.deadline = min(read.deadline, self._raft.now + _LEADER_TIMEOUTS * self._election_us)
         elif self._raft.role == LEADER:
             self._raft.read(read, lease)
@@ -276,11 +297,11 @@ class Reads:
             index = Future()
             index.when_done(partial(self._take_index, read))
             self._requester.ask(ReadIndex(lease), index, read.deadline)
-            return
+            return  # The requester watches the deadline until the index arrives.
         self.expires_at = min(self.expires_at, read.deadline)
 
     def _take_index(self, read: Read, index: Future) -> None:
-        """The leader gave the read index, or the requester an error."""
+        """On a follower, continue a read with the leader's answer: its read index, or an error."""
         error = index.exception(0)
         if error is not None:
             read.answer(error if isinstance(error, RaftplugError) else InvariantViolated(str(error)))
@@ -298,59 +319,62 @@ class Reads:
 
     @cython.ccall
     def confirm(self, confirmed: Sequence[tuple[Read, int]]) -> None:
-        """A quorum confirmed reads, each at an index."""
+        """Continue the reads that a quorum has confirmed, each with its read index."""
         read: Read
         for read, index in confirmed:
             self.confirming.pop(read, None)
             read.index = index
-            if read.look is None:
+            if read.run is None:  # A follower asked only for the index.
                 read.answer(None)
             else:
                 self._wait(read)
 
     def fail(self, reads: Sequence[Read]) -> None:
-        """This replica ceased to lead before a quorum confirmed these."""
+        """Fail the reads that no quorum had confirmed when this replica lost leadership."""
         for read in reads:
             self.confirming.pop(read, None)
             read.answer(NotLeader("this replica lost leadership before the read was confirmed"))
 
-    # -- looking at the state machine --------------------------------------------------------------------------------
+    # -- querying the state machine ----------------------------------------------------------------------------------
 
     @cython.ccall
-    def may_look(self, applied: cython.longlong) -> cython.bint:
-        """Whether the entries that the first read waits for are applied."""
+    def is_first_runnable(self, applied: cython.longlong) -> cython.bint:
+        """Whether the first waiting read has its entries applied.  Any earlier, it could miss an acknowledged write."""
         return bool(self.waiting) and self.waiting[0].index <= applied
 
-    def refresh_term(self, applied: int) -> list[Query]:
-        """The first queries that the state machine may answer now; `end_to_look` must follow."""
+    def begin_batch(self, applied: int) -> list[Query]:
+        """Move the next reads to `running`, and return their functions for one job.  `end_batch` must follow."""
         read: Read
-        self._looked_at = self._raft.now
-        while self.may_look(applied):
+        self._batch_began_at = self._raft.now
+        while self.is_first_runnable(applied):
             self.ready.append(self.waiting.popleft())
-        while self.ready and len(self.looking) < _MOST_LOOKS:
+        while self.ready and len(self.running) < _MOST_READS_PER_JOB:
             read = self.ready.popleft()
             if read.is_open():
-                self.looking.append(read)
-        return [read.look for read in self.looking if read.look is not None]
+                self.running.append(read)
+        return [read.run for read in self.running if read.run is not None]
 
-    def end_to_look(self, found: list[tuple[Any, BaseException | None]], refusal: Refusal | None) -> None:
-        """Answer the first reads with what each found, or raised; the others had no time and wait on.
+    def end_batch(self, found: list[tuple[Any, BaseException | None]], refusal: Refusal | None) -> None:
+        """Answer the reads that the job has run.  Those for which it had no time return to the front of the queue.
 
         Args:
-            found: a value or an exception for each.
-            refusal: makes the answers instead, where the state turned out to be wrong.
+            found: a value and an exception for each read that has run.
+            refusal: if the state turned out to be wrong meanwhile, makes the error that replaces each answer.
         """
         read: Read
-        looking, self.looking = self.looking, []
-        self.ready.extendleft(filter(Read.is_open, reversed(looking[len(found) :])))
-        for read, (value, raised) in zip(looking, found, strict=False):
+        running = self.running
+        self.running = []
+        not_run = running[len(found) :]
+        self.ready.extendleft(filter(Read.is_open, reversed(not_run)))
+        for read, (value, raised) in zip(running, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
             else:
-                self._take_found(read, value, raised)
+                self._take_result(read, value, raised)
 
     @cython.cfunc
-    def _take_found(self, read: Read, value: Any, raised: Any) -> None:
+    def _take_result(self, read: Read, value: Any, raised: Any) -> None:
+        """Answer a read with what its query returned or raised, or wait for the future that it returned."""
         if type(value) is not self._results.Deferred:
             _answer_read(read, value, raised, self._results)
         elif read.is_open() and read not in self.deferred:
@@ -358,20 +382,21 @@ class Reads:
             self._arm_report()
             value.future.add_done_callback(partial(self._finish_deferred, read, value.finish))
         else:
-            value.future.cancel()
+            value.future.cancel()  # The read has expired, or `_offer` has started it already.
 
     # -- during a long job -------------------------------------------------------------------------------------------
 
     @cython.cfunc
     def _arm_offer(self) -> None:
+        """Schedule `_offer`, in case the read that was just queued has to wait for a long job."""
         if self.concurrent is not None:
             self.expires_at = min(self.expires_at, self.concurrent.due())
 
     def _offer(self) -> None:
         """Have a busy state machine answer the queries that need not wait for its job."""
-        queued = [read for read in (*self.looking, *self.ready, *self.waiting) if read not in self.deferred]
+        queued = [read for read in (*self.running, *self.ready, *self.waiting) if read not in self.deferred]
         for read, value in self.concurrent.answers(queued):
-            self._take_found(read, value, None)
+            self._take_result(read, value, None)
         self._drop_answered()
         if queued:
             self.expires_at = min(self.expires_at, self.concurrent.next_due())
@@ -379,7 +404,7 @@ class Reads:
     # -- slow queries ------------------------------------------------------------------------------------------------
 
     def _finish_deferred(self, read: Read, finish: Callable[..., Any], future: futures.Future[Any]) -> None:
-        """Any thread: encode the answer, and hand it to the loop."""
+        """Encode the answer of a deferred read, and hand it to the loop.  Any thread may call this."""
         if not read.is_open():
             return
         try:
@@ -389,6 +414,7 @@ class Reads:
         self._call(self._collect)
 
     def _collect(self) -> None:
+        """Answer the deferred reads that other threads have finished."""
         while self._finished and not self._standing.has(Status.CLOSED):
             read, value, raised = self._finished.popleft()
             self.deferred.pop(read, None)
@@ -396,30 +422,42 @@ class Reads:
 
     @cython.cfunc
     def _arm_report(self) -> None:
-        if self._report_at == NEVER:
-            self._report_at = self._raft.now + self._election_us // 4
-            self.expires_at = min(self.expires_at, self._report_at)
+        if self._progress_due == NEVER:
+            self._progress_due = self._raft.now + self._election_us // 4
+            self.expires_at = min(self.expires_at, self._progress_due)
 
     def _report_progress(self, now: int) -> None:
-        """Report the reads that run or wait for other reads; not those that wait for a leader or a stuck machine."""
-        running = {*self.looking, *self.deferred}
-        if now - self._looked_at < self._election_us * (_QUEUED_TIMEOUTS if self.looking else 1):
-            running.update(self.ready, (read for read in self.waiting if read.index <= self._raft.commit))
-        for read, caller, since in self._remote.values():
-            if read in running and now - since >= self._election_us // 4:
+        """Tell the remote callers of slow reads to wait on, if those run or only queue behind other reads.
+
+        Callers that wait for a leader or a stuck machine get no report: they should try another node.
+        """
+        advancing = {*self.running, *self.deferred}
+        patience_us = self._election_us
+        if self.running:
+            patience_us *= _QUEUED_TIMEOUTS
+        if now - self._batch_began_at < patience_us:
+            advancing.update(self.ready)
+            advancing.update([read for read in self.waiting if read.index <= self._raft.commit])
+        for read, caller, arrived_at in self._remote.values():
+            if read in advancing and now - arrived_at >= self._election_us // 4:
                 caller.report_progress()
-        self._report_at = NEVER
+        self._progress_due = NEVER
         if self._remote or self.deferred:
             self._arm_report()
 
     # -- ending ------------------------------------------------------------------------------------------------------
 
     def refuse(self, refusal: Refusal, keeps_ready: bool = False) -> None:
-        """Answer those that wait to look at the state machine: it is wrong, or there is none.
+        """Fail the reads that wait for the state machine, because its state is wrong or absent.
 
-        With `keeps_ready`, only those that wait for entries.
+        Args:
+            refusal: makes the error for each.
+            keeps_ready: the state is right but cannot advance, so only the reads that wait for entries fail.
         """
-        for read in (*self.waiting,) if keeps_ready else (*self.ready, *self.waiting, *self.deferred):
+        refused = list(self.waiting)
+        if not keeps_ready:
+            refused = [*self.ready, *self.waiting, *self.deferred]
+        for read in refused:
             read.answer(refusal())
         self._drop_answered()
 
@@ -435,26 +473,26 @@ class Reads:
     def expire(self, now: int) -> None:
         """Answer the reads past their deadline, and report the progress of slow ones; `now` is in µs."""
         self._collect()
-        late = [read for read in (*self.confirming, *self.waiting, *self.looking) if read.deadline <= now]
+        late = [read for read in (*self.confirming, *self.waiting, *self.running) if read.deadline <= now]
         late += [read for read in (*self.ready, *self.deferred) if read.deadline <= now]
         lacks_leader = bool(late) and self._replay.needs_leader() and self._standing.may_lead
         for read in late:
             read.answer(Unavailable(_NO_RECORD) if lacks_leader else self._standing.refusal())
         if late:
             self._drop_answered()
-        if now >= self._report_at:
+        if now >= self._progress_due:
             self._report_progress(now)
-        reads = (*self.confirming, *self.waiting, *self.ready, *self.looking, *self.deferred)
-        self.expires_at = min([self._report_at] + [read.deadline for read in reads if read.deadline > now])
+        reads = (*self.confirming, *self.waiting, *self.ready, *self.running, *self.deferred)
+        self.expires_at = min([self._progress_due] + [read.deadline for read in reads if read.deadline > now])
         if self.concurrent is not None:
             self._offer()
 
     def close(self, failed: Sequence[Read], refusal: Refusal) -> None:
-        """Answer all; `failed` are those that the rules had.
+        """Fail all reads, because the replica stops.  `failed` are those that `Raft` has just given back.
 
-        An error that ended a turn may have lost what the rules gave then, but `confirming` has it.
+        `confirming` usually has the same ones.  It has more if an error ended a turn after `Raft` had given them back.
         """
-        for read in (*failed, *self.confirming, *self.waiting, *self.looking):
+        for read in (*failed, *self.confirming, *self.waiting, *self.running):
             read.answer(refusal())
         self.refuse(refusal)
 

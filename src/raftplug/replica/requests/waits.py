@@ -1,11 +1,11 @@
-"""Queries that wait for a change of the state: each is parked on one node until its answer may have changed.
+"""Blocking queries, such as a watch on a key: each is parked on one node until its answer may have changed.
 
-The state machine answers "not yet" with the topics on which its answer depends (`Wait`).  The query is asked again
-after an entry that touched one of them, after a snapshot was installed, and at the deadline of a caller, which then
-gets the answer as it is.  Between a look and the parking nothing is applied, since a state machine has one job at a
-time: so no change is missed.  Callers with equal queries share one look.
+The state machine answers "not yet" by returning a `Wait`, with the *topics* on which its answer depends.  Entries say
+which topics they *touch*.  A parked query runs again after an entry has touched one of its topics, after a snapshot was
+installed, and at the deadline of a caller, who then gets the answer as it is.  Equal queries share one run.
 
-The first look is linearizable; the later ones are at this node's own state, which only moves forward.
+No change is missed between a run and the parking, since a state machine has one job at a time.  The first run is a
+linearizable read.  The later ones can be stale reads, which need no quorum: this node's state only moves forward.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ class Waiting(Protocol):
     deadline: int
 
     def answer(self, code: int, value: Any, is_final: bool, index: int) -> None:
-        """The state machine's answer: OK and plain data, encoded; or FAILED, and kind and text of an exception.
+        """Deliver the state machine's answer.
 
         Args:
-            code, value: the answer.
-            is_final: whether it is more than "not yet".
+            code, value: OK and encoded plain data; or FAILED, and the kind and text of an exception.
+            is_final: whether the answer is other than "not yet".
             index: of the last entry that it depends on.
         """
 
     def refuse(self, error: RaftplugError) -> None:
-        """This replica gives no answer."""
+        """Report that this replica cannot answer."""
 
 
 class LocalCaller:
-    """A future of this process, which gets the answer."""
+    """A `Waiting` caller in this process."""
 
     __slots__ = ("_future", "deadline")
 
@@ -61,19 +61,19 @@ class LocalCaller:
         self.deadline = deadline
 
     def answer(self, code: int, value: Any, is_final: bool, index: int) -> None:
-        """See `Waiting`."""
+        """Resolve the future with the decoded answer, or with QueryFailed."""
         if code == OK:
             self._future.set_result(decode(value))
         else:
             self._future.set_exception(error_of(QueryFailed, value))
 
     def refuse(self, error: RaftplugError) -> None:
-        """See `Waiting`."""
+        """Fail the future."""
         self._future.set_exception(error)
 
 
 class WaitingClient:
-    """Another process; the reply is [whether the answer is final, index, the answer]."""
+    """A `Waiting` caller in another process."""
 
     __slots__ = ("_caller", "_raft", "deadline")
 
@@ -83,11 +83,11 @@ class WaitingClient:
         self.deadline = deadline
 
     def answer(self, code: int, value: Any, is_final: bool, index: int) -> None:
-        """See `Waiting`."""
+        """Send the answer with its index, which the client passes as `seen` when it asks again."""
         self._caller.reply(code, [is_final, index, value] if code == OK else value)
 
     def refuse(self, error: RaftplugError) -> None:
-        """See `Waiting`."""
+        """Send the client to another node, which may be able to answer."""
         self._caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
 
@@ -95,72 +95,81 @@ _NOTHING: Final = Wait("")
 
 
 _Caller = tuple[int, int, Waiting]
-"""The deadline, µs; a number, by which callers with the same deadline are ordered; and who waits."""
+"""An item of a heap of callers: the deadline in µs, a unique number that breaks ties, and the caller."""
 
 
 class _Query:
-    """A query and its callers, a heap: the state machine looks at it, or it is parked."""
+    """An encoded query and the heap of its callers.  It is either running as a read, or parked."""
 
     __slots__ = ("callers", "encoded", "expiry", "wait")
 
     def __init__(self, encoded: bytes, callers: list[_Caller]) -> None:
         self.encoded = encoded
         self.callers = callers
-        self.expiry = 0  # While it is parked: the number of its entry among the deadlines.
+        self.expiry = 0  # While it is parked: the number of its valid entry in `Waits._deadlines`.
         self.wait = _NOTHING  # While it is parked: the topics, without the answer, which may be large.
 
+    def first_deadline(self) -> int:
+        """Return the earliest deadline of a caller, µs."""
+        deadline, _, _ = self.callers[0]
+        return deadline
 
-_ANSWER_BYTES: Final = 8 << 20  # Of the copies of one answer that are made at once.
-_TIDY: Final = 64  # Entries that answered queries may leave behind, beside two a parked one.
+
+_ANSWER_BYTES: Final = 8 << 20  # The limit on the copies of one answer that are made at once.
+_SPARE_DEADLINES: Final = 64  # Obsolete deadlines are purged above this many entries, plus two per parked query.
 
 
 class Waits:
-    """The waiting queries of one replica.  The loop's thread calls all of it.
+    """The blocking queries of one replica, indexed by topic and by deadline.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        reads: have the state machine look.
-        applied: gives the index of the last applied entry.
+        context: what the parts of a replica share.
+        reads: runs the queries.
+        applied: returns the index of the last applied entry.
 
     Attributes:
+        count: how many callers wait.
         expires_at: when `expire` is due, µs.
     """
 
     def __init__(self, context: Context, reads: Reads, applied: Callable[[], int]) -> None:
         self.expires_at = NEVER
         self._raft = context.raft
-        self._most = context.settings.max_waiting
+        self._max_waiting = context.settings.max_waiting
         self._patience_us = 1000 * context.settings.election_timeout_ms
         self._reads = reads
         self._standing = context.standing
         self._applied = applied
-        self.count = self._bytes = 0
-        self._most_bytes = context.settings.max_uncommitted_bytes
+        self.count = 0
+        self._bytes = 0
+        self._max_bytes = context.settings.max_uncommitted_bytes
         self._parked: dict[bytes, _Query] = {}
-        self._by_topic: dict[Topic, dict[bytes, None]] = {}  # The keys of _parked; in their order, the same everywhere.
+        # The keys of `_parked`, by what they wait for.  Unlike sets, dicts have the same order in every process.
+        self._by_topic: dict[Topic, dict[bytes, None]] = {}
         self._by_prefix: dict[Topic, dict[bytes, None]] = {}
-        self._lengths: dict[int, int] = {}  # Of the prefixes, and how many there are of each.
-        self._deadlines: list[tuple[int, int, _Query]] = []  # A heap: when, a number, and for which parked query.
-        self._numbers = 0
+        self._prefix_lengths: dict[int, int] = {}  # How many prefixes there are of each length.
+        # A heap of (deadline, number, query).  Removal is lazy: an entry is obsolete unless `query.expiry == number`.
+        self._deadlines: list[tuple[int, int, _Query]] = []
+        self._last_number = 0
 
     def __len__(self) -> int:
         """How many callers wait."""
         return self.count
 
     def parked(self) -> tuple[bytes, ...]:
-        """The encoded queries that are asked again only after a change."""
+        """Return the encoded queries that are parked."""
         return tuple(self._parked)
 
     def wait_local(self, query: bytes, future: Future, deadline: int) -> None:
-        """As `wait`, for a caller in this process."""
+        """Begin a blocking query for a future of this process."""
         self.wait(query, LocalCaller(future, deadline))
 
     def wait_remote(self, query: bytes, caller: RemoteCaller, deadline: int, seen: int) -> None:
-        """As `wait`, for a caller in another process."""
+        """Begin a blocking query for a caller in another process."""
         self.wait(query, WaitingClient(caller, deadline, self._raft), seen)
 
     def wait(self, query: bytes, caller: Waiting, seen: int = 0) -> None:
-        """Answer an encoded query once the answer is more than "not yet", or at the caller's deadline.
+        """Answer an encoded query once the answer is other than "not yet", or at the caller's deadline.
 
         Args:
             query: plain data, encoded.
@@ -170,60 +179,67 @@ class Waits:
         Raises:
             Overloaded: too many wait already.
         """
-        if self.count >= self._most:
+        if self.count >= self._max_waiting:
             raise Overloaded(f"{self.count} queries wait on this node already: try again later")
-        if self._bytes > self._most_bytes:
+        if self._bytes > self._max_bytes:
             raise Overloaded(f"queries of {self._bytes} bytes wait on this node already: try again later")
         self.count += 1
         self._bytes += len(query)
-        is_there = 0 < seen <= self._applied() and self._raft.leader is not None
-        self._numbers += 1
-        query_of_one = _Query(query, [(caller.deadline, self._numbers, caller)])
-        self._look(query_of_one, STALE if is_there else LINEARIZABLE)
+        # A caller that only continues to wait needs no quorum, if this replica has reached the state that it saw.
+        # A replica without a leader may be cut off, and would look idle for ever.
+        is_current = 0 < seen <= self._applied() and self._raft.leader is not None
+        self._last_number += 1
+        query_of_one = _Query(query, [(caller.deadline, self._last_number, caller)])
+        self._run(query_of_one, STALE if is_current else LINEARIZABLE)
 
     def touch(self, topics: Iterable[Topic]) -> None:
-        """Entries were applied that touched these topics: ask the queries again that wait for them."""
+        """Run the queries again that wait for any of these topics, which applied entries have touched."""
         found: dict[bytes, None] = {}
         for topic in topics:
             found.update(self._by_topic.get(topic, ()))
-            for length in self._lengths:
+            for length in self._prefix_lengths:
                 found.update(self._by_prefix.get(topic[:length], ()))
         for query in found:
             self._ask_again(query)
 
     def touch_all(self) -> None:
-        """The whole state was replaced: ask every query again."""
+        """Run every parked query again, because the whole state was replaced."""
         for query in list(self._parked):
             self._ask_again(query)
 
     def expire(self, now: int) -> None:
-        """Ask again for the callers that have a deadline at `now`, µs, or before; the others wait on."""
-        while self._deadlines and self._deadlines[0][0] <= now:
-            _, number, query = heapq.heappop(self._deadlines)
+        """Run queries once more for the callers whose deadline has come.  `now` is in µs."""
+        while self._deadlines:
+            deadline, number, query = self._deadlines[0]
+            if deadline > now:
+                break
+            heapq.heappop(self._deadlines)
             if query.expiry != number:
                 continue
             late = _take_late(query.callers, now)
             if query.callers:
                 self._set_expiry(query)
             else:
-                self._take(query.encoded)
-            self._look(_Query(query.encoded, late), STALE)
-        self._set_deadline()
+                self._unpark(query.encoded)
+            self._run(_Query(query.encoded, late), STALE)  # The answer was not kept.
+        self._update_expires_at()
 
     def refuse(self, refusal: Refusal) -> None:
-        """Answer all that are parked: the state is wrong, or there is none."""
+        """Fail all parked queries, because the state is wrong or absent."""
         for query in list(self._parked):
-            self._refuse(self._take(query), refusal())
+            self._refuse(self._unpark(query), refusal())
 
     # -- inside ------------------------------------------------------------------------------------------------------
 
-    def _look(self, query: _Query, consistency: str) -> None:
-        """Have the state machine look, until the first deadline of a caller."""
-        deadline = max(query.callers[0][0], self._raft.now + self._patience_us)
+    def _run(self, query: _Query, consistency: str) -> None:
+        """Run a query as a read."""
+        # The read needs a deadline in case the machine hangs, but also time to answer callers whose own is over.
+        deadline = max(query.first_deadline(), self._raft.now + self._patience_us)
         finish = partial(self._take_answer, query, consistency)
         self._reads.begin(partial(_ask, query.encoded), finish, deadline, consistency)
 
     def _take_answer(self, query: _Query, consistency: str, error: RaftplugError | None, found: Any) -> None:
+        """End a run: answer all callers if the answer is final, and otherwise only the late ones; park the others."""
         if isinstance(error, QueryFailed):
             found = None, FAILED, results.reply_of(error)
         elif error is not None:
@@ -231,16 +247,19 @@ class Waits:
             return
         wait, code, value = found
         if wait is None:
-            answered, query.callers = query.callers, []
+            answered = query.callers
+            query.callers = []
         else:
             answered = _take_late(query.callers, self._raft.now)
+        # Each caller gets a copy.  A large answer for many is spread over several runs, to bound the memory.
         most = 1 + _ANSWER_BYTES // len(value)
-        answered, later = answered[:most], sorted(answered[most:])
+        later = sorted(answered[most:])
+        answered = answered[:most]
         self._release(query, len(answered))
         for _, _, caller in answered:
             caller.answer(code, value, wait is None, self._applied())
         if later:
-            self._look(_Query(query.encoded, later), STALE)
+            self._run(_Query(query.encoded, later), STALE)
         if query.callers:
             self._park(query, wait)
 
@@ -248,25 +267,26 @@ class Waits:
         self.count -= callers
         self._bytes -= callers * len(query.encoded)
 
-    def _set_deadline(self) -> None:
+    def _update_expires_at(self) -> None:
         self.expires_at = self._deadlines[0][0] if self._deadlines else NEVER
 
     def _take_error(self, query: _Query, consistency: str, error: RaftplugError) -> None:
-        """There was no look: refuse the callers whose deadline is over, and look again for the others.
+        """Handle a read that failed before the query ran.
 
-        The leader may have changed, or the state machine may be busy for longer.  If there is no state that may be
-        shown, refuse all.
+        After a change of the leader or a timeout, try again for the callers that still have time.  Any other error
+        means that this replica has no state to show, and fails them all.
         """
         late = _take_late(query.callers, self._raft.now)
-        looks_again = type(error) is NotLeader or (type(error) is Unavailable and late)
-        if self._standing.has(Status.CLOSED) or not looks_again:
+        has_timed_out = type(error) is Unavailable and bool(late)
+        may_retry = type(error) is NotLeader or has_timed_out
+        if self._standing.has(Status.CLOSED) or not may_retry:
             late += query.callers
             query.callers = []
         self._release(query, len(late))
         for _, _, caller in late:
             caller.refuse(error)
         if query.callers:
-            self._look(query, consistency)
+            self._run(query, consistency)
 
     def _refuse(self, query: _Query, error: RaftplugError) -> None:
         self._release(query, len(query.callers))
@@ -274,63 +294,67 @@ class Waits:
             caller.refuse(error)
 
     def _park(self, query: _Query, wait: Wait) -> None:
+        """Index a query by the topics of `wait`, merging it with an equal one that is parked already."""
         encoded = query.encoded
         if encoded in self._parked:
-            few, query.callers = sorted((query.callers, self._take(encoded).callers), key=len)
-            for caller in few:
-                heapq.heappush(query.callers, caller)
+            # Push the smaller heap into the larger, so that one more caller costs little however many there are.
+            smaller, larger = sorted((query.callers, self._unpark(encoded).callers), key=len)
+            for caller in smaller:
+                heapq.heappush(larger, caller)
+            query.callers = larger
         query.wait = wait if wait.answer is None else Wait(*wait.topics, prefixes=wait.prefixes)
         self._set_expiry(query)
-        self._set_deadline()
+        self._update_expires_at()
         self._parked[encoded] = query
         for topic in wait.topics:
             self._by_topic.setdefault(topic, {})[encoded] = None
         for prefix in wait.prefixes:
             if prefix not in self._by_prefix:
                 self._by_prefix[prefix] = {}
-                self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
+                self._prefix_lengths[len(prefix)] = self._prefix_lengths.get(len(prefix), 0) + 1
             self._by_prefix[prefix][encoded] = None
 
     def _set_expiry(self, query: _Query) -> None:
-        """A parked query is due when its first caller is."""
-        first = query.callers[0][0]
-        if first < NEVER:
-            self._numbers += 1
-            query.expiry = self._numbers
-            heapq.heappush(self._deadlines, (first, self._numbers, query))
-            if len(self._deadlines) > 2 * len(self._parked) + _TIDY:
-                self._deadlines = [each for each in self._deadlines if each[1] == each[2].expiry]
-                heapq.heapify(self._deadlines)
+        """Schedule a parked query for the deadline of its first caller."""
+        deadline = query.first_deadline()
+        if deadline >= NEVER:
+            return
+        self._last_number += 1
+        query.expiry = self._last_number
+        heapq.heappush(self._deadlines, (deadline, self._last_number, query))
+        if len(self._deadlines) > 2 * len(self._parked) + _SPARE_DEADLINES:
+            self._deadlines = [(at, number, owner) for at, number, owner in self._deadlines if number == owner.expiry]
+            heapq.heapify(self._deadlines)
 
-    def _take(self, encoded: bytes) -> _Query:
-        """Remove a parked query."""
+    def _unpark(self, encoded: bytes) -> _Query:
+        """Remove a parked query from all indexes, and return it."""
         query = self._parked.pop(encoded)
         query.expiry = 0
         for topic in dict.fromkeys(query.wait.topics):
             self._forget(self._by_topic, topic, encoded)
         for prefix in dict.fromkeys(query.wait.prefixes):
             if self._forget(self._by_prefix, prefix, encoded):
-                self._lengths[len(prefix)] -= 1
-                if not self._lengths[len(prefix)]:
-                    del self._lengths[len(prefix)]
+                self._prefix_lengths[len(prefix)] -= 1
+                if not self._prefix_lengths[len(prefix)]:
+                    del self._prefix_lengths[len(prefix)]
         return query
 
     def _ask_again(self, encoded: bytes) -> None:
-        self._look(self._take(encoded), STALE)
+        self._run(self._unpark(encoded), STALE)
 
     @staticmethod
-    def _forget(places: dict[Topic, dict[bytes, None]], place: Topic, encoded: bytes) -> bool:
-        """Returns whether nothing waits there any more."""
-        there = places[place]
-        del there[encoded]
-        if there:
+    def _forget(index: dict[Topic, dict[bytes, None]], topic: Topic, encoded: bytes) -> bool:
+        """Remove a query from an index.  Return whether it was the last one under that topic."""
+        queries = index[topic]
+        del queries[encoded]
+        if queries:
             return False
-        del places[place]
+        del index[topic]
         return True
 
 
 def _take_late(callers: list[_Caller], now: int) -> list[_Caller]:
-    """Remove the callers whose deadline is over from a heap.  Returns: them, a heap as well."""
+    """Remove the callers whose deadline is over from a heap, and return them as another heap."""
     late = []
     while callers and callers[0][0] <= now:
         late.append(heapq.heappop(callers))
@@ -338,5 +362,5 @@ def _take_late(callers: list[_Caller], now: int) -> list[_Caller]:
 
 
 def _ask(query: bytes, machine: Any) -> Any:
-    """The answer "not yet" or None, and a reply code and the value that a caller gets now."""
+    """Run a query.  Return its `Wait`, or None if the answer is final; a reply code; and the encoded answer."""
     return results.ask(machine, query, lambda answer, wait: (wait, OK, answer))
