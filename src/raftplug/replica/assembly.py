@@ -1,4 +1,10 @@
-"""Makes the driver of a replica and its parts, from the classes of one core."""
+"""Creates the driver of a replica and its parts, and connects them.
+
+Much of a replica exists twice, compiled and as Python: a *core* is the namespace of one of the two sets of classes.
+Compiled classes cannot import the interpreted parts, so all wiring is done here, and each part gets the others as
+arguments.  Parts are created in the order of their dependencies.  Where two need each other, the earlier one gets a
+lambda that finds the later one through the driver.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +15,7 @@ from raftplug import core as chosen_core
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
 from raftplug._machine.fingerprint import identity_of
+from raftplug._machine.identity import Identity
 from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
@@ -32,9 +39,10 @@ from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.donor import Donor
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
-from raftplug.replica.startup import recover, resume, rules
+from raftplug.replica.startup import make_raft, recover, resume
 from raftplug.replica.status import inspect, status
 from raftplug.storage.interface import StoredGroup
+from raftplug.storage.snapshot_format import Reader
 
 
 def make_driver(
@@ -54,26 +62,29 @@ def make_driver(
     """Return the driver of one replica, with its stored state loaded.
 
     Args:
-        id: this replica.
-        group: its group's name, for messages to people and to hooks.
-        configuration: plain data of the bootstrap configuration; a stored snapshot's wins.
+        id: this replica's id.
+        group: its group's name, for log messages and hooks.
+        configuration: plain data of the bootstrap configuration; that of a stored snapshot takes precedence.
         machine: the state machine.
         stored: the group's content in the storage.
-        read_piece: gives a durable piece of a snapshot.
-        settings: the limits.
-        environment: the process.
-        node: its knowledge of itself and of other nodes.
-        noop_transition: transition that the machine gets for a leader's no-op; None: it gets none.
-        core: the namespace of one of the two cores; None is the one that was chosen for this process.
+        read_piece: reads one stored piece of a snapshot.
+        settings: timeouts and limits.
+        environment: the services of the process.
+        node: what the node knows about itself and other nodes.
+        noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
+        core: the compiled or the Python core; None is the one that was chosen for this process.
 
     Raises:
         Corrupt: the stored log or snapshot is damaged.
-        WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse; or
-            the group has another machine.
+        WrongDirectory: the directory and the group disagree on whether this member is a witness, or the group has
+            another state machine.
     """
-    core, results, identity = core or chosen_core, Results(), identity_of(machine)
+    core = core or chosen_core
+    results = Results()
+    identity = identity_of(machine)
     driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
-    applier = driver.applier = core.Applier(
+    half_heartbeat_us = 500 * settings.heartbeat_ms
+    driver.applier = core.Applier(
         group=group,
         machine=machine,
         settings=settings,
@@ -81,18 +92,18 @@ def make_driver(
         noop_transition=noop_transition,
         core=core,
         results=results,
-        pace=core.Pace(environment.clock, 500 * settings.heartbeat_ms, environment.used),
+        pace=core.Pace(environment.clock, half_heartbeat_us, environment.used),
     )
-    snapshots = driver.snapshots = Snapshots(stored=stored, settings=settings, send=driver.send_item, read=read_piece)
-    joined = not configuration[0]
-    recovered = recover(group, configuration, stored, applier, snapshots, core)
-    raft = driver.raft = rules(id, group, recovered, stored, settings, environment, node, joined, core)
-    node.check(group, raft.configuration)
+    driver.snapshots = Snapshots(stored=stored, settings=settings, send=driver.send_item, read=read_piece)
+    joined = not configuration[0]  # A member that joins a running group starts without any voters.
+    recovered = recover(group, configuration, stored, driver.applier, driver.snapshots, core)
+    driver.raft = make_raft(id, group, recovered, stored, settings, environment, node, joined, core)
+    node.check(group, driver.raft.configuration)
     context = Context(
         group=group,
         core=core,
         results=results,
-        raft=raft,
+        raft=driver.raft,
         standing=driver.standing,
         settings=settings,
         send=driver.send_item,
@@ -103,64 +114,114 @@ def make_driver(
         node=node,
     )
 
-    replay = driver.replay = Replay(context, applier, stored)
-    quiescence = driver.quiescence = core.Quiescence(
-        raft, settings, driver.send_item, node.heard_at, node.is_lost, node.is_distant
+    _add_basic_parts(driver, context, stored)
+    _add_leader_parts(driver, context, joined)
+    _add_request_parts(driver, context)
+    checkpoints = _add_snapshot_parts(driver, context, stored, identity)
+    resync = _add_agreement(driver, context, identity, checkpoints)
+    _add_coordinators(driver, context)
+
+    driver.abilities = driver.applier.abilities
+    driver.initial_write = recovered.initial_write
+    driver.status = partial(status, driver)
+    driver.inspect = partial(inspect, driver)
+    driver.notice_configuration()
+    _load_state(driver, context, recovered.snapshot, checkpoints, resync)
+    return driver
+
+
+def _add_basic_parts(driver: Driver, context: Context, stored: StoredGroup) -> None:
+    """Add the parts that need only the rules and the state machine."""
+    core = context.core
+    node = context.node
+    settings = context.settings
+    driver.replay = Replay(context, driver.applier, stored)
+    driver.quiescence = core.Quiescence(
+        driver.raft, settings, driver.send_item, node.heard_at, node.is_lost, node.is_distant
     )
-    requester = driver.requester = core.Requester(
-        settings=settings, generator=environment.generator, send=driver.send_request
+    driver.requester = core.Requester(
+        settings=settings, generator=context.environment.generator, send=driver.send_request
     )
-    driver.stuck = core.Stuck(raft, settings)
+    driver.stuck = core.Stuck(driver.raft, settings)
     driver.notices = core.Notices(1000 * settings.heartbeat_ms, driver.send_item)
-    divergences = driver.divergences = Divergences(context)
-    states = driver.states = core.TransitionStates(context, applier)
-    job = driver.job = core.MachineJob(
-        context, applier, states, replay.name_entry, lambda error: driver.failure.stop(error)
+    driver.divergences = Divergences(context)
+    driver.states = core.TransitionStates(context, driver.applier)
+    driver.job = core.MachineJob(
+        context, driver.applier, driver.states, driver.replay.name_entry, lambda error: driver.failure.stop(error)
     )
-    directory_ids = driver.directory_ids = DirectoryIds(context, joined)
-    leadership = driver.leadership = core.Leadership(context, applier, directory_ids)
-    membership = driver.membership = Membership(context, divergences.known)
-    upgrades = driver.upgrades = Upgrades(context, applier)
-    versions = driver.versions = core.Versions(context, applier, upgrades)
-    ticks = driver.ticks = (
-        core.Ticks(context, applier, leadership, versions, upgrades) if applier.abilities.has_time else None
-    )
-    proposals = driver.proposals = core.Proposals(context, states, lambda: driver.execution.is_behind(), ticks)
+
+
+def _add_leader_parts(driver: Driver, context: Context, joined: bool) -> None:
+    """Add the parts that manage members, versions and logged time."""
+    core = context.core
+    applier = driver.applier
+    driver.directory_ids = DirectoryIds(context, joined)
+    driver.leadership = core.Leadership(context, applier, driver.directory_ids)
+    driver.membership = Membership(context, driver.divergences.known)
+    driver.upgrades = Upgrades(context, applier)
+    driver.versions = core.Versions(context, applier, driver.upgrades)
+    driver.ticks = None
+    if applier.abilities.has_time:
+        driver.ticks = core.Ticks(context, applier, driver.leadership, driver.versions, driver.upgrades)
+
+
+def _add_request_parts(driver: Driver, context: Context) -> None:
+    """Add the parts that hold waiting callers."""
+    core = context.core
+    applier = driver.applier
+    driver.proposals = core.Proposals(context, driver.states, lambda: driver.execution.is_behind(), driver.ticks)
     concurrent = None
     if hasattr(type(applier.machine), "query_while_busy"):
-        concurrent = ConcurrentReads(context, requester, applier.machine, lambda: (driver.execution.applied, job.since))
-        job.pace.is_pinned = True
-    reads = driver.reads = core.Reads(context, requester, replay, concurrent)
-    waits = driver.waits = Waits(context, reads, lambda: applier.applied)
-    installer = driver.installer = Installer(context, stored, snapshots, directory_ids)
-    checkpoints = Checkpoints(context, applier, identity.code, lambda: verifier.checkpoint())
-    compaction = driver.compaction = Compaction(
-        context, applier, job, snapshots, installer, replay, checkpoints, lambda: verifier.plain()
-    )
-    skips = driver.skips = Skips(context, applier, replay, compaction)
-    verifier: Verifier = Verifier(context, identity, applier, replay, skips, compaction, divergences)
-    donor = Donor(context, applier, snapshots, compaction, checkpoints)
-    reports = Reports(context, verifier, snapshots, compaction, donor, divergences)
-    healing = Healing(
+        concurrent = ConcurrentReads(
+            context, driver.requester, applier.machine, lambda: (driver.execution.applied, driver.job.since)
+        )
+        driver.job.pace.is_pinned = True  # The loop can offer it queries only if its jobs run in another thread.
+    driver.reads = core.Reads(context, driver.requester, driver.replay, concurrent)
+    driver.waits = Waits(context, driver.reads, lambda: applier.applied)
+
+
+def _add_snapshot_parts(driver: Driver, context: Context, stored: StoredGroup, identity: Identity) -> Checkpoints:
+    """Add the parts that install and make snapshots.  Return the checkpoints, which the driver does not hold."""
+    driver.installer = Installer(context, stored, driver.snapshots, driver.directory_ids)
+    checkpoints = Checkpoints(context, driver.applier, identity.code, lambda: driver.agreement.verifier.checkpoint())
+    driver.compaction = Compaction(
         context,
-        applier,
-        verifier,
-        reports,
-        installer,
-        compaction,
-        replay,
-        divergences,
-        lambda: any((reads.waiting, reads.ready, waits)),
+        driver.applier,
+        driver.job,
+        driver.snapshots,
+        driver.installer,
+        driver.replay,
+        checkpoints,
+        lambda: driver.agreement.verifier.plain(),
+    )
+    driver.skips = Skips(context, driver.applier, driver.replay, driver.compaction)
+    return checkpoints
+
+
+def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpoints: Checkpoints) -> Healing:
+    """Add the parts that compare outcomes.  Return the one that resynchronizes a replica that differs."""
+    applier = driver.applier
+    compaction = driver.compaction
+    divergences = driver.divergences
+    verifier = Verifier(context, identity, applier, driver.replay, driver.skips, compaction, divergences)
+    source = Donor(context, applier, driver.snapshots, compaction, checkpoints)
+    reports = Reports(context, verifier, driver.snapshots, compaction, source, divergences)
+
+    def has_readers() -> bool:
+        return any((driver.reads.waiting, driver.reads.ready, driver.waits))
+
+    resync = Healing(
+        context, applier, verifier, reports, driver.installer, compaction, driver.replay, divergences, has_readers
     )
     sealer = Sealer(
         context,
         verifier=verifier,
         reports=reports,
-        healing=healing,
-        leadership=leadership,
-        proposals=proposals,
-        upgrades=upgrades,
-        versions=versions,
+        healing=resync,
+        leadership=driver.leadership,
+        proposals=driver.proposals,
+        upgrades=driver.upgrades,
+        versions=driver.versions,
         has_requests=driver.has_waiting,
     )
     driver.agreement = Agreement(
@@ -168,63 +229,73 @@ def make_driver(
         verifier=verifier,
         reports=reports,
         sealer=sealer,
-        healing=healing,
-        donor=donor,
+        healing=resync,
+        donor=source,
         divergences=divergences,
-        replay=replay,
+        replay=driver.replay,
         compaction=compaction,
-        stop=job.stop,
+        stop=driver.job.stop,
     )
-    execution = driver.execution = core.Execution(
+    return resync
+
+
+def _add_coordinators(driver: Driver, context: Context) -> None:
+    """Add the parts that call most of the others."""
+    driver.execution = context.core.Execution(
         context,
-        applier=applier,
-        job=job,
-        membership=membership,
+        applier=driver.applier,
+        job=driver.job,
+        membership=driver.membership,
         agreement=driver.agreement,
-        states=states,
-        proposals=proposals,
-        reads=reads,
-        installer=installer,
-        compaction=compaction,
-        waits=waits,
+        states=driver.states,
+        proposals=driver.proposals,
+        reads=driver.reads,
+        installer=driver.installer,
+        compaction=driver.compaction,
+        waits=driver.waits,
     )
-    failure = driver.failure = Failure(
+    driver.failure = Failure(
         context,
-        job=job,
-        execution=execution,
-        compaction=compaction,
-        installer=installer,
-        snapshots=snapshots,
-        replay=replay,
-        quiescence=quiescence,
-        proposals=proposals,
-        reads=reads,
-        waits=waits,
-        requester=requester,
+        job=driver.job,
+        execution=driver.execution,
+        compaction=driver.compaction,
+        installer=driver.installer,
+        snapshots=driver.snapshots,
+        replay=driver.replay,
+        quiescence=driver.quiescence,
+        proposals=driver.proposals,
+        reads=driver.reads,
+        waits=driver.waits,
+        requester=driver.requester,
     )
-    driver.requests = core.Requests(
+    driver.requests = context.core.Requests(
         context,
-        leadership=leadership,
-        membership=membership,
-        proposals=proposals,
-        reads=reads,
-        execution=execution,
-        compaction=compaction,
-        waits=waits,
-        upgrades=upgrades,
+        leadership=driver.leadership,
+        membership=driver.membership,
+        proposals=driver.proposals,
+        reads=driver.reads,
+        execution=driver.execution,
+        compaction=driver.compaction,
+        waits=driver.waits,
+        upgrades=driver.upgrades,
         status=lambda: {**driver.status(), "overview": context.node.overview()},
     )
 
-    driver.abilities, driver.initial_write = applier.abilities, recovered.initial_write
-    driver.status, driver.inspect = partial(status, driver), partial(inspect, driver)
-    driver.notice_configuration()
-    reader = recovered.snapshot and (resume(context, checkpoints, replay, membership) or recovered.snapshot)
+
+def _load_state(
+    driver: Driver, context: Context, snapshot: Reader | None, checkpoints: Checkpoints, resync: Healing
+) -> None:
+    """Load the stored snapshot into the state machine, or a later checkpoint if there is one."""
+    reader = None
+    if snapshot is not None:
+        reader = resume(context, checkpoints, driver.replay, driver.membership) or snapshot
     try:
-        execution.start(reader, replay, skips, failure, healing)
+        driver.execution.start(reader, driver.replay, driver.skips, driver.failure, resync)
     except MachineFailed as error:
         if not issubclass(type(error.__cause__), MissingDependency):
             raise
-        execution.rewind()  # The first job loads it again, when the node knows whether another group works.
-        sealer.start()
-    verifier.secure(checkpoints.index)
-    return driver
+        # A missing package should stop only this group, if the node has others that work.  That is not known yet, so
+        # the first job loads the snapshot again, and fails in the ordinary way.
+        driver.execution.rewind()
+        driver.agreement.sealer.start()
+    driver.agreement.verifier.secure(checkpoints.index)

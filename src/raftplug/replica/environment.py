@@ -1,4 +1,12 @@
-"""The surroundings of a replica: the process that runs it, and the node that it belongs to."""
+"""The interfaces between a replica and its surroundings.
+
+A replica touches no clock, socket, thread or random source itself.  It gets them as the functions in these records, so
+the simulator can substitute its own and reproduce a run exactly.  The defaults describe the simplest owner, one replica
+in one thread, as in `little_raft.py`.
+
+`Environment` is what the process provides, and `NodeView` what the node knows about its peers.  `Context` bundles both
+with the objects that all parts of one replica share.
+"""
 
 from __future__ import annotations
 
@@ -22,29 +30,31 @@ if TYPE_CHECKING:
 
 
 def ignore(name: str, **arguments: Any) -> None:
-    """Take an event that no hook wants."""
+    """Discard an event; the default where there are no hooks."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Environment:
-    """The process that runs a replica.  The loop's thread calls all of it; any thread may call the clock.
+    """The services of the process that runs a replica.  Only the loop's thread uses them, except where noted.
 
     Attributes:
-        clock: monotonic time, µs.
-        generator: the source of randomness.
-        send: see `Send`.
-        nonce: of this process; replies carry it.
-        on_event: takes a hook's name and its arguments.
+        clock: returns monotonic time, µs.  Any thread may call it.
+        generator: the only source of randomness.
+        send: queues an item for another process.
+        nonce: identifies this process.  Replies carry it, so that one for an earlier process is not taken for its own.
+        on_event: calls a hook, given its name and arguments.
         executor: runs the jobs of the state machine, one at a time; by default within `Driver.apply`.
-        own_thread: gives a slow state machine an executor of its own, or raises Unavailable; None: it has none.
-        snapshot_thread: the same for the iterator of a snapshot; it runs beside the state machine.
-        used: measures what a job costs its thread; None takes all time for CPU time.
-        is_watched: whether an observer wants to know the state of every transition.
-        wall_us: the wall clock, µs since 1970.
-        call: has the loop call a function in its next turn; any thread.  It may do nothing, which costs latency only.
-        outcomes: the node's record of outcomes; None if the replica's storage does not outlast it.
-        survives: whether the process goes on although a group has failed; the second argument says whether for good.
-        meters: count the requests of the kinds "read" and "write"; None gives the replica its own.
+        own_thread: returns a new executor for a slow state machine, which would otherwise delay heartbeats, or raises
+            Unavailable.  None if there are no threads.
+        snapshot_thread: returns an executor that writes out a snapshot while the state machine goes on; or None.
+        used: measures the CPU time of a job; None counts all elapsed time.
+        is_watched: returns whether a hook wants to know the state of every transition.
+        wall_us: returns the wall clock, µs since 1970.
+        call: has the loop call a function in its next turn.  Any thread may use it.  It may do nothing, since the
+            replica also polls for such work.
+        outcomes: the node's record of the checksums of applied entries; None if the storage is not durable.
+        survives: is told that a group has failed, and whether for good.  Returns whether the process goes on.
+        meters: measure the requests of the kinds "read" and "write"; None gives the replica its own.
     """
 
     clock: Callable[[], int]
@@ -65,7 +75,10 @@ class Environment:
 
 
 class Groups(Protocol):
-    """The cluster's list of groups: see `raftplug.node.registry.group_list`."""
+    """The cluster's list of groups, which `raftplug.node.registry.group_list` implements.
+
+    It is a protocol because this package must not import `node`.
+    """
 
     def is_removed(self, group: str) -> bool: ...
     def rows(self, configuration: Configuration) -> list[list[Any]]: ...
@@ -76,29 +89,31 @@ class Groups(Protocol):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeView:
-    """The node's knowledge of itself and of other nodes.  The loop's thread calls all of it.
+    """What a node knows about itself and its peers, for all of its replicas.  Only the loop's thread uses it.
 
     Attributes:
-        directory_id: uuid of the data directory; None where members are not known by theirs.
-        cluster_identity: knows the cluster's id; None where clusters have none.
-        nonce_of: the nonce of the process that was last heard under an id; 0 if there was none.
-        heard_at: when a node was last heard, µs; None where the nodes are not watched: see `quiescence`.
-        is_lost: whether a node has not been heard for an election timeout.
-        is_distant: whether a round trip to a node takes more than half an election timeout.
-        election_spread_us: an election timeout is drawn from [E, E + spread]; the argument says whether the group has
-            no known leader.  None is E.
-        protocol_of: the highest protocol version of a node's process; 0 if that is unknown.
-        alone_us: counts a request to join under a member's id; for how long only its process was heard there, µs.
-        directory_of: the data directory that was last heard under an id.
-        more_status: fields of a group's `Driver.status` that only the node knows.
-        overview: the node's summary of all groups, which other processes get with the status.
-        check: raises WrongDirectory if the node contradicts the description in a group's configuration.
-        describe: the description that a group's leader should store with these members.
+        directory_id: the uuid of this node's data directory; None if members are known only by their ids.
+        cluster_identity: knows the cluster's id; None if clusters have none.
+        nonce_of: returns the nonce of the process that was last heard under an id, or 0.
+        heard_at: returns when a node was last heard, µs.  None if nodes do not watch each other; then no group may
+            quiesce, because nothing would notice the loss of its leader.
+        is_lost: returns whether a node has not been heard for an election timeout.
+        is_distant: returns whether a round trip to a node takes more than half an election timeout.
+        election_spread_us: returns the width of the range [E, E + spread] from which an election timeout is drawn.  Its
+            argument says whether the group has no known leader.  None means a spread of E.
+        protocol_of: returns the highest protocol version that a node's process supports, or 0 if that is unknown.
+        alone_us: notes a request to join under a member's id, and returns for how long only that process has been
+            heard under the id, µs.
+        directory_of: returns the data directory that was last heard under an id.
+        more_status: returns the fields of a group's `Driver.status` that only the node knows.
+        overview: returns the node's summary of all groups, which other processes get with the status.
+        check: raises WrongDirectory if the node contradicts the cluster's description in a group's configuration.
+        describe: returns the description of the cluster that a group's leader should store with these members.
         after_heartbeat: has the loop visit a group at the next heartbeat, and call a function; None if it cannot.
-        groups: None where a cluster has only one.
-        time_to_log: the wall clock for a group's leader, µs, or None while it may be wrong.  None where nodes do not
-            compare their clocks.
-        has_wrong_clock: whether most voters of a group contradict the wall clock of another node.
+        groups: the cluster's list of groups; None if a cluster has only one.
+        time_to_log: returns the wall clock for a group's leader, µs, or None while it may be wrong.  None if nodes do
+            not compare their clocks.
+        has_wrong_clock: returns whether most voters of a group contradict the wall clock of another node.
     """
 
     directory_id: bytes | None = None
@@ -123,21 +138,22 @@ class NodeView:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Context:
-    """The values that the parts of one replica's driver share.
+    """What the parts of one replica share.  Each gets it as its first argument.
 
     Attributes:
-        group: the group's name, for messages to people and to hooks.
-        core: the namespace of one of the two cores.
-        results: makes results of what the state machine returns or raises.
-        raft: the rules.
+        group: the group's name, for log messages and hooks.
+        core: the namespace of the compiled or the Python core.
+        results: converts what the state machine returns or raises to an answer for a caller.
+        raft: the consensus rules.
         standing: the replica's status and permissions.
-        settings: times and bounds.
+        settings: timeouts and limits.
         send: queues an item for another process.
-        on_event: takes a hook's name and its arguments, and adds group and node.
-        touch: makes the driver's next turn a whole one: see `Driver.settle`.
-        meters: count the requests of the kinds "read" and "write".
-        environment: the process.
-        node: its knowledge.
+        on_event: calls a hook, given its name and arguments, and adds the group and the node.
+        touch: makes the driver's next turn a full one.  A part must call it when its deadline moves closer, because
+            fast turns do not ask for deadlines: see `driver.py`.
+        meters: measure the requests of the kinds "read" and "write".
+        environment: the services of the process.
+        node: what the node knows.
     """
 
     group: str

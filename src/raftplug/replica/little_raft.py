@@ -1,7 +1,10 @@
-"""The API of little-raft: one replica that talks through the user's `Cluster` and blocks its caller's thread.
+"""`Replica`: the API of the Rust library little-raft, on top of one `Driver`.
 
-`Replica` is little-raft's, line for line: a machine, a cluster, wake-ups on two queues, `start` until `halt`.  For a
-process with its own thread, store and transport see `raftplug.Node`.
+The user supplies a state machine and a `Cluster`, which carries the messages, and calls `start`.  That runs the
+replica in the caller's thread until `Cluster.halt` returns True; two queues wake it when there is input.  As in
+little-raft there are no clients: the leader takes transitions from its own state machine, and nothing is forwarded.
+
+For a process with its own thread, storage and transport, see `raftplug.Node`.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from raftplug.wire.frames import Sender, decode_frame
 _logger = logging.getLogger("raftplug")
 _GROUP = "replica"
 _POLL_S = 0.005
+_LONGEST_WAIT_US = 100_000  # Nothing signals that `Cluster.halt` has changed, so it is polled.
 
 
 class Replica:
@@ -71,20 +75,17 @@ class Replica:
         *,
         core: Any = None,
     ) -> None:
-        heartbeat = finite(heartbeat_timeout, "heartbeat_timeout")
-        if not isinstance(election_timeout_range, Sequence) or len(election_timeout_range) != 2:
-            raise InvalidArgument(f"election_timeout_range must be (min, max), not {short(election_timeout_range)}")
-        shortest, longest = (finite(each, "election_timeout_range") for each in election_timeout_range)
-        if heartbeat > shortest / 2 or longest < shortest:
-            raise InvalidArgument("the election timeout must be at least twice the heartbeat, and (min, max) in order")
+        heartbeat, shortest, longest = _checked_timeouts(heartbeat_timeout, election_timeout_range)
         members = [check_id(id), *check_ids(peer_ids)]
         machine = driven(state_machine)
         self._types = machine.types if isinstance(machine, TypedMachine) else None
         noop_transition = self._plain(noop_transition)
         codec.encode(noop_transition)  # It is refused here rather than when it is applied.
         configuration = (core or chosen_core).Configuration(members)
-        uuid = names_digest(_GROUP, members)
+        uuid = names_digest(_GROUP, members)  # Every member derives the same cluster id, without a message.
+
         if storage is None:
+            # A restarted replica would have forgotten its vote, and could elect a second leader in the same term.
             _logger.warning("replica %s keeps term, vote and log in memory only: it must never be restarted", id)
             storage = MemoryStorage(id, cluster=uuid)
         if storage.load(_GROUP) is None:
@@ -92,13 +93,14 @@ class Replica:
         stored = storage.load(_GROUP)
         if stored is None:
             raise InvalidArgument("the storage did not return the data that was just written")
+
         self._storage = storage
         self._cluster = cluster
         self._machine = state_machine
         identity = storage.identity
         self._sender = Sender(id, uuid, identity.directory_id, identity.boot, secrets.randbits(62))
         self._group = group_number(_GROUP)
-        self._outgoing: dict[Id, list[tuple[int, int, bytes]]] = {}
+        self._outgoing: dict[Id, list[tuple[int, int, bytes]]] = {}  # Group, kind and body of each item, by target.
         election_ms = max(2, round(shortest * 1000))
         settings = Settings(
             election_timeout_ms=election_ms,
@@ -144,14 +146,16 @@ class Replica:
             self._driver.close()
 
     def _turn(self) -> None:
+        """Take the input, make all writes durable, apply the committed entries, and report a new leader."""
         driver = self._driver
         frames = list(self._cluster.receive_messages())
-        driver.set_time(_now())
+        driver.set_time(_now())  # After the input was collected, so that no message is newer than the time.
         for data in frames:
             self._receive(data)
         self._propose_pending()
         write = driver.turn(_now(), True)
         self._flush()
+        # One write can lead to the next: a durable vote may make a leader, which logs a no-op.
         while write is not None:
             self._storage.commit([write])
             driver.written()
@@ -164,7 +168,7 @@ class Replica:
             self._cluster.register_leader(self._leader)
 
     def _propose_pending(self) -> None:
-        """Propose what the machine has; what there is no room for waits here, since the machine gives it once."""
+        """Propose the machine's pending transitions.  It gives each only once, so those without room are kept here."""
         if self._driver.abilities.has_pending:
             try:
                 self._pending.extend(self._machine.get_pending_transitions())
@@ -190,6 +194,7 @@ class Replica:
         return self._types.encode(self._types.decode(transition))
 
     def _receive(self, data: bytes) -> None:
+        """Pass a frame's items to the driver.  An invalid frame is logged and dropped, as if it were lost."""
         try:
             frame = decode_frame(data)
             if frame.target != self._driver.id or frame.cluster_id != self._sender.cluster_id:
@@ -205,13 +210,14 @@ class Replica:
             self._outgoing.setdefault(target, []).append((self._group, kind, body))
 
     def _flush(self) -> None:
+        """Send the queued items, in one frame for each target."""
         outgoing, self._outgoing = self._outgoing, {}
         for target, items in outgoing.items():
             self._cluster.send_message(target, self._sender.encode(target, items))
 
     def _wait(self, recv_msg: queue.SimpleQueue[Any], recv_transition: queue.SimpleQueue[Any]) -> None:
-        """Until a wake-up or a deadline.  A thread waits on one queue only: the second one is polled."""
-        deadline = min(self._driver.deadline(), _now() + 100_000)
+        """Wait for a wake-up or the driver's deadline.  A thread can block on only one queue, so it polls the other."""
+        deadline = min(self._driver.deadline(), _now() + _LONGEST_WAIT_US)
         while (left := (deadline - _now()) / 1e6) > 0:
             try:
                 recv_msg.get(timeout=left if recv_transition is recv_msg else min(left, _POLL_S))
@@ -219,7 +225,7 @@ class Replica:
             except queue.Empty:
                 if not recv_transition.empty():
                     break
-        for wake_ups in (recv_msg, recv_transition):
+        for wake_ups in (recv_msg, recv_transition):  # The next turn takes all input, however many there are.
             while not wake_ups.empty():
                 wake_ups.get()
 
@@ -227,6 +233,21 @@ class Replica:
     def is_leader(self) -> bool:
         """Whether this replica leads, as far as it knows."""
         return bool(self._driver.raft.role == LEADER)
+
+
+def _checked_timeouts(heartbeat_timeout: float, election_range: tuple[float, float]) -> tuple[float, float, float]:
+    """Return the heartbeat, and the shortest and longest election timeout, in seconds.
+
+    Raises:
+        InvalidArgument: they are invalid.
+    """
+    heartbeat = finite(heartbeat_timeout, "heartbeat_timeout")
+    if not isinstance(election_range, Sequence) or len(election_range) != 2:
+        raise InvalidArgument(f"election_timeout_range must be (min, max), not {short(election_range)}")
+    shortest, longest = (finite(seconds, "election_timeout_range") for seconds in election_range)
+    if heartbeat > shortest / 2 or longest < shortest:  # One late heartbeat must not cause an election.
+        raise InvalidArgument("the election timeout must be at least twice the heartbeat, and (min, max) in order")
+    return heartbeat, shortest, longest
 
 
 def _now() -> int:

@@ -1,4 +1,9 @@
-"""The start of a replica from its storage: log, snapshot, term and vote."""
+"""Rebuilds a replica's Raft state from its storage when it starts.
+
+`assembly.make_driver` calls three steps.  `recover` reads the log and opens the snapshot.  `make_raft` creates the
+consensus rules from them.  `resume` looks for a *checkpoint*: a later state that the machine has kept on its own disk,
+which saves replaying the log from the snapshot.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ class Recovered(NamedTuple):
     Attributes:
         log: its entries after the snapshot.
         configuration: plain data of the members as of the log's base.
-        snapshot: the state machine must load it; None if there is none.
+        snapshot: a reader of the snapshot that the state machine must load; None if there is none.
         initial_write: must be durable before the first turn; None if there is nothing to write.
     """
 
@@ -42,42 +47,46 @@ class Recovered(NamedTuple):
 def recover(
     group: str, configuration: list[Any], stored: StoredGroup, applier: Applier, store: Snapshots, core: Any
 ) -> Recovered:
-    """Read the log, and the beginning of the snapshot.
+    """Read the log, and the header of the snapshot.
 
     Args:
-        group: its name, for messages to people.
+        group: its name, for error messages.
         configuration: plain data of the bootstrap configuration.
-        stored: the content of the storage; its blocks are taken.
-        applier: the state machine.  A snapshot that it keeps by itself counts only if the storage is empty.
+        stored: the content of the storage; its blocks are moved to the log.
+        applier: the state machine.
         store: the snapshots on this disk.
-        core: the namespace of one of the two cores.
+        core: the namespace of the compiled or the Python core.
 
     Raises:
         Corrupt: the log or the snapshot is damaged.
         WrongDirectory: the state machine is ahead of the log.
-        MachineFailed: it raised.
+        MachineFailed: the state machine raised.
     """
-    initial: Write | None = None
+    initial_write: Write | None = None
     log: Log | None = None
+    # A machine may bring a snapshot that it saved by itself.  The storage holds the truth, so that counts only if
+    # the storage is empty.
     if stored.snapshot is None and applier.abilities.snapshots and not stored.blocks:
-        own = applier.initial_snapshot()
-        if own is not None:
-            index, term, data = own
+        own_snapshot = applier.initial_snapshot()
+        if own_snapshot is not None:
+            index, term, data = own_snapshot
             sessions = applier.sessions.snapshot()
-            making = store.make(
-                index, term, 0, snapshot_format.contents(configuration, sessions, snapshot_format.PLAIN, [data])
-            )
-            making.hand_over(making.step(lambda: False))
-            initial = _whole(group, term, store)
+            contents = snapshot_format.contents(configuration, sessions, snapshot_format.PLAIN, [data])
+            making = store.make(index, term, 0, contents)
+            making.hand_over(making.step(lambda: False))  # Never interrupted, one step does it all.
+            initial_write = _initial_write(group, term, store)
             log = core.Log(index, term, 0)
-    try:
-        log = stored.take_log(core) if log is None else log
-    except MalformedMessage as error:
-        raise Corrupt(f"group {group!r}: the stored log: {error}") from None
-    # A state machine with a disk of its own may have executed entries that the log lost.
-    applier.start(max(log.last_index, stored.repair.bound if stored.repair is not None else 0))
+    if log is None:
+        try:
+            log = stored.take_log(core)
+        except MalformedMessage as error:
+            raise Corrupt(f"group {group!r}: the stored log: {error}") from None
+
+    # A state machine with a disk of its own may have executed entries that a damaged log has lost.
+    acknowledged = stored.repair.bound if stored.repair is not None else 0
+    applier.start(max(log.last_index, acknowledged))
     if stored.snapshot is None:
-        return Recovered(log, configuration, None, initial)
+        return Recovered(log, configuration, None, initial_write)
     try:
         reader = Reader(stored.snapshot, store.reader(stored.snapshot))
     except MalformedMessage as error:
@@ -86,34 +95,37 @@ def recover(
 
 
 def resume(context: Context, checkpoints: Checkpoints, replay: Replay, membership: Membership) -> Reader | None:
-    """Return the checkpoint to load in place of the stored snapshot, unless its state may be wrong."""
-    reader, log = checkpoints.last(), context.raft.log
-    if reader is None or replay.record.diverged:
+    """Return the checkpoint to load in place of the stored snapshot; None if there is none that can be trusted."""
+    reader = checkpoints.last()
+    if reader is None:
         return None
+    if replay.record.diverged:
+        return None  # The checkpoint may hold the very state that was found to differ.
+    log = context.raft.log
     index = reader.snapshot.index
-    decisions = decisions_in(log, log.base_index + 1, log.last_index)
-    if any(verdict == SKIP and log.base_index < at <= index for _, verdict, at in decisions):
-        return None
+    for _, verdict, entry in decisions_in(log, log.base_index + 1, log.last_index):
+        if verdict == SKIP and log.base_index < entry <= index:
+            return None  # The checkpoint may include the effects of an entry that the group has skipped.
+
     membership.learn_whether_witness()
-    context.raft.resume(index)
+    context.raft.resume(index)  # What was applied is committed; the commit index must not be behind the state.
     replay.resume()
-    membership.learn_whether_witness()  # It may have joined after the snapshot.
+    membership.learn_whether_witness()  # The entry that added this member may follow the snapshot.
     if context.standing.is_witness is not False:
         return None
     checkpoints.index = index
     return reader
 
 
-def _whole(group: str, term: int, store: Snapshots) -> Write:
-    """Everything of the snapshot that is being made, in one write."""
+def _initial_write(group: str, term: int, store: Snapshots) -> Write:
+    """Return one write with all pieces of the snapshot that was just made."""
     part = store.part()
-    made, pieces = part.made, part.pieces
-    assert made is not None
-    store.adopt(made, 0)
-    return Write(group, term, None, snapshot=made, snapshot_resets_log=True, pieces=pieces)
+    assert part.made is not None
+    store.adopt(part.made, 0)
+    return Write(group, term, None, snapshot=part.made, snapshot_resets_log=True, pieces=part.pieces)
 
 
-def rules(
+def make_raft(
     id: Id,
     group: str,
     recovered: Recovered,
@@ -124,29 +136,31 @@ def rules(
     joined: bool,
     core: Any,
 ) -> Raft:
-    """The rules of a replica that starts.
+    """Return the consensus rules of a starting replica.
 
     Args:
         id: this replica.
-        group: its name, for messages to people.
+        group: its name, for error messages.
         recovered: its log and members.
         stored: term and vote.
         settings: times and bounds.
         environment: the clock, and the source of the election timeouts.
         node: its directory, and the spread of the election timeouts.
         joined: whether this member joined a group that had a log.
-        core: the namespace of one of the two cores.
+        core: the namespace of the compiled or the Python core.
 
     Raises:
         Corrupt: the log is damaged, and the others cannot give it back.
     """
     election_us = settings.election_timeout_ms * 1000
     spread = node.election_spread_us or (lambda leaderless: election_us)
-    reluctance = settings.lead_reluctance * election_us
+    reluctance = settings.lead_reluctance * election_us  # A node that should rarely lead lets the others go first.
     raft: Raft | None = None
 
     def draw(_: int) -> int:
-        return reluctance + environment.generator.randint(0, spread(raft is None or raft.leader is None))
+        """Return the random part of an election timeout."""
+        is_leaderless = raft is None or raft.leader is None  # The constructor of `Raft` calls this too.
+        return reluctance + environment.generator.randint(0, spread(is_leaderless))
 
     made: Raft = core.Raft(
         id,
@@ -165,7 +179,9 @@ def rules(
     raft = made
     if stored.repair is not None:
         raft.repair(*stored.repair)
-        if raft.repairing and not raft.configuration.has_quorum(set(raft.configuration.members()) - {id}):
+        # A replica does not vote until a leader has repaired its log, so the others must be able to elect one alone.
+        others = set(raft.configuration.members()) - {id}
+        if raft.repairing and not raft.configuration.has_quorum(others):
             raise Corrupt(
                 f"group {group!r}: the log is damaged after entry {recovered.log.last_index} of {stored.repair.bound}, "
                 "and the other voters are too few to repair it: restore a backup"
