@@ -1,10 +1,11 @@
-"""A failure of the state machine stops its replica, and no other group of the node.
+"""Stops a replica whose state machine has failed, without stopping the other groups of its node.
 
+Such a failure is local, like a full disk or a missing package, and leaves a state that cannot be trusted to advance.
 A failed leader first hands over.  From then on the replica ignores the other members, so to them it has crashed: it
 does not vote, acknowledge or campaign.  It applies nothing, makes no snapshot, and refuses every caller but `status`.
 
-After `OutOfSpace` the state is still whole, so stale reads go on.  Once there is space the machine is emptied, and the
-replica loads its snapshot and replays its log as after a restart.  Every other failure is *final*.
+After `OutOfSpace` the state is still intact, so stale reads go on.  Once there is space the machine is emptied, and the
+replica loads its snapshot and replays its log as after a restart.  Every other failure lasts until a restart.
 """
 
 from __future__ import annotations
@@ -43,17 +44,17 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("raftplug")
 _RETRY_US: Final = 1_000_000
-_DOUBLINGS: Final = 6  # Of the first pause, while a rebuilt state gets no further than the one before.
+_MOST_DOUBLINGS: Final = 6  # Of the pause before a retry: see `_schedule_retry`.
 _FREE_SPACE: Final = "Free space on the disk of the node's data directory; the replica resumes automatically."
 
 
 class Failure:
-    """The failure of one replica, if it has one.  The loop's thread calls all of it.
+    """Halts one replica after a failure, and resumes it after a full disk.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
-        job, execution, compaction, installer, snapshots, replay, quiescence: stop, and begin again after `OutOfSpace`.
-        proposals, reads, waits, requester: have the pending callers.
+        context: what the parts of a replica share.
+        job, execution, compaction, installer, snapshots, replay, quiescence: the parts that it stops and restarts.
+        proposals, reads, waits, requester: the parts that have waiting callers.
 
     Attributes:
         problem: why the replica has stopped; None while it works.
@@ -77,53 +78,87 @@ class Failure:
     ) -> None:
         self.problem: Problem | None = None
         self._standing = context.standing
-        self._context, self._raft = context, context.raft
-        self._job, self._execution, self._compaction, self._installer = job, execution, compaction, installer
-        self._snapshots, self._replay, self._quiescence = snapshots, replay, quiescence
-        self._proposals, self._reads, self._waits, self._requester = proposals, reads, waits, requester
-        self._reset: Callable[[], bool] | None = None  # None also while it runs.
+        self._context = context
+        self._raft = context.raft
+        self._job = job
+        self._execution = execution
+        self._compaction = compaction
+        self._installer = installer
+        self._snapshots = snapshots
+        self._replay = replay
+        self._quiescence = quiescence
+        self._proposals = proposals
+        self._reads = reads
+        self._waits = waits
+        self._requester = requester
+        # `OutOfSpace.reset`, which empties the machine and returns True if there is space.  None also while it runs.
+        self._reset: Callable[[], bool] | None = None
         self._retry_at = NEVER
-        self._is_new = False  # The driver has had no turn since the last change.
-        self._furthest = self._repeats = 0  # The highest index at which space ran out, and how often since.
+        self._needs_turn = False  # The driver has had no turn since the failure.
+        self._furthest = 0  # The highest applied index at which space ran out.
+        self._repeats = 0  # How often it has run out since, without getting further.
 
     def stop(self, error: BaseException) -> None:
         """Stop the replica because of `error`.
 
         Raises:
-            BaseException: that error, if the whole node must stop.
+            BaseException: that error, if it concerns the whole node, or the node has no other group that works.
         """
-        context, full = self._context, self._lack_of_space(error)
-        if _is_of_node(error) or not context.environment.survives(context.group, full is None):
+        context = self._context
+        out_of_space = self._lack_of_space(error)
+        is_final = out_of_space is None
+        if _concerns_whole_node(error) or not context.environment.survives(context.group, is_final):
             raise error
         if self._standing.has(Status.FAILED):
-            return
-        cause = f"{type_name(error)}: {' '.join([text_of(error), *notes_of(error)])}" if full is None else text_of(full)
+            return  # The first failure is the one to report.
+
+        if out_of_space is None:
+            cause = f"{type_name(error)}: {' '.join([text_of(error), *notes_of(error)])}"
+            status = Status.FAILED
+            remedy = None
+            self._reset = None
+            self._retry_at = NEVER
+        else:
+            cause = text_of(out_of_space)
+            status = Status.OUT_OF_SPACE
+            remedy = _FREE_SPACE
+            self._reset = out_of_space.reset
+            self._schedule_retry()
         text = f"this replica has stopped: {cause}"
-        self.problem = Problem("group_failed", text, None if full is None else _FREE_SPACE)
-        self._standing.change(Status.FAILED if full is None else Status.OUT_OF_SPACE, True, self.refusal)
-        self._reset, self._retry_at = (None, NEVER) if full is None else (full.reset, self._first_retry())
+        self.problem = Problem("group_failed", text, remedy)
+        self._standing.change(status, True, self.refusal)
         if self._standing.may_answer:
+            # Stale reads may now see what the failed job applied.  A rebuilt state must get as far before it is shown.
             self._replay.expose(self._raft.applicable())
         self._halt()
         _logger.error("group %s: %s. %s", context.group, text, self.problem.remedy)
-        context.on_event("raftplug_group_failed", error=cause, resumes=full is not None)
+        context.on_event("raftplug_group_failed", error=cause, resumes=not is_final)
 
     def _lack_of_space(self, error: BaseException) -> OutOfSpace | None:
-        """The machine's report of a full disk, unless the replica could not resume from it."""
+        """Return the machine's report of a full disk; None for other errors, or if the replica could not resume."""
         if self.problem is not None and self._reset is None:
-            return None
+            return None  # It has failed for good already, or the reset itself has failed.
         raised = error.__cause__ if type(error) is MachineFailed else error
         return raised if isinstance(raised, OutOfSpace) else None
 
-    def _first_retry(self) -> int:
+    def _schedule_retry(self) -> None:
+        """Set the time of the first retry.
+
+        Emptying the machine frees space, and the replay may only fill it again.  So the pause doubles each time that a
+        rebuilt state gets no further than an earlier one.
+        """
         applied = self._execution.applied
-        self._repeats = 0 if applied > self._furthest else min(self._repeats + 1, _DOUBLINGS)
-        self._furthest = max(self._furthest, applied)
-        return self._raft.now + (_RETRY_US << self._repeats)
+        if applied > self._furthest:
+            self._furthest = applied
+            self._repeats = 0
+        else:
+            self._repeats = min(self._repeats + 1, _MOST_DOUBLINGS)
+        self._retry_at = self._raft.now + (_RETRY_US << self._repeats)
 
     def _halt(self) -> None:
+        """Cancel the work under way.  A leader hands over, which spares the group an election timeout."""
         raft = self._raft
-        self._is_new = True
+        self._needs_turn = True
         self._context.touch()
         self._snapshots.abandon_making()
         self._installer.cancel()
@@ -143,21 +178,25 @@ class Failure:
         self._waits.refuse(self.refusal)
 
     def refusal(self) -> Unavailable:
-        """The answer to a caller of a failed replica."""
+        """Return the error for a caller of the failed replica."""
         assert self.problem is not None
         return Unavailable(f"group_failed: {self.problem}. {self.problem.remedy}")
 
     def turn(self) -> None:
-        """A turn of a failed replica, after `Raft.tick`."""
-        self._is_new = False
+        """Resign once the hand-over has ended, and refuse new callers.  Call it after `Raft.tick` while failed."""
+        self._needs_turn = False
         self._refuse()
 
     def deadline(self) -> int:
-        """When the driver needs a turn: µs."""
-        return 0 if self._is_new else self._retry_at if self._may_retry() else NEVER
+        """Return when the driver needs a turn, µs."""
+        if self._needs_turn:
+            return 0
+        if self._may_retry():
+            return self._retry_at
+        return NEVER
 
     def _may_retry(self) -> bool:
-        """Not while a write may replace the snapshot that the machine is to load."""
+        """Whether the machine is idle, and no write may replace the snapshot that it would load."""
         return self._job.since is None and not self._compaction.is_writing() and self._installer.coming is None
 
     def is_retry_due(self) -> bool:
@@ -166,8 +205,10 @@ class Failure:
 
     def retry(self) -> None:
         """Have the state machine empty itself if there is space again; then resume."""
-        reset, self._reset, self._retry_at = self._reset, None, NEVER
+        reset = self._reset
         assert reset is not None
+        self._reset = None
+        self._retry_at = NEVER
 
         def end(is_empty: bool) -> None:
             if self._standing.has(Status.FAILED):
@@ -175,12 +216,13 @@ class Failure:
             if is_empty:
                 self._resume()
             else:
-                self._reset, self._retry_at = reset, self._context.environment.clock() + _RETRY_US
+                self._reset = reset
+                self._retry_at = self._context.environment.clock() + _RETRY_US
 
         self._job.run(reset, end)
 
     def _resume(self) -> None:
-        self._reads.refuse(self.refusal)  # They may look at the state that is gone.
+        self._reads.refuse(self.refusal)  # They were taken for the state that has just been emptied.
         self.problem = None
         self._standing.change(Status.OUT_OF_SPACE, False)
         self._execution.rewind()
@@ -189,7 +231,7 @@ class Failure:
         _logger.warning("group %s: there is space again: this replica rebuilds its state", self._context.group)
 
 
-def _is_of_node(error: BaseException) -> bool:
+def _concerns_whole_node(error: BaseException) -> bool:
     """Whether a job failed because of the node's own storage, a bug of raftplug, or Ctrl-C."""
     if is_a(error, StorageError):
         return not is_a(error, LocalFailure)

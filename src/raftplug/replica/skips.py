@@ -1,8 +1,12 @@
-"""Skips an entry that stops every replica: it becomes a failed transition on all of them, or is applied on all.
+"""Gets a group past an entry that stops every replica, such as a transition that crashes the process.
 
-An operator marks the entry in each data directory (`raftplug skip`).  A replica applies the log up to a marked entry,
-and *holds* there until the log has a decision: a no-op entry that names it.  The leader logs SKIP once every member
-with a state machine holds, and KEEP once it learns that one has executed the entry.  The first decision counts.
+Such an entry is committed, so each restart replays it and stops again.  The cure is to treat it as a failed transition,
+but that is safe only if *no* replica has executed it.  So the members agree on it through the log:
+
+1. An operator *marks* the entry in each data directory (`raftplug skip`).
+2. A replica applies the log up to a marked entry, *holds* there, and tells the others so with HOLD items.
+3. The leader logs a *decision*, a no-op entry that names the held one: SKIP once every member with a state machine
+   holds, or KEEP once it learns that one has executed the entry.  The first decision in the log counts.
 
 A replica that holds executes the entry only after KEEP, so no member has executed one that is skipped.  A member that
 joins later gets a snapshot, or finds the decision in the log; it stops if it has executed the entry by then.
@@ -28,7 +32,7 @@ from raftplug.storage.outcomes import MOST_NOTED, GroupOutcomes
 _logger = logging.getLogger("raftplug")
 SKIP: Final = b"skip"
 KEEP: Final = b"keep"
-_DECISION: Final = Struct("<4sQ")
+_DECISION: Final = Struct("<4sQ")  # SKIP or KEEP, and the entry.
 _HOLD: Final = Struct("<Q?")  # The entry, and whether the sender has executed it instead of holding there.
 
 
@@ -40,12 +44,14 @@ def decision_in(payload: bytes) -> tuple[bytes, int] | None:
 
 
 def decisions_in(log: Any, first: int, last: int) -> Iterator[tuple[int, bytes, int]]:
-    """Yield index, SKIP or KEEP, and the entry concerned, of each decision from `first` to `last`."""
+    """Yield each decision in the log from `first` to `last`: its own index, SKIP or KEEP, and the entry concerned."""
     at = log.find(NOOP, first)
     while 0 < at <= last:
         decision = decision_in(log.payload_at(at))
-        if decision is not None and decision[1] < at:
-            yield at, *decision
+        if decision is not None:
+            verdict, index = decision
+            if index < at:
+                yield at, verdict, index
         at = log.find(NOOP, at + 1)
 
 
@@ -63,22 +69,24 @@ def mark(record: GroupOutcomes, log: Any, index: int, force: bool = False) -> No
         raise InvalidArgument(f"the log ends at entry {log.last_index}: start the node, so that it gets entry {index}")
     if log.kind_at(index) not in (TRANSITION, SESSION_TRANSITION):
         raise InvalidArgument(f"entry {index} is not a transition, so it cannot be skipped: correct the state machine")
-    if not (force or record.is_complete) and (record.stop is None or index < record.stop.first):
+    # The record of outcomes lists the executed entries.  If it has gaps, only a noted stop proves where they end.
+    has_stopped_before = record.stop is not None and record.stop.first <= index
+    if not (force or record.is_complete or has_stopped_before):
         text = f"this node may have executed entry {index}, since its record of outcomes is incomplete"
         advice = "start it, and repeat this command once it has stopped at that entry"
         raise InvalidArgument(f"{text}: {advice}; if the entry kills the process at every start, add force=True")
     if len(record.marks) >= MOST_NOTED:
         raise InvalidArgument(f"at most {MOST_NOTED} entries can be marked at a time")
-    record.marks[index] = log.checksum_at(index)
+    record.marks[index] = log.checksum_at(index)  # Another entry may yet take this index; the checksum tells.
 
 
 class Skips:
-    """The marks and decisions of one replica.  The loop's thread calls all of it.
+    """Holds one replica at marked entries, and follows the group's decisions.  Only the loop's thread uses it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         applier: the state machine.
-        replay: has the record with the marks.
+        replay: has the record of outcomes, the file that also keeps the marks.
         compaction: makes the snapshot that follows a skip.
 
     Attributes:
@@ -95,10 +103,10 @@ class Skips:
         self._applier = applier
         self._record = replay.record
         self._compaction = compaction
-        self._decided = dict.fromkeys(replay.record.skipped, SKIP)  # By entry, until a snapshot covers it.
-        self._holders: set[Id] = set()
+        self._decided = dict.fromkeys(replay.record.skipped, SKIP)  # The verdict on each entry, until it is compacted.
+        self._holding_members: set[Id] = set()
         self._proposed: dict[int, int] = {}  # The term in which this leader logged a decision, by entry.
-        self._due = 0
+        self._announce_at = 0
         for _, verdict, index in decisions_in(log, log.base_index + 1, log.last_index):
             if verdict == SKIP and index <= replay.until:  # It was known to be committed before the restart.
                 self._decided.setdefault(index, verdict)
@@ -111,19 +119,19 @@ class Skips:
         return min((index for index in (*skipped, *marked) if index > done), default=NEVER)
 
     def scan(self) -> None:
-        """Take the decisions that were committed since the last call.  The state machine must have no job.
+        """Read the decisions that were committed since the last call.  The state machine must have no job.
 
         Raises:
             MachineFailed: this replica has executed an entry that the group skips.
         """
-        raft, applier = self._raft, self._applier
-        first, self._scanned = max(self._scanned, raft.log.base_index) + 1, raft.commit
+        raft = self._raft
+        first = max(self._scanned, raft.log.base_index) + 1
+        self._scanned = raft.commit
         for _, verdict, index in decisions_in(raft.log, first, raft.commit):
-            self._decided = {at: each for at, each in self._decided.items() if at > raft.log.base_index}
+            self._decided = {entry: known for entry, known in self._decided.items() if entry > raft.log.base_index}
             if index in self._decided or index in self._record.skipped:
-                continue
-            loaded = min(applier.loaded, raft.snapshot_index)  # This replica has executed the entries of a checkpoint.
-            if verdict == SKIP and max(loaded, applier.on_disk) < index <= applier.applied:
+                continue  # Only the first decision counts.
+            if verdict == SKIP and self._has_executed(index):
                 raise MachineFailed(
                     f"group {self._context.group}: this replica has executed entry {index}, which the others skipped: "
                     "start it once with the setting accept_changed_outcomes, or replace it by a new member"
@@ -135,6 +143,13 @@ class Skips:
                 del self._record.marks[index]
                 self._record.save()
             self.release()
+
+    def _has_executed(self, index: int) -> bool:
+        """Whether this replica has executed an entry itself, and did not just load a state that covers it."""
+        applier = self._applier
+        # A loaded state beyond the snapshot is this replica's own checkpoint, so those entries count as executed.
+        loaded = min(applier.loaded, self._raft.snapshot_index)
+        return max(loaded, applier.on_disk) < index <= applier.applied
 
     def holds_at(self, index: int) -> bool:
         """Whether an entry is marked, and the group has not decided on it."""
@@ -154,15 +169,18 @@ class Skips:
         if self._record.marks[index] != self._raft.log.checksum_at(index):  # A leader has replaced the marked entry.
             del self._record.marks[index]
             return first + 1
-        self.held, self._holders, self._due = index, {self._raft.id}, 0
+        self.held = index
+        self._holding_members = {self._raft.id}
+        self._announce_at = 0
         self._context.standing.change(Status.HELD, True)
         self._context.touch()
         return first
 
     def _skip(self, index: int) -> None:
+        """Have the next job fail an entry without calling the state machine, and remember that across restarts."""
         record = self._record
         self._applier.skipped = index
-        self._compaction.pin(index)
+        self._compaction.pin(index)  # A new member must get a snapshot, because the entry would stop it too.
         if index not in record.skipped:
             _logger.warning(
                 "group %s: entry %d is skipped: it counts as a failed transition", self._context.group, index
@@ -172,19 +190,20 @@ class Skips:
             record.save()
 
     def release(self) -> None:
-        """Look again where to hold: there is a decision, or the state was replaced."""
-        self.held, self.next = 0, self._find_next()
+        """Stop holding, because there is a decision or the state was replaced."""
+        self.held = 0
+        self.next = self._find_next()
         self._context.standing.change(Status.HELD, False)
 
     def deadline(self) -> int:
-        """When `turn` is due: µs."""
-        return self._due if self.held else NEVER
+        """Return when `turn` is due, µs."""
+        return self._announce_at if self.held else NEVER
 
     def turn(self, now: int) -> None:
         """Tell the other members that this replica holds, and as the leader decide once all do."""
         if now < self.deadline():
             return
-        self._due = now + 2000 * self._context.settings.heartbeat_ms
+        self._announce_at = now + 2000 * self._context.settings.heartbeat_ms
         for id in self._members():
             if id != self._raft.id:
                 self._context.send(id, HOLD, _HOLD.pack(self.held, False))
@@ -192,10 +211,10 @@ class Skips:
             self._decide(SKIP, self.held)
 
     def receive(self, source: Id, body: bytes) -> None:
-        """Take a HOLD item.
+        """Handle a HOLD item, in which a member says that it holds at an entry, or has executed it.
 
         Raises:
-            MalformedMessage: it is none.
+            MalformedMessage: the item has the wrong length.
         """
         if len(body) != _HOLD.size:
             raise MalformedMessage("a notice of a held entry with a wrong length")
@@ -206,29 +225,38 @@ class Skips:
             if index == self.held:
                 self._decide(KEEP, index)
         elif index == self.held:
-            self._holders.add(source)
+            self._holding_members.add(source)
         elif 0 < index <= max(self._record.last, self._applier.applied, self._applier.on_disk):
-            # If it was skipped instead, the log has that decision, which counts because it is the first.
+            # This replica is past the entry, so it must be kept.  If it got past by skipping it, no harm is done: the
+            # log has that decision, which counts because it is the first.
             self._context.send(source, HOLD, _HOLD.pack(index, True))
             self._decide(KEEP, index)
 
     def _decide(self, verdict: bytes, index: int) -> None:
-        raft, log = self._raft, self._raft.log
-        if raft.role != LEADER or raft.transferee is not None or self._proposed.get(index) == raft.term:
+        """As the leader, log a decision on an entry, unless the log has one."""
+        raft = self._raft
+        if raft.role != LEADER or raft.transferee is not None:
             return
-        self._proposed = {at: term for at, term in self._proposed.items() if term == raft.term} | {index: raft.term}
-        if all(at != index for _, _, at in decisions_in(log, max(index, log.base_index) + 1, log.last_index)):
+        if self._proposed.get(index) == raft.term:
+            return  # HOLD items are repeated; this saves searching the log for each.
+        self._proposed = {entry: term for entry, term in self._proposed.items() if term == raft.term}
+        self._proposed[index] = raft.term
+        log = raft.log
+        decisions = decisions_in(log, max(index, log.base_index) + 1, log.last_index)
+        if all(entry != index for _, _, entry in decisions):
             raft.propose(NOOP, _DECISION.pack(verdict, index))
 
     def _members(self) -> list[Id]:
+        """Return the members that execute entries: all but the witnesses."""
         configuration = self._raft.configuration
         return [id for id in configuration.members() if id not in configuration.witnesses]
 
     def _missing(self) -> list[Id]:
-        return [id for id in self._members() if id not in self._holders]
+        """Return the members that are not known to hold at the same entry."""
+        return [id for id in self._members() if id not in self._holding_members]
 
     def problem(self) -> str | None:
-        """Why this replica applies nothing, for `status`."""
+        """Return a text for `status` while this replica holds."""
         if not self.held:
             return None
         missing = self._missing()
