@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant(
         "skipped entry executed in silence",
         "replica/skips.py",
-        "Skips.scan",
+        "Skips._has_executed",
         "< index <= applier.applied",
         "< index <= 0",
         tests=(_SKIPS + "a_member_that_replays_the_whole_log_skips_the_entry_or_stops",),

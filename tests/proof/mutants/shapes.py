@@ -7,7 +7,7 @@ APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "class
 MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
     for name, *fields in (
-        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_shape", "self._applier.lacks_shape", "False"),
+        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_shape", "False"),
         ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged[0])', "True"),
         ("none is implied", APPLIER, "Applier._apply_one", "self._needs_shape and", "False and"),
         ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
