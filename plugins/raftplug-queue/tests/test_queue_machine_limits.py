@@ -104,7 +104,7 @@ def test_a_batch_ends_once_its_result_is_large(queue, limit):
 
 
 def test_a_tick_serves_the_waiters_that_one_entry_had_no_time_for(queue, limit):
-    limit("queue._WORK", 2)
+    limit("queue._MAX_WORK", 2)
     queue("pause", tube="a", delay=S, keep=True)
     for ticket in range(1, 7):
         queue.put()
@@ -116,7 +116,7 @@ def test_a_tick_serves_the_waiters_that_one_entry_had_no_time_for(queue, limit):
 
 
 def test_one_tick_ends_a_bounded_number_of_delays(queue, limit):
-    limit("queue._WORK", 4)  # A job costs two: its step, and its move.
+    limit("queue._MAX_WORK", 4)  # A job costs two: its step, and its move.
     for _ in range(5):
         queue.put(delay=S)
     queue.at.time_us += S
@@ -125,7 +125,7 @@ def test_one_tick_ends_a_bounded_number_of_delays(queue, limit):
 
 
 def test_a_large_lease_ends_in_steps_and_leaves_nothing(queue, limit):
-    limit("queue._WORK", 2)
+    limit("queue._MAX_WORK", 2)
     for ticket in (1, 2):
         queue.put()
         queue.put()

@@ -1,15 +1,15 @@
-"""The state machine.
+"""The state machine of the work queue.  Begin with queue.py, which explains the terms.
 
-requests.py  the transitions and queries, and their limits
-store.py     jobs and tubes, with their indexes
-holders.py   leases, and the reservations, waiters and tubes that belong to them
-routes.py    bindings from exchanges to tubes
-values.py    results and the parts of large messages, which expire
-chords.py    the members of chords
-room.py      who may exceed the quota
+queue.py     `WorkQueue`: what each transition does
+requests.py  the transitions and queries, with their fields and limits
 state.py     the part of the state that queries read
+store.py     jobs and tubes (named queues), with their indexes
+holders.py   workers' leases, and the reservations, waiters and tubes that belong to them
+routes.py    bindings from exchanges to tubes
+values.py    task results and the parts of large messages, which expire
+chords.py    Celery's chords: a callback runs once all tasks of a group have a result
+room.py      which messages may exceed the quota
 views.py     answers to queries, and gauges
 examples.py  random requests for the contract kit
 load.py      the typical load for the benchmark
-queue.py     `WorkQueue`: what each transition does
 """

@@ -1,8 +1,17 @@
-"""Chords: a callback is published once, when all members of a group have a result.
+"""Celery's chords: a callback is published exactly once, when all tasks of a group (its *members*) have a result.
 
-A chord is a value whose note is a `Chord`.  Each member is a value too, and its note names the member before it.
-Whoever finds a chord complete publishes the callback's messages, numbered from 0, and then finishes the chord.  So a
-member that runs again completes what a dead worker has begun, and repeats nothing.
+The difficulty is that the worker which completes a chord may die while it publishes the callback.  So the steps are
+recorded here:
+
+1. `join` stores a member's result, and tells its worker whether the chord is complete.
+2. That worker reads the results with `page`, and publishes the callback's messages, numbered from 0.  `awaits` and
+   `note_sent` let each number be stored only once.
+3. `finish` marks the chord as done, and deletes the members.
+
+A member that runs again therefore completes what a dead worker has begun, and repeats nothing.
+
+Chords are stored in `Values`.  A chord is a value whose note is a `Chord`.  Each member is a value too, and its note
+names the member that joined before it, so the members form a linked list.
 """
 
 from __future__ import annotations
@@ -13,13 +22,22 @@ from raftplug import ApplyContext
 from raftplug_queue.machine.requests import PAGE_BYTES, SECOND
 from raftplug_queue.machine.values import Value, Values
 
-_LEAST_US: Final = 7 * 86_400 * SECOND  # A chord that waits for members outlasts short-lived results.
-_FINISHED_US: Final = 86_400 * SECOND
-_PAGE: Final = 500
+_MIN_LIFETIME_US: Final = 7 * 86_400 * SECOND  # A chord that waits for members outlasts short-lived results.
+_FINISHED_LIFETIME_US: Final = 86_400 * SECOND
+_PAGE_MEMBERS: Final = 500
 
 
 class Chord(NamedTuple):
-    """`size` is 0 until it is known; `last` is the newest member; `sent` counts the messages of the callback."""
+    """The progress of one chord.
+
+    Attributes:
+        size: the number of members; 0 until it is known.
+        added: members beyond `size`, which were added later.
+        members: how many have joined.
+        last: the member that joined last, which is the head of the linked list.
+        sent: how many messages of the callback are stored.
+        is_finished: whether the whole callback is stored.
+    """
 
     size: int = 0
     added: int = 0
@@ -30,28 +48,37 @@ class Chord(NamedTuple):
 
 
 def member_key(chord: str, member: str) -> str:
-    """No client can use such a key for a result."""
+    """Return the key of a member's value; the member "" stands for the chord itself.
+
+    Clients' keys cannot contain a newline, so no result can collide with it.
+    """
     return f"{chord}\n{member}"
 
 
 class Chords:
-    """The chords among the values."""
+    """The operations on chords.  All their state is in `Values`, which expires it and puts it into snapshots."""
 
     def __init__(self, values: Values) -> None:
         self._values = values
 
     def _get(self, key: str) -> tuple[Chord, int]:
+        """Return a chord and the time at which it expires.  An unknown chord is empty."""
         value = self._values.get(member_key(key, ""))
-        return (Chord(), 0) if value is None else (Chord._make(value.note), value.until)
+        if value is None:
+            return Chord(), 0
+        return Chord._make(value.note), value.until
 
     def _put(self, key: str, chord: Chord, until: int) -> None:
         value = self._values.get(member_key(key, "")) or Value()
         self._values.put(member_key(key, ""), value._replace(note=tuple(chord), until=until))
 
     def open(self, at: ApplyContext, key: str, sending: bytes, ttl: int) -> bool:
-        """Give an unused key to a sending.  Returns whether the key belongs to this one."""
+        """Claim a chord's key for the token `sending`, unless it is taken.  Return whether it belongs to this token.
+
+        The same chord can be sent twice.  The second sender then chooses another key, so that the members do not mix.
+        """
         if (value := self._values.get(member_key(key, ""))) is None:
-            value = Value(note=tuple(Chord()), until=_until(at, ttl)).extended(sending)
+            value = Value(note=tuple(Chord()), until=_expiry(at, ttl)).extended(sending)
             self._values.put(member_key(key, ""), value)
         return value.parts == (sending,)
 
@@ -59,54 +86,71 @@ class Chords:
         """Set the number of members, or add some to it."""
         chord, _ = self._get(key)
         if not chord.is_finished:
-            self._put(key, chord._replace(size=size or chord.size, added=chord.added + add), _until(at, ttl))
+            self._put(key, chord._replace(size=size or chord.size, added=chord.added + add), _expiry(at, ttl))
 
     def join(self, at: ApplyContext, key: str, member: str, data: bytes, staged: str, ttl: int) -> bool:
-        """Record a member's result, unless it has one.  Returns whether the callback is due."""
-        (chord, _), value = self._get(key), self._values.assembled(staged, data)
+        """Record a member's result, unless it has one.  Return whether the callback is due."""
+        chord, _ = self._get(key)
+        result = self._values.assembled(staged, data)
         if chord.is_finished:
             return False
-        if self._values.get(member_key(key, member)) is None:
-            self._values.put(member_key(key, member), value._replace(note=chord.last, until=_until(at, ttl)))
-            self._put(key, chord := chord._replace(members=chord.members + 1, last=member), _until(at, ttl))
-        return bool(chord.size) and chord.members >= chord.size + chord.added
+        if self._values.get(member_key(key, member)) is None:  # A member that runs twice counts once.
+            until = _expiry(at, ttl)
+            self._values.put(member_key(key, member), result._replace(note=chord.last, until=until))
+            chord = chord._replace(members=chord.members + 1, last=member)
+            self._put(key, chord, until)
+        is_size_known = chord.size != 0
+        return is_size_known and chord.members >= chord.size + chord.added
 
     def awaits(self, key: str, number: int) -> bool:
-        """Whether this message of the callback is still to be published."""
+        """Return whether the callback's message with this number is still to be published."""
         chord, _ = self._get(key)
         return bool(chord.members) and not chord.is_finished and number >= chord.sent
 
     def note_sent(self, key: str, number: int) -> None:
-        """A message of the callback is stored."""
+        """Record that the callback's message with this number is stored."""
         chord, until = self._get(key)
         self._put(key, chord._replace(sent=number + 1), until)
 
     def finish(self, at: ApplyContext, key: str) -> bool:
-        """Mark the callback as published, and delete some members.  Returns whether more are left."""
+        """Mark the callback as published, and delete a bounded number of members.  Return whether more are left.
+
+        The chord itself stays for a day, so that a member that runs again does not publish the callback anew.
+        """
         chord, _ = self._get(key)
-        last = chord.last
-        for _ in range(_PAGE):
-            if last:
-                last = (self._values.pop(member_key(key, last)) or Value(note="")).note
-        self._put(key, chord._replace(last=last, is_finished=True), at.time_us + _FINISHED_US)
-        return bool(last)
+        member = chord.last
+        for _ in range(_PAGE_MEMBERS):
+            if not member:
+                break
+            value = self._values.pop(member_key(key, member))
+            member = "" if value is None else value.note  # An expired member ends the list.
+        self._put(key, chord._replace(last=member, is_finished=True), at.time_us + _FINISHED_LIFETIME_US)
+        return bool(member)
 
     def page(self, key: str, first: str) -> list[Any] | None:
-        """Members from `first` on, newest first, with their numbers of parts and first parts; and the next member.
+        """Return some members' results, and the member with which the next page begins; None if the chord is finished.
 
-        None if the chord is finished.
+        The page runs from the member `first`, or from the newest one if that is "", to older ones.  Each row has the
+        key of the member's value, its serial, its number of parts, and its first part.
         """
         chord, _ = self._get(key)
         if chord.is_finished:
             return None
-        member, rows, size = first or chord.last, list[Any](), 0
-        while member and len(rows) < _PAGE and size < PAGE_BYTES:
-            if (value := self._values.get(member_key(key, member))) is None:
+        member = first or chord.last
+        rows: list[Any] = []
+        size = 0
+        while member and len(rows) < _PAGE_MEMBERS and size < PAGE_BYTES:
+            value = self._values.get(member_key(key, member))
+            if value is None:
                 raise ValueError(f"the result of {member} has expired")
             rows.append([member_key(key, member), value.serial, len(value.parts), value.parts[0]])
-            member, size = value.note, size + len(value.parts[0])
+            size += len(value.parts[0])
+            member = value.note
         return [rows, member]
 
 
-def _until(at: ApplyContext, ttl: int) -> int:
-    return ttl and at.time_us + max(ttl, _LEAST_US)
+def _expiry(at: ApplyContext, ttl: int) -> int:
+    """Return the logged time at which an unfinished chord's value expires; a `ttl` of 0 gives 0, which is never."""
+    if not ttl:
+        return 0
+    return at.time_us + max(ttl, _MIN_LIFETIME_US)

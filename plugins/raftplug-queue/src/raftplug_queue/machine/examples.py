@@ -1,4 +1,8 @@
-"""Random requests for the contract kit, mostly about jobs and leases that exist."""
+"""Random requests for the contract kit, which checks that replicas and restored snapshots of a machine agree.
+
+Names come from tiny alphabets, and ids from the present state.  Otherwise nearly every request would miss its job or
+lease, and test nothing.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +14,19 @@ from raftplug_queue.machine.state import QueueState
 
 
 def transition(queue: QueueState, random: Random) -> dict[str, Any]:
-    """A transition, which may be refused."""
-    pick = random.choice
+    """Return a random transition of the version that the group runs.  The queue may refuse it."""
     if random.random() < 0.1:
         return {"op": "batch", "requests": [transition(queue, random) for _ in range(3)]}
-    tube, delay, id = pick("abc"), pick((0, 0, 0, SECOND)), max(0, queue.last_id - random.randrange(5))
-    lease, ticket, job = pick([*queue.holders.by_lease, 1]), queue.total + random.randrange(9), queue.store.get(id)
-    held = {"id": id, "lease": job.lease if job else lease, "ticket": job.ticket if job else ticket}
+    pick = random.choice
+    tube = pick("abc")
+    delay = pick((0, 0, 0, SECOND))
+    id = max(0, queue.last_id - random.randrange(5))
+    lease = pick([*queue.holders.by_lease, 1])
+    ticket = queue.total + random.randrange(9)
+    job = queue.store.get(id)
+    held = {"id": id, "lease": lease, "ticket": ticket}
+    if job is not None:
+        held |= {"lease": job.lease, "ticket": job.ticket}
     tickets = {"lease": held["lease"], "tickets": [held["ticket"], ticket]}
     new = {"body": random.randbytes(4), "priority": pick((0, 2000)), "attempts": pick((0, 1, 2))}
     binding = {"tube": tube, "exchange": "x", "kind": pick(("direct", "topic", "fanout")), "pattern": pick("a#")}
@@ -45,7 +55,9 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
         "publish": {"exchange": pick(("", "x")), "routing_key": tube, **new, "transient": pick((True, False))},
     }
     if queue.agreed > 1:
-        key, flag, staged = pick("kl"), random.random() < 0.5, pick((None, None, "p"))
+        key = pick("kl")
+        flag = random.random() < 0.5
+        staged = pick((None, None, "p"))
         value = {"key": key, "data": random.randbytes(4), "staged": staged, "ttl": delay}
         for op in ("put", "publish"):
             requests[op] |= {"room": pick(("", "work")), "staged": staged, "chord": pick((None, None, key))}
@@ -54,7 +66,7 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
         requests["bind"] |= {"ttl": delay, "keeps_jobs": flag}
         requests |= {
             "start": {**held, "once": flag},
-            "consume": {"lease": lease, "ticket": pick((1, 2)), "tubes": [tube] * flag},
+            "consume": {"lease": lease, "ticket": pick((1, 2)), "tubes": [tube] if flag else []},
             "excuse": {},
             "stage": {"key": "p", "number": pick((0, 1)), "data": random.randbytes(4)},
             "set": {**value, "final": flag},
@@ -64,14 +76,16 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
             "finish": {"key": key},
         }
     if queue.agreed > 2:
-        requests["delete"] = pick((held, {**held, "lease": 9, "late": True}))
+        requests["delete"] = pick((held, {**held, "lease": 9, "late": True}))  # Lease 9 is never granted.
         requests["open"] = {"key": pick("kl"), "sending": pick("st"), "ttl": delay}
-    op = pick([*requests, *["put", "reserve", "reserve", "grant"] * 3])
+    # These come more often, since they create the jobs, reservations and leases that the others act on.
+    frequent = ["put", "reserve", "reserve", "grant"] * 3
+    op = pick([*requests, *frequent])
     return {"op": op, **requests[op]}
 
 
 def query(queue: QueueState, random: Random) -> dict[str, Any]:
-    """A query."""
+    """Return a random query.  Half of them ask for the jobs of a waiter, which may have to wait."""
     lease, ticket = random.choice([*queue.holders.waiters, (1, 1)])
     queries: list[dict[str, Any]] = [
         *[{"op": "granted", "lease": lease, "ticket": ticket}] * 3,

@@ -1,4 +1,12 @@
-"""Leases, and the reservations, waiters and pinned tubes that belong to them."""
+"""Who holds what in the queue, so that all of it can be released when a worker dies.
+
+Each client has a *lease*, which expires unless the client renews it.  These belong to a lease:
+
+- *Reservations*: the jobs that it works on, by the *ticket* (the number) of the `reserve` that got them.
+- *Waiters*: tickets that found no job, and stand in line at their tubes for the next one.
+- *Pins*: tubes that exist, even while they are empty, as long as the lease lasts.
+- *Consumers*: Celery's subscriptions to tubes, which are counted.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +21,20 @@ from raftplug_queue.errors import LeaseExpired
 from raftplug_queue.machine.requests import SECOND
 
 MAX_LINKS: Final = 100_000
-"""Of leases, pins and the tubes of waiters together.  They are outside the quota, so a full queue can be emptied."""
+"""The limit on *links*: each lease, each pin, and each tube of a waiter or a consumer is one.
+
+Links do not count towards the quota of bytes.  Otherwise no worker could connect to empty a full queue.
+"""
+
+# The bits of a reservation's mode.
 UNTIMED: Final = 1
+"""The reservation has no time to run: it lasts as long as its lease."""
 LAZY: Final = 2
-"""The bits of a reservation's mode: it has no time to run; it is no attempt until `start`."""
+"""The reservation counts as an attempt only once the worker sends `start`."""
 
 
 def topic(lease: int, ticket: int) -> str:
-    """What the query of a waiter waits for."""
+    """Return the topic that wakes a waiter's query when the waiter gets a job or is removed."""
     return f"{lease}.{ticket}"
 
 
@@ -36,14 +50,24 @@ class Holder:
 
 
 class Holders:
-    """All leases.  One that has ended stays in `ended` and `by_lease` until its jobs have been returned."""
+    """All leases, with indexes of what they hold.
+
+    Attributes:
+        leases: those that have not ended, with their deadlines.
+        by_lease: what each lease holds.  One that has ended stays here until its jobs and pins are released, which
+            can take several log entries.
+        ended: the leases that wait for this, oldest first.
+        waiters: by lease and ticket, the tubes and the mode of each waiter.
+        lines: by tube, the lease and ticket of its waiters, oldest first.
+        pins, consumers: by tube, how many it has.
+    """
 
     def __init__(self) -> None:
         self.leases = Leases()
         self.by_lease: dict[int, Holder] = {}
         self.ended: list[int] = []
-        self.waiters: dict[tuple[int, int], tuple[tuple[str, ...], int]] = {}  # Tubes, and the mode.
-        self.lines: dict[str, OrderedDict[tuple[int, int], None]] = {}  # The waiters of each tube, oldest first.
+        self.waiters: dict[tuple[int, int], tuple[tuple[str, ...], int]] = {}
+        self.lines: dict[str, OrderedDict[tuple[int, int], None]] = {}
         self.pins: Counter[str] = Counter()
         self.consumers: Counter[str] = Counter()
         self._links = 0
@@ -61,17 +85,20 @@ class Holders:
             self.by_lease[lease] = Holder()
 
     def living(self, lease: int) -> Holder:
-        """The holder of a lease that has not ended."""
+        """Return what a lease holds.  Raise LeaseExpired if the lease has ended."""
         if lease not in self.leases:
             raise LeaseExpired(f"lease {lease} has expired")
         return self.by_lease[lease]
 
     def jobs(self, lease: int, ticket: int) -> list[int]:
-        """The ids that are reserved under a ticket."""
+        """Return the sorted ids of the jobs that are reserved under a ticket."""
         return sorted(self.by_lease[lease].jobs.get(ticket, ())) if lease in self.by_lease else []
 
     def end(self, lease: int, at: ApplyContext) -> None:
-        """Note that a lease was revoked or has expired."""
+        """Record that a lease was revoked or has expired.
+
+        Its waiters are removed at once, so that no further job goes to a dead worker.
+        """
         self.ended.append(lease)
         for ticket in sorted(self.by_lease[lease].waiting):
             self.dismiss(lease, ticket, at)
@@ -79,7 +106,7 @@ class Holders:
             self.consume(lease, consumer, [])
 
     def consume(self, lease: int, consumer: int, tubes: list[str]) -> None:
-        """Set the tubes that count a consumer."""
+        """Replace the tubes that a consumer subscribes to.  An empty list removes the consumer."""
         consumers = self.by_lease[lease].consumers
         before = consumers.pop(consumer, [])
         if tubes:
@@ -92,7 +119,7 @@ class Holders:
                 del self.consumers[tube]
 
     def wait(self, lease: int, ticket: int, tubes: list[str], mode: int) -> None:
-        """Add a waiter."""
+        """Put a ticket at the end of the line of each of these tubes."""
         names = tuple(dict.fromkeys(tubes))
         self.waiters[lease, ticket] = names, mode
         self.by_lease[lease].waiting.add(ticket)
@@ -102,14 +129,17 @@ class Holders:
 
     def dismiss(self, lease: int, ticket: int, at: ApplyContext) -> None:
         """Remove a waiter, if it exists, and wake its query."""
-        if waiter := self.waiters.pop((lease, ticket), None):
-            self.by_lease[lease].waiting.remove(ticket)
-            self._links -= len(waiter[0])
-            for name in waiter[0]:
-                del self.lines[name][lease, ticket]
-                if not self.lines[name]:
-                    del self.lines[name]
-            at.touch(topic(lease, ticket))
+        waiter = self.waiters.pop((lease, ticket), None)
+        if waiter is None:
+            return
+        tubes, _ = waiter
+        self.by_lease[lease].waiting.remove(ticket)
+        self._links -= len(tubes)
+        for tube in tubes:
+            del self.lines[tube][lease, ticket]
+            if not self.lines[tube]:
+                del self.lines[tube]
+        at.touch(topic(lease, ticket))
 
     def pin(self, holder: Holder, tube: str) -> None:
         """Keep a tube in existence while a lease lasts."""
@@ -119,7 +149,7 @@ class Holders:
             self._links += 1
 
     def unpin(self, holder: Holder, tube: str) -> None:
-        """Undo `pin`."""
+        """Remove a lease's pin from a tube, if it has one."""
         if tube in holder.pins:
             holder.pins.remove(tube)
             self.pins[tube] -= 1
@@ -128,13 +158,17 @@ class Holders:
                 del self.pins[tube]
 
     def capture(self) -> list[Any]:
-        """Everything but the reservations, which the jobs record."""
-        holders = [(lease, each.fence, sorted(each.pins)) for lease, each in self.by_lease.items()]
+        """Return a copy for a snapshot.  It omits the reservations, which the jobs record, and the consumers."""
+        holders = [(lease, holder.fence, sorted(holder.pins)) for lease, holder in self.by_lease.items()]
         return [self.leases.snapshot(), holders, list(self.ended), list(self.waiters.items())]
 
     def capture_consumers(self) -> list[Any]:
-        """The arguments of `consume`."""
-        return [(lease, *each) for lease, holder in self.by_lease.items() for each in holder.consumers.items()]
+        """Return the lease, number and tubes of each consumer, for a snapshot."""
+        return [
+            (lease, consumer, tubes)
+            for lease, holder in self.by_lease.items()
+            for consumer, tubes in holder.consumers.items()
+        ]
 
     def load(self, leases: Any, holders: Any, ended: list[int], waiters: Any) -> None:
         """Fill a new object from `capture`."""
@@ -144,5 +178,5 @@ class Holders:
             holder = self.by_lease[lease] = Holder(fence)
             for tube in pins:
                 self.pin(holder, tube)
-        for key, waiter in waiters:
-            self.wait(*key, *waiter)
+        for (lease, ticket), (tubes, mode) in waiters:
+            self.wait(lease, ticket, tubes, mode)

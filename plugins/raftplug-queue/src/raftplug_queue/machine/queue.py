@@ -1,4 +1,26 @@
-"""`WorkQueue`: what each transition does."""
+"""`WorkQueue`, the replicated state machine of the work queue: what each transition does.
+
+The model is beanstalkd's.  A *tube* is a named queue of jobs, and a job is in one of four states::
+
+    DELAYED   --- its delay ends, or `kick` --------------------------------------> READY
+    READY     --- `reserve` ------------------------------------------------------> RESERVED
+    RESERVED  --- `release`, `cancel`, its time to run or its worker's lease ends -> READY or DELAYED
+    RESERVED  --- `bury`, or any of the above once it has no attempt left --------> BURIED
+    BURIED    --- `kick` ---------------------------------------------------------> READY
+
+A worker holds a *lease*, which it renews while it lives, and numbers each `reserve` with a *ticket*.  A `reserve` that
+finds no job can stay as a *waiter*, which gets the next ready job.  For Celery, the queue also routes messages from
+exchanges to tubes (routes.py), and stores results (values.py) and chords (chords.py).
+
+**Dispatch.**  The method `_on_NAME` executes the operation NAME, with the fields that requests.py has validated.
+
+**Bounded work.**  A log entry that moved a million jobs would stall every replica.  So `_work` counts the steps of the
+present entry, and large changes stop at `_MAX_WORK`.  What remains is part of the state, `due` reports it, and `tick`
+continues it.
+
+**Versions.**  `agreed` is the version of this machine that the whole group runs.  A rule that a later version added
+tests it, so that old entries replay as they first ran, and so that replicas agree during a rolling upgrade.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +47,11 @@ from raftplug_queue.machine.state import QueueState
 from raftplug_queue.machine.store import HELD_BACK, ID_BITS, IN_PARTS, ONCE, UNSTARTED, Record, Tube, cost
 
 MAX_TUBES: Final = 10_000
-_SPARE: Final = 10_000  # Further tubes and bindings for running tasks and for the control of workers.
-_WORK: Final = 900  # Jobs that one entry moves, roughly.  The rest is left to a tick, or to the caller's next request.
+_SPARE_NAMES: Final = 10_000  # Further tubes and bindings for running tasks and for the control of workers.
+_MAX_WORK: Final = 900  # About how many jobs one entry may move.  A tick or the caller's next request does the rest.
 _RESULT_BYTES: Final = 1 << 20  # An entry reserves no further job once its result has this size.
 _REFUSALS: Final = (ValueError, QuotaExceeded, Draining, LeaseExpired)
-_SAVED: Final = ("last_id", "total", "timeouts", "burials", "is_draining", "wall_offset")
+_SAVED_COUNTERS: Final = ("last_id", "total", "timeouts", "burials", "is_draining", "wall_offset")
 
 
 class WorkQueue(QueueState, StateMachine):
@@ -43,11 +65,14 @@ class WorkQueue(QueueState, StateMachine):
 
     def _clear(self) -> None:
         super()._clear()
-        self._pauses = SortedList()  # End and tube.
-        self._stirred: dict[str, None] = {}  # Tubes that may have both a ready job and a waiter.
-        self._doomed: dict[str, None] = {}  # Temporary tubes whose jobs are being deleted.
-        self._work = self._result_bytes = 0  # Of the present entry.
-        self._now = 0  # Its logged time.
+        self._pauses = SortedList()  # Pairs of the time at which a pause ends, and the tube's name.
+        # Both are ordered sets: the order of a `set` of strings would differ between replicas.
+        self._tubes_to_dispatch: dict[str, None] = {}  # Tubes that may have both a ready job and a waiter.
+        self._tubes_to_purge: dict[str, None] = {}  # Temporary tubes whose jobs are being deleted.
+        # The present log entry: its steps so far, the bytes of the jobs in its result, and its logged time.
+        self._work = 0
+        self._result_bytes = 0
+        self._now = 0
 
     def upgraded(self, at: ApplyContext) -> None:
         self.agreed = at.version
@@ -63,24 +88,28 @@ class WorkQueue(QueueState, StateMachine):
 
     def _apply(self, fields: dict[str, Any], at: ApplyContext) -> Any:
         result = _HANDLERS[fields.pop("op")](self, at, **fields)
-        if self._stirred:
-            self._serve(at)
+        if self._tubes_to_dispatch:
+            self._dispatch(at)
         return result
 
     def _on_batch(self, at: ApplyContext, **fields: list[Any]) -> list[list[Any]]:
-        """The outcome of each request; an empty one if there was no room to execute it."""
-        fitting = takewhile(lambda _: self._work < _WORK and self._result_bytes < _RESULT_BYTES, fields["requests"])
+        """Execute several requests, and return the outcome of each.
+
+        Once the entry has used up its budget, the other requests get an empty outcome: they were not executed.
+        """
+        batch = fields["requests"]
         parse = requests.BATCHED[self.agreed].parse
-        outcomes = apply_each(lambda each: self._apply(parse(each), at), fitting, _REFUSALS)
-        return outcomes + [[] for _ in fields["requests"][len(outcomes) :]]
+        within_budget = takewhile(lambda _: self._work < _MAX_WORK and self._result_bytes < _RESULT_BYTES, batch)
+        outcomes = apply_each(lambda request: self._apply(parse(request), at), within_budget, _REFUSALS)
+        return outcomes + [[] for _ in batch[len(outcomes) :]]
 
     # -- moving a job ----------------------------------------------------------------------------------------------
 
-    def _leave(self, job: Record) -> None:
-        """Take a job out of its state.  `_enter` or its removal must follow."""
+    def _leave_state(self, job: Record) -> None:
+        """Take a job out of its state and that state's indexes.  `_enter_state` or the job's removal must follow."""
         self._work += 1
         self.store.unlink(job)
-        job.flags &= IN_PARTS
+        job.flags &= IN_PARTS  # The other flags describe one reservation or burial.
         if job.state == RESERVED:
             held = self.holders.by_lease[job.lease].jobs
             held[job.ticket].remove(job.id)
@@ -88,50 +117,69 @@ class WorkQueue(QueueState, StateMachine):
                 del held[job.ticket]
             job.lease = job.ticket = 0
         elif job.state == BURIED:
-            job.tries = 0
+            job.tries = 0  # A kicked job gets all its attempts again.
 
-    def _enter(self, job: Record, state: int, until: int = 0) -> None:
+    def _enter_state(self, job: Record, state: int, until: int = 0) -> None:
+        """Store a job in a state that ends at the logged time `until`, or never if that is 0."""
         if state == BURIED:
-            until = self.burials = self.burials + 1
+            # Buried jobs have no timer.  Their `until` numbers the burials, so that `kick` takes the earliest first.
+            self.burials += 1
+            until = self.burials
             job.buries = (job.buries + 1) & MAX_U32
         elif state == READY:
             if job.tube in self.holders.lines:
-                self._stirred[job.tube] = None
+                self._tubes_to_dispatch[job.tube] = None
             if job.tube in self.routes.ttls:
                 until = self._now + self.routes.ttls[job.tube]
-        job.state, job.until = state, until
+        job.state = state
+        job.until = until
         self.store.link(job)
 
-    def _take(self, job: Record, lease: int, ticket: int, mode: int, at: ApplyContext) -> list[Any]:
-        self._leave(job)
-        job.lease, job.ticket = lease, ticket
+    def _reserve(self, job: Record, lease: int, ticket: int, mode: int, at: ApplyContext) -> list[Any]:
+        """Reserve a job for a ticket, and return what the worker gets.  `mode` has the bits UNTIMED and LAZY."""
+        self._leave_state(job)
+        job.lease = lease
+        job.ticket = ticket
         job.reserves = (job.reserves + 1) & MAX_U32
         if mode & LAZY and job.attempts:
+            # The worker may die before it starts this job, which must not cost the job one of its limited attempts.
             job.flags |= UNSTARTED
         else:
             job.tries = min(job.tries + 1, MAX_U32)
         self.holders.by_lease[lease].jobs.setdefault(ticket, []).append(job.id)
-        self._enter(job, RESERVED, 0 if mode & UNTIMED else at.time_us + job.ttr)
+        deadline = 0 if mode & UNTIMED else at.time_us + job.ttr
+        self._enter_state(job, RESERVED, deadline)
         self._result_bytes += len(job.body)
         return views.delivery(job, bool(mode & LAZY))
 
-    def _give_back(self, job: Record, until: int = 0, unused: bool = False) -> None:
-        """End a reservation.  `unused` means that no worker has started the job."""
-        flags = job.flags
-        self._leave(job)
-        job.tries -= unused and not flags & UNSTARTED
-        is_spent = 0 < job.attempts <= job.tries or (flags & ONCE and not unused)
-        self._enter(job, BURIED if is_spent else DELAYED if until else READY, until)
+    def _end_reservation(self, job: Record, until: int = 0, unused: bool = False) -> None:
+        """Make a reserved job ready, or delayed until `until`, or bury it if it must not run again.
+
+        `unused` means that no worker has started the job, so the reservation does not count as an attempt.
+        """
+        was_counted = not job.flags & UNSTARTED
+        has_run_its_only_time = job.flags & ONCE and not unused
+        self._leave_state(job)
+        if unused and was_counted:
+            job.tries -= 1
+        is_out_of_attempts = 0 < job.attempts <= job.tries
+        if is_out_of_attempts or has_run_its_only_time:
+            self._enter_state(job, BURIED)
+        elif until:
+            self._enter_state(job, DELAYED, until)
+        else:
+            self._enter_state(job, READY)
 
     def _remove(self, job: Record) -> None:
-        self._leave(job)
+        """Delete a job, with the parts of its body and its tube if nothing else needs them."""
+        self._leave_state(job)
         self.store.remove(job)
         if job.flags & IN_PARTS:
             self.values.refer(cast("str", job.key), -1)
         tube = self.store.tubes[job.tube]
         tube.deletes += 1
         if not tube.jobs:
-            self._tidy(job.tube)
+            self._drop_if_unused(job.tube)
 
     # -- producers -------------------------------------------------------------------------------------------------
 
@@ -147,11 +195,11 @@ class WorkQueue(QueueState, StateMachine):
         key: str | None,
         **more: Any,
     ) -> int:
-        """The id of the new job, or of the one that has this key."""
+        """Add a job and return its id.  If the tube has a job with this key already, return that one's id instead."""
         if key is not None and tube in self.store.tubes and key in self.store.tubes[tube].keys:
             return self.store.tubes[tube].keys[key]
         job = Record(tube, body, key, 0, at.wall_us, delay, ttr, priority, attempts, crc32(body))
-        self._add(at, [job], False, **more)
+        self._admit(at, [job], transient=False, **more)
         return job.id
 
     def _on_publish(
@@ -165,19 +213,28 @@ class WorkQueue(QueueState, StateMachine):
         transient: bool,
         **more: Any,
     ) -> int:
-        """Put a job into each bound tube, and return their number."""
-        tubes, checksum = self.routes.tubes(exchange, routing_key), crc32(body)
-        self._work += _WORK if self.agreed == 1 else len(tubes) + self.routes.compared(exchange)
+        """Put a copy of a message into each tube that the exchange routes it to, and return the number of tubes."""
+        tubes = self.routes.tubes(exchange, routing_key)
+        if self.agreed == 1:
+            self._work += _MAX_WORK  # In version 1, a message ends its batch.
+        else:
+            self._work += len(tubes) + self.routes.compared(exchange)
+        checksum = crc32(body)
         ttr = TTR_S * SECOND
-        if jobs := [Record(name, body, None, 0, at.wall_us, 0, ttr, priority, attempts, checksum) for name in tubes]:
-            self._add(at, jobs, transient, **more)
-        for name in (job.tube for job in jobs if job.id):
-            ready = self.store.tubes[name].ready_ids
-            if 0 < self.routes.temporary.get(name, 0) < len(ready):
-                self._remove(self.store.at(ready[0]))
+        jobs = [Record(name, body, None, 0, at.wall_us, 0, ttr, priority, attempts, checksum) for name in tubes]
+        if jobs:
+            self._admit(at, jobs, transient, **more)
+        for job in jobs:
+            if not job.id:
+                continue  # The message was a repetition, and was not stored.
+            # A temporary tube with a length limit drops its oldest job.
+            ready_ids = self.store.tubes[job.tube].ready_ids
+            limit = self.routes.temporary.get(job.tube, 0)
+            if 0 < limit < len(ready_ids):
+                self._remove(self.store.at(ready_ids[0]))
         return len(tubes)
 
-    def _add(
+    def _admit(
         self,
         at: ApplyContext,
         jobs: list[Record],
@@ -187,18 +244,31 @@ class WorkQueue(QueueState, StateMachine):
         chord: str | None = None,
         number: int = 0,
     ) -> None:
-        """Admit the copies of one message, unless it is one of a chord's callback that is stored already."""
+        """Store the copies of one message, all or none.  A repetition of a stored message is ignored.
+
+        Args:
+            at: the context of the entry.
+            jobs: one for each tube.  They get their ids here.
+            transient: whether it is no task, but for example an event.
+            room: WORK or CONTROL if workers need the message in order to go on; see room.py.
+            staged: the key of the earlier parts of a body that is too large for one transition.
+            chord: the chord whose callback the message belongs to.
+            number: its position among the messages of that callback.
+        """
         if chord and not self.chords.awaits(chord, number):
             return
+        # Draining refuses new tasks only: running ones must be able to finish, and workers to be controlled.
         if self.is_draining and not (transient or room):
             raise Draining("the queue is draining and accepts no new jobs; `raftplug queue drain --off` ends that")
         if staged and self.values.staged(staged).note:
-            return
-        self._require_bytes(at, len(jobs) * cost(jobs[0].body, staged or jobs[0].key), room, transient)
-        self._require_tubes([job.tube for job in jobs], _SPARE if room else 0)
+            return  # Jobs refer to these parts already.
+        size = len(jobs) * cost(jobs[0].body, staged or jobs[0].key)
+        self._require_bytes(at, size, room, transient)
+        self._require_tubes([job.tube for job in jobs], _SPARE_NAMES if room else 0)
         for job in jobs:
             if staged:
-                job.key, job.flags = staged, IN_PARTS
+                job.key = staged
+                job.flags = IN_PARTS
             self._insert(at, job)
         if staged:
             self.values.refer(staged, len(jobs))
@@ -206,76 +276,108 @@ class WorkQueue(QueueState, StateMachine):
             self.chords.note_sent(chord, number)
 
     def _require_bytes(self, at: ApplyContext, size: int, room: str, transient: bool = False) -> None:
+        """Raise QuotaExceeded unless `size` more bytes fit into the limit for this kind of message."""
         quota = at.max_state_bytes
         if quota and self.size + size > limit_of(quota, room, transient):
             what = "jobs and results (see `raftplug queue stats`)" if self.values.size else "jobs"
             raise QuotaExceeded(f"the queue is full: its {what} would exceed max_state_bytes ({quota:,})")
 
     def _require_tubes(self, names: list[str], spare: int = 0) -> None:
-        """At the limit, the counters of empty tubes that Celery has declared make room."""
+        """Raise QuotaExceeded unless these tubes exist or can be created, with `spare` tubes beyond the limit.
+
+        A tube that Celery has declared lasts while it is bound, even if it is empty.  From version 2 on, such tubes are
+        dropped at the limit, which loses only their counters.  Otherwise unused names would block new ones forever.
+        """
         tubes = self.store.tubes
         free = MAX_TUBES + spare - len(tubes)
-        if len(names) <= free or (new := sum(name not in tubes for name in names)) <= max(free, 0):
+        if len(names) <= free:
             return
-        idle = [
-            name
-            for name, tube in (tubes.items() if self.agreed > 1 else ())
-            if not (tube.jobs or tube.paused_until or name == "default" or name in names)
-            and (name in self.routes.of_tube or name not in self.holders.pins)
-        ]
-        if new > free + len(idle):
+        missing = sum(name not in tubes for name in names)
+        if missing <= max(free, 0):
+            return
+        droppable = []
+        if self.agreed > 1:
+            droppable = [name for name, tube in tubes.items() if name not in names and self._has_only_counters(tube)]
+        if missing > free + len(droppable):
             raise QuotaExceeded(f"the queue has reached its limit of {MAX_TUBES:,} tubes")
-        for name in idle:
+        for name in droppable:
             del tubes[name]
 
+    def _has_only_counters(self, tube: Tube) -> bool:
+        """Return whether a tube may be dropped to make room for another."""
+        if tube.jobs or tube.paused_until or tube.name == "default":
+            return False
+        return tube.name in self.routes.of_tube or tube.name not in self.holders.pins
+
     def _insert(self, at: ApplyContext, job: Record) -> None:
-        job.id = self.last_id = self.last_id + 1
+        """Give a new job its id, and store it as ready or delayed."""
+        self.last_id += 1
+        job.id = self.last_id
         job.checksum = crc32(f"{job.tube}\n{job.key}".encode(), job.checksum)
-        self._doomed.pop(job.tube, None)
+        self._tubes_to_purge.pop(job.tube, None)  # A purge that is under way would delete the new job too.
         self.store.add(job)
         self.store.tubes[job.tube].total += 1
         self.total += 1
-        self._enter(job, DELAYED if job.delay else READY, job.delay and at.time_us + job.delay)
+        if job.delay:
+            self._enter_state(job, DELAYED, at.time_us + job.delay)
+        else:
+            self._enter_state(job, READY)
 
     # -- results ---------------------------------------------------------------------------------------------------
 
     def _on_stage(self, at: ApplyContext, key: str, number: int, data: bytes, room: str) -> None:
+        """Store one part of a result or message that is too large for one transition."""
         self._require_bytes(at, values.cost(key, data), room)
         self.values.stage(at, key, number, data)
 
     def _on_set(
         self, at: ApplyContext, key: str, data: bytes, staged: str | None, ttl: int, final: bool, room: str
     ) -> None:
+        """Store the result of a task."""
         self._require_bytes(at, values.cost(key, data), room)
         self.values.set(at, key, data, staged or "", ttl, final)
 
     def _on_forget(self, at: ApplyContext, key: str) -> None:
-        """Remove a result, or staged parts that no job has."""
-        if (value := self.values.get(key)) and (type(value.note) is bool or not value.note):
+        """Remove a result, or staged parts that no job refers to."""
+        value = self.values.get(key)
+        if value is None:
+            return
+        is_result = type(value.note) is bool
+        if is_result or not value.note:
             self.values.pop(key)
 
     def _on_join(
         self, at: ApplyContext, key: str, member: str, data: bytes, staged: str | None, ttl: int, room: str
     ) -> bool:
+        """Record the result of a chord's member, and return whether the callback is due."""
         self._require_bytes(at, values.cost(member_key(key, member), data), room)
         return self.chords.join(at, key, member, data, staged or "", ttl)
 
     def _on_open(self, at: ApplyContext, key: str, sending: str, ttl: int, room: str) -> bool:
+        """Claim the key of a chord for one sending of it, and return whether the key belongs to that sending."""
         self._require_bytes(at, values.cost(key, sending.encode()), room)
         return self.chords.open(at, key, sending.encode(), ttl)
 
     def _on_resize(self, at: ApplyContext, key: str, size: int, add: int, ttl: int, room: str) -> None:
+        """Set or increase the number of members that a chord waits for."""
         self._require_bytes(at, values.cost(key), room)
         self.chords.resize(at, key, size, add, ttl)
 
     def _on_finish(self, at: ApplyContext, key: str) -> bool:
+        """Mark a chord as finished, and delete some of its members.  Return whether the caller must repeat this."""
         has_more = self.chords.finish(at, key)
-        self._work += _WORK * has_more
+        if has_more:
+            self._work += _MAX_WORK
         return has_more
 
     # -- workers ---------------------------------------------------------------------------------------------------
 
-    def _is_spent(self, lease: int, ticket: int) -> bool:
+    def _is_ticket_used(self, lease: int, ticket: int) -> bool:
+        """Return whether a ticket is cancelled, waits, or holds jobs.  Raise LeaseExpired if its lease has ended.
+
+        Such a ticket must reserve nothing more: a `reserve` that is repeated, or that its `cancel` has overtaken, would
+        take jobs that no worker is going to run.
+        """
         holder = self.holders.living(lease)
         return ticket <= holder.fence or ticket in holder.jobs or ticket in holder.waiting
 
@@ -292,24 +394,43 @@ class WorkQueue(QueueState, StateMachine):
         lazy: bool = False,
         ordered: bool = False,
     ) -> list[Any] | None:
-        """The reserved jobs; None if the caller must use a new ticket.  With `wait` and no job, it gets in line."""
-        if self._is_spent(lease, ticket):
+        """Reserve up to `count` ready jobs and return them, or None if the caller must use a new ticket.
+
+        Args:
+            at: the context of the entry.
+            lease, ticket: the owner of the reservation.
+            tubes: where to look.
+            count: the most jobs to reserve.
+            wait: become a waiter if there is no job.
+            untimed: the jobs have no time to run, and stay reserved while the lease lasts.
+            fair: among jobs of equal priority, the tubes take turns.  Otherwise the oldest job comes first.
+            lazy: a job uses an attempt only once the worker sends `start`.
+            ordered: with `fair`, the first tube is emptied before the next one gets its turn.
+        """
+        if self._is_ticket_used(lease, ticket):
             return None
+        # True is the bit UNTIMED.  It must stay a bool: snapshots and digests encode a waiter's mode with its type.
+        mode: int = untimed
+        if lazy:
+            mode |= LAZY
         jobs: list[Any] = []
-        mode = untimed | LAZY if lazy else untimed
-        while len(jobs) < count and self._result_bytes < _RESULT_BYTES and (job := self._next(tubes, fair)):
-            jobs.append(self._take(job, lease, ticket, mode, at))
+        while len(jobs) < count and self._result_bytes < _RESULT_BYTES:
+            job = self._next_ready(tubes, fair)
+            if job is None:
+                break
+            jobs.append(self._reserve(job, lease, ticket, mode, at))
             if fair and not ordered:
-                after = tubes.index(job.tube) + 1
-                tubes = tubes[after:] + tubes[:after]
+                next_tube = tubes.index(job.tube) + 1
+                tubes = tubes[next_tube:] + tubes[:next_tube]
         if wait and tubes and not jobs:
             self.holders.require_room(len(tubes))
             self.holders.wait(lease, ticket, tubes, mode)
         return jobs
 
-    def _next(self, names: list[str] | tuple[str, ...], fair: bool = False) -> Record | None:
-        """The most urgent ready job.  Among equals it is the oldest, or with `fair` that of the first tube."""
-        best, shift = None, ID_BITS if fair else 0
+    def _next_ready(self, names: list[str] | tuple[str, ...], fair: bool = False) -> Record | None:
+        """Return the most urgent ready job.  Among equals it is the oldest, or with `fair` that of the first tube."""
+        best = None
+        shift = ID_BITS if fair else 0  # An index entry is the priority, then the id.  The shift drops the id.
         self._work += len(names) // 16
         for name in names:
             tube = self.store.tubes.get(name)
@@ -319,27 +440,30 @@ class WorkQueue(QueueState, StateMachine):
                     best = entry
         return None if best is None else self.store.at(best)
 
-    def _serve(self, at: ApplyContext) -> None:
+    def _dispatch(self, at: ApplyContext) -> None:
         """Hand ready jobs to waiters, first come, first served."""
-        while self._stirred and self._work < 2 * _WORK:
-            name = next(iter(self._stirred))
+        while self._tubes_to_dispatch and self._work < 2 * _MAX_WORK:
+            name = next(iter(self._tubes_to_dispatch))
             if line := self.holders.lines.get(name):
                 lease, ticket = next(iter(line))
                 tubes, mode = self.holders.waiters[lease, ticket]
-                if job := self._next(tubes):
+                if job := self._next_ready(tubes):
                     self.holders.dismiss(lease, ticket, at)
-                    self._take(job, lease, ticket, mode, at)
+                    self._reserve(job, lease, ticket, mode, at)
                     continue
-            del self._stirred[name]
+            del self._tubes_to_dispatch[name]
 
     def _on_reserve_job(self, at: ApplyContext, id: int, lease: int, ticket: int) -> list[Any] | None:
-        if self._is_spent(lease, ticket):
+        """Reserve the job with this id.  Return a list with it or without it, or None if the ticket is used."""
+        if self._is_ticket_used(lease, ticket):
             return None
         job = self.store.get(id)
-        return [] if job is None or job.state == RESERVED else [self._take(job, lease, ticket, False, at)]
+        if job is None or job.state == RESERVED:
+            return []
+        return [self._reserve(job, lease, ticket, 0, at)]
 
-    def _held(self, id: int, lease: int, ticket: int, priority: int | None) -> Record | None:
-        """A copy of a job with a new priority, if this ticket holds it."""
+    def _held_job(self, id: int, lease: int, ticket: int, priority: int | None) -> Record | None:
+        """Return a working copy of a job if this ticket holds it, with `priority` unless that is None."""
         job = self.store.get(id)
         if job is None or (job.state, job.lease, job.ticket) != (RESERVED, lease, ticket):
             return None
@@ -348,54 +472,81 @@ class WorkQueue(QueueState, StateMachine):
         return job
 
     def _on_start(self, at: ApplyContext, id: int, lease: int, ticket: int, once: bool) -> bool:
-        """Count the attempt.  With `once` the job is buried, and not delivered again, if the worker is lost."""
-        if job := self._held(id, lease, ticket, None):
-            self.store.unlink(job)
-            job.tries = min(job.tries + bool(job.flags & UNSTARTED), MAX_U32)
-            job.flags = job.flags & ~UNSTARTED | ONCE * once
-            self.store.link(job)
-        return job is not None
+        """Record that a worker starts a job, which counts the attempt.  Return whether the ticket holds the job.
+
+        With `once`, the job is buried, and not delivered again, if the worker is lost.
+        """
+        job = self._held_job(id, lease, ticket, None)
+        if job is None:
+            return False
+        self.store.unlink(job)
+        if job.flags & UNSTARTED:
+            job.tries = min(job.tries + 1, MAX_U32)
+            job.flags &= ~UNSTARTED
+        if once:
+            job.flags |= ONCE
+        self.store.link(job)
+        return True
 
     def _on_delete(self, at: ApplyContext, id: int, lease: int, ticket: int, late: bool = False) -> bool:
-        """With `late`, a worker whose lease has ended finishes the job also if another one holds it by now."""
+        """Delete a job, and return whether that was allowed.  A reserved job belongs to its ticket.
+
+        With `late`, a worker whose lease has ended may delete the job even if another worker holds it by now: the work
+        is done, and should not be repeated.
+        """
         job = self.store.get(id)
-        if late and job and job.state == RESERVED and lease not in self.holders.leases:
-            lease, ticket = job.lease, job.ticket
-        if job is None or (job.state == RESERVED and (job.lease != lease or job.ticket != ticket)):
+        if job is None:
             return False
-        if lease and job.flags & HELD_BACK:
-            return False
+        if job.state == RESERVED:
+            is_owner = job.lease == lease and job.ticket == ticket
+            is_late = late and lease not in self.holders.leases
+            if not (is_owner or is_late):
+                return False
+        elif lease and job.flags & HELD_BACK:
+            return False  # The task has buried itself to be run again, so its worker's acknowledgement is ignored.
         self._remove(job)
         return True
 
     def _on_release(
         self, at: ApplyContext, id: int, lease: int, ticket: int, priority: int | None, delay: int, unused: bool
     ) -> str | None:
-        """The job's new state; None if the ticket does not hold it."""
-        job = self._held(id, lease, ticket, priority)
+        """Give a reserved job back.  Return the name of its new state, or None if the ticket does not hold it."""
+        job = self._held_job(id, lease, ticket, priority)
         if job is None:
             return None
-        job.delay, job.releases = delay, (job.releases + 1) & MAX_U32
-        self._give_back(job, delay and at.time_us + delay, unused)
+        job.delay = delay
+        job.releases = (job.releases + 1) & MAX_U32
+        until = at.time_us + delay if delay else 0
+        self._end_reservation(job, until, unused)
         return STATES[job.state]
 
     def _on_bury(
         self, at: ApplyContext, id: int, lease: int, ticket: int, priority: int | None, hold_back: bool = False
     ) -> bool:
-        is_late = hold_back and self.agreed > 2 and lease not in self.holders.leases  # Its late `delete` will follow.
-        if job := self.store.get(id) if is_late else self._held(id, lease, ticket, priority):
-            self._leave(job)
-            job.flags |= HELD_BACK * hold_back
-            self._enter(job, BURIED)
-        return job is not None
+        """Set a reserved job aside until it is kicked, and return whether that was allowed.
+
+        A running task whose write was refused buries itself with `hold_back`.  That protects the job from the `delete`
+        with which its worker then acknowledges it.
+        """
+        # From version 3 on, a worker whose lease has ended can still delete its job, so it can still hold it back.
+        is_late = hold_back and self.agreed > 2 and lease not in self.holders.leases
+        job = self.store.get(id) if is_late else self._held_job(id, lease, ticket, priority)
+        if job is None:
+            return False
+        self._leave_state(job)
+        if hold_back:
+            job.flags |= HELD_BACK
+        self._enter_state(job, BURIED)
+        return True
 
     def _on_touch(self, at: ApplyContext, lease: int, tickets: list[int]) -> list[int]:
-        """Restart the time to run.  Returns the tickets that hold nothing."""
+        """Restart the time to run of these tickets' jobs.  Return the tickets that hold nothing."""
         for ticket in tickets:
             for job in map(self.store.at, self.holders.jobs(lease, ticket)):
                 self._work += 1
                 self.store.unlink(job)
-                self._enter(job, RESERVED, job.until and at.time_us + job.ttr)
+                deadline = at.time_us + job.ttr if job.until else 0  # An untimed reservation stays untimed.
+                self._enter_state(job, RESERVED, deadline)
         return [ticket for ticket in tickets if not self.holders.jobs(lease, ticket)]
 
     def _on_cancel(self, at: ApplyContext, lease: int, tickets: list[int], unused: bool) -> None:
@@ -405,9 +556,10 @@ class WorkQueue(QueueState, StateMachine):
                 holder.fence = max(holder.fence, ticket)
                 self.holders.dismiss(lease, ticket, at)
                 for id in self.holders.jobs(lease, ticket):
-                    self._give_back(self.store.at(id), unused=unused)
+                    self._end_reservation(self.store.at(id), unused=unused)
 
     def _on_consume(self, at: ApplyContext, lease: int, ticket: int, tubes: list[str]) -> None:
+        """Count a consumer for these tubes, in place of its earlier ones.  `ticket` identifies the consumer."""
         self.holders.living(lease)
         if tubes:
             self.holders.require_room(len(tubes))
@@ -415,32 +567,42 @@ class WorkQueue(QueueState, StateMachine):
 
     # -- operators -------------------------------------------------------------------------------------------------
 
-    def _some(self, tube: str, states: Iterable[int], count: int) -> list[int]:
-        """The first index entries of a tube, as many as one log entry may move."""
-        found, most = self.store.tubes.get(tube), min(count, _WORK)
-        return [entry for state in states for entry in found.indexes[state][:most]][:most] if found else []
+    def _first_entries(self, tube: str, states: Iterable[int], count: int) -> list[int]:
+        """Return up to `count` index entries of a tube's jobs in these states, within the limit on work."""
+        found = self.store.tubes.get(tube)
+        if found is None:
+            return []
+        limit = min(count, _MAX_WORK)
+        entries = [entry for state in states for entry in found.indexes[state][:limit]]
+        return entries[:limit]
 
     def _on_kick(self, at: ApplyContext, tube: str, state: str, count: int) -> int:
-        entries = self._some(tube, [STATES.index(state)], count)
+        """Make some buried or delayed jobs of a tube ready, and return their number."""
+        entries = self._first_entries(tube, [STATES.index(state)], count)
         return sum(self._on_kick_job(at, self.store.at(entry).id) for entry in entries)
 
     def _on_kick_job(self, at: ApplyContext, id: int) -> bool:
+        """Make a job ready if it is buried or delayed, and return whether it was."""
         job = self.store.get(id)
         if job is None or job.state not in (BURIED, DELAYED):
             return False
-        self._leave(job)
+        self._leave_state(job)
         job.kicks = (job.kicks + 1) & MAX_U32
-        self._enter(job, READY)
+        self._enter_state(job, READY)
         return True
 
     def _on_purge(self, at: ApplyContext, tube: str, count: int) -> int:
-        entries = self._some(tube, (BURIED, DELAYED, READY), count)
+        """Delete some of a tube's jobs that are not reserved, and return their number."""
+        entries = self._first_entries(tube, (BURIED, DELAYED, READY), count)
         for entry in entries:
             self._remove(self.store.at(entry))
         return len(entries)
 
     def _on_pause(self, at: ApplyContext, tube: str, delay: int, keep: bool) -> bool:
-        """Without `keep` the tube must exist, and the pause vanishes with it."""
+        """Deliver no job of a tube for `delay`; 0 ends a pause.  Return False if there is no such tube.
+
+        Without `keep` the tube must exist, and the pause ends if the tube is dropped.  With it, the pause keeps the tube.
+        """
         if not (keep or tube in self.store.tubes or self.is_used(tube)):
             return False
         self._require_tubes([tube])
@@ -448,16 +610,21 @@ class WorkQueue(QueueState, StateMachine):
         found.pauses += 1
         self._resume(found)
         if delay:
-            found.pause, found.paused_until, found.is_kept = delay, at.time_us + delay, keep
+            found.pause = delay
+            found.paused_until = at.time_us + delay
+            found.is_kept = keep
             self._pauses.add((found.paused_until, tube))
-        self._tidy(tube)
+        self._drop_if_unused(tube)
         return True
 
     def _resume(self, tube: Tube) -> None:
+        """End the pause of a tube, if it has one."""
         if tube.paused_until:
             self._pauses.remove((tube.paused_until, tube.name))
-            tube.pause, tube.paused_until, tube.is_kept = 0, 0, False
-            self._stirred[tube.name] = None
+            tube.pause = 0
+            tube.paused_until = 0
+            tube.is_kept = False
+            self._tubes_to_dispatch[tube.name] = None
 
     def _on_drain(self, at: ApplyContext, on: bool) -> None:
         self.is_draining = on
@@ -472,33 +639,37 @@ class WorkQueue(QueueState, StateMachine):
             self.holders.leases.renew(lease, at)
         return lease in self.holders.leases
 
-    def _on_excuse(self, at: ApplyContext) -> None:
-        """Renew all leases, since their holders cannot reach the group."""
+    def _on_extend_leases(self, at: ApplyContext) -> None:
+        """Renew all leases.  Their holders cannot reach the group, and must not lose their jobs for that reason."""
         for lease in self.holders.leases:
             self.holders.leases.renew(lease, at)
 
     def offline_transition(self) -> dict[str, str] | None:
-        return {"op": "excuse"} if self.agreed > 1 and self.holders.leases else None
+        if self.agreed > 1 and self.holders.leases:
+            return {"op": "excuse"}  # See `_on_extend_leases`.
+        return None
 
     def _on_revoke(self, at: ApplyContext, lease: int) -> None:
         if lease in self.holders.leases:
             self.holders.leases.revoke(lease)
             self.holders.end(lease, at)
-            self._clear_lease(at)
+            self._clean_up_lease(at)
 
-    def _clear_lease(self, at: ApplyContext) -> None:
-        """Return some jobs of the first lease that has ended; forget it once it has nothing left."""
+    def _clean_up_lease(self, at: ApplyContext) -> None:
+        """Release some jobs of the first lease that has ended, then its pins, and forget it once it has neither."""
         lease = self.holders.ended[0]
         holder = self.holders.by_lease[lease]
-        for ticket in heapq.nsmallest(_WORK, holder.jobs):
-            if self._work < _WORK:
-                self._on_cancel(at, lease, [ticket], False)
+        for ticket in heapq.nsmallest(_MAX_WORK, holder.jobs):
+            if self._work < _MAX_WORK:
+                self._on_cancel(at, lease, [ticket], unused=False)
         if not holder.jobs:
-            self._unpin(holder, heapq.nsmallest(_WORK, holder.pins))
+            self._unpin(holder, heapq.nsmallest(_MAX_WORK, holder.pins))
             if not holder.pins:
-                del self.holders.by_lease[lease], self.holders.ended[0]
+                del self.holders.by_lease[lease]
+                del self.holders.ended[0]
 
     def _on_pin(self, at: ApplyContext, lease: int, drop: list[str], add: list[str]) -> None:
+        """Change the tubes that a lease pins.  A pinned tube exists even while it is empty."""
         holder = self.holders.living(lease)
         self.holders.require_room(len(add))
         self._unpin(holder, drop)
@@ -507,14 +678,16 @@ class WorkQueue(QueueState, StateMachine):
             self.holders.pin(holder, tube)
 
     def _unpin(self, holder: Holder, tubes: list[str]) -> None:
+        """Remove pins of a lease.  A temporary tube ends with its last pin, and later ticks delete its jobs."""
         self._work += len(tubes)
         for tube in tubes:
             self.holders.unpin(holder, tube)
-            if tube not in self.holders.pins and self.routes.temporary.pop(tube, None) is not None:
+            if tube not in self.holders.pins and tube in self.routes.temporary:
+                del self.routes.temporary[tube]
                 self.routes.unbind_all(tube)
                 self.routes.ttls.pop(tube, None)
-                self._doomed[tube] = None
-            self._tidy(tube)
+                self._tubes_to_purge[tube] = None
+            self._drop_if_unused(tube)
 
     def _on_bind(
         self,
@@ -528,27 +701,36 @@ class WorkQueue(QueueState, StateMachine):
         ttl: int = 0,
         keeps_jobs: bool = False,
     ) -> int:
-        """Returns the number of ready jobs.
+        """Bind a tube to an exchange, and return the number of its ready jobs.
 
-        With a lease, a tube that did not exist becomes temporary; with `keeps_jobs` too, any tube becomes fleeting.
+        The request also sets how long the tube lives:
+
+        - Without a lease, it is durable.
+        - With a lease, a new tube is *temporary*: it ends with its last pin, and its jobs are deleted.  It holds at
+          most `limit` ready jobs, each for at most `ttl`; 0 is no limit.
+        - With a lease and `keeps_jobs`, it ends once it has neither a pin nor a job.
         """
-        holder = self.holders.living(lease) if lease else None
-        self.holders.require_room(bool(lease))
-        is_new = tube in self._doomed or not (tube in self.store.tubes or tube in self.routes.of_tube)
         routes = self.routes
+        holder = self.holders.living(lease) if lease else None
+        self.holders.require_room(1 if lease else 0)
+        exists = tube in self.store.tubes or tube in routes.of_tube
+        is_new = not exists or tube in self._tubes_to_purge
+        binding = (exchange, kind, pattern)
         if self.agreed == 1:
-            routes.bind(tube, (exchange, kind, pattern))
+            routes.bind(tube, binding)
         else:
-            routes.bind(tube, (exchange, kind, pattern), self._is_idle, _SPARE if lease else 0)
+            routes.bind(tube, binding, self._is_idle, _SPARE_NAMES if lease else 0)
             at.touch(views.bound_topic(exchange))
-        self._doomed.pop(tube, None)
+        self._tubes_to_purge.pop(tube, None)
         if holder is None or keeps_jobs:
-            for kept in (routes.temporary, routes.ttls, routes.fleeting):
-                kept.pop(tube, None)
+            # This client relies on the tube's jobs, so the end of another client's lease must not delete them.
+            routes.temporary.pop(tube, None)
+            routes.ttls.pop(tube, None)
+            routes.auto_delete.pop(tube, None)
         if holder is not None:
             self.holders.pin(holder, tube)
             if keeps_jobs:
-                routes.fleeting[tube] = None
+                routes.auto_delete[tube] = None
             elif is_new:
                 routes.temporary[tube] = limit
                 if ttl:
@@ -557,30 +739,37 @@ class WorkQueue(QueueState, StateMachine):
 
     def _on_unbind(self, at: ApplyContext, tube: str, exchange: str, kind: str, pattern: str) -> None:
         self.routes.unbind(tube, (exchange, kind, pattern))
-        self._tidy(tube)
+        self._drop_if_unused(tube)
 
     def _on_unbind_all(self, at: ApplyContext, tube: str) -> None:
         self.routes.unbind_all(tube)
-        self._tidy(tube)
+        self._drop_if_unused(tube)
 
     def _is_idle(self, name: str) -> bool:
-        tube, holders = self.store.tubes.get(name), self.holders
-        return not ((tube and tube.jobs) or name in holders.pins or name in holders.consumers or name in holders.lines)
-
-    def _tidy(self, name: str) -> None:
+        """Return whether a tube has no job, pin, consumer or waiter."""
         tube = self.store.tubes.get(name)
-        if name in self.routes.fleeting and name not in self.holders.pins and not (tube and tube.jobs):
-            del self.routes.fleeting[name]
+        if tube is not None and tube.jobs:
+            return False
+        holders = self.holders
+        return not (name in holders.pins or name in holders.consumers or name in holders.lines)
+
+    def _drop_if_unused(self, name: str) -> None:
+        """Drop a tube that is empty and that nothing else keeps, so that unused names do not fill the limits."""
+        tube = self.store.tubes.get(name)
+        if tube is not None and tube.jobs:
+            return
+        if name in self.routes.auto_delete and name not in self.holders.pins:
+            del self.routes.auto_delete[name]
             self.routes.unbind_all(name)
-        if tube is not None and not (tube.jobs or tube.is_kept or self.is_used(name)):
+        if tube is not None and not tube.is_kept and not self.is_used(name):
             self._resume(tube)
             del self.store.tubes[name]
 
     # -- time ------------------------------------------------------------------------------------------------------
 
     def due(self) -> int | None:
-        if self._stirred or self._doomed or self.holders.ended:
-            return 0
+        if self._tubes_to_dispatch or self._tubes_to_purge or self.holders.ended:
+            return 0  # An earlier entry has left work undone.
         timer = self.store.timers[0] >> ID_BITS if self.store.timers else None
         pause = self._pauses[0][0] if self._pauses else None
         return min(filter(None, (timer, pause, self.holders.leases.due(), self.values.due())), default=None)
@@ -589,39 +778,49 @@ class WorkQueue(QueueState, StateMachine):
         self._now = at.time_us
         for lease, _ in self.holders.leases.expire(at):
             self.holders.end(cast("int", lease), at)
-        while self._work < _WORK and self._step(at):
+        while self._work < _MAX_WORK and self._do_one_due_step(at):
             self._work += 1
-        self._serve(at)
+        self._dispatch(at)
         self._work = self._result_bytes = 0
 
-    def _step(self, at: ApplyContext) -> bool:
-        """Do one thing that is due; False if there is none."""
-        if self.store.timers and self.store.timers[0] >> ID_BITS <= at.time_us:
-            job = self.store.at(self.store.timers[0])
-            if job.state == RESERVED:
-                self.timeouts += 1
-                job.timeouts = (job.timeouts + 1) & MAX_U32
-                self._give_back(job)
-            elif job.state == READY:
-                self._remove(job)
-            else:
-                self._leave(job)
-                self._enter(job, READY)
-        elif self._pauses and self._pauses[0][0] <= at.time_us:
-            name = self._pauses[0][1]
-            self._resume(self.store.tubes[name])
-            self._tidy(name)
-        elif self.holders.ended:
-            self._clear_lease(at)
-        elif self._doomed:
-            name = next(iter(self._doomed))
-            if not self._on_purge(at, name, _WORK - self._work):
-                del self._doomed[name]
-        elif 0 < (self.values.due() or 0) <= at.time_us:
+    def _do_one_due_step(self, at: ApplyContext) -> bool:
+        """Do one thing that is due, and return False if there is none."""
+        timers = self.store.timers
+        if timers and timers[0] >> ID_BITS <= at.time_us:
+            self._time_out(self.store.at(timers[0]))
+            return True
+        if self._pauses:
+            pause_end, name = self._pauses[0]
+            if pause_end <= at.time_us:
+                self._resume(self.store.tubes[name])
+                self._drop_if_unused(name)
+                return True
+        if self.holders.ended:
+            self._clean_up_lease(at)
+            return True
+        if self._tubes_to_purge:
+            name = next(iter(self._tubes_to_purge))
+            deleted = self._on_purge(at, name, _MAX_WORK - self._work)
+            if not deleted:
+                del self._tubes_to_purge[name]
+            return True
+        expiry = self.values.due()
+        if expiry and expiry <= at.time_us:
             self.values.expire_one()
-        else:
-            return False
-        return True
+            return True
+        return False
+
+    def _time_out(self, job: Record) -> None:
+        """End the state of a job whose timer is due."""
+        if job.state == RESERVED:  # Its time to run is over.
+            self.timeouts += 1
+            job.timeouts = (job.timeouts + 1) & MAX_U32
+            self._end_reservation(job)
+        elif job.state == READY:  # It has stayed unread in a temporary tube for that tube's `ttl`.
+            self._remove(job)
+        else:  # Its delay is over.
+            self._leave_state(job)
+            self._enter_state(job, READY)
 
     def restored(self, at: ApplyContext) -> None:
         """Skip the job ids that clients may remember, and revoke all leases, which are stale after a restore."""
@@ -642,35 +841,35 @@ class WorkQueue(QueueState, StateMachine):
     def state_gauges(self) -> Iterator[Gauge]:
         return views.gauges(self)
 
-    def _head(self) -> list[Any]:
-        """Everything but the values and the jobs."""
-        counters = [getattr(self, name) for name in _SAVED]
-        tubes = [[name, *(getattr(tube, each) for each in Tube.SAVED)] for name, tube in self.store.tubes.items()]
-        head: list[Any] = [
+    def _snapshot_header(self) -> list[Any]:
+        """Return the first record of a snapshot: everything but the values and the jobs."""
+        counters = [getattr(self, name) for name in _SAVED_COUNTERS]
+        tubes = [[name, *(getattr(tube, field) for field in Tube.SAVED)] for name, tube in self.store.tubes.items()]
+        header: list[Any] = [
             counters,
             tubes,
             self.holders.capture(),
             self.routes.capture(),
-            list(self._stirred),
-            list(self._doomed),
+            list(self._tubes_to_dispatch),
+            list(self._tubes_to_purge),
         ]
-        if self.agreed > 1:
-            head += [self.holders.capture_consumers(), dict(self.routes.ttls), list(self.routes.fleeting)]
-            head += [self.values.serial, len(self.values)]
-        return head
+        if self.agreed > 1:  # Until then, a replica that knows only version 1 may have to load the snapshot.
+            header += [self.holders.capture_consumers(), dict(self.routes.ttls), list(self.routes.auto_delete)]
+            header += [self.values.serial, len(self.values)]
+        return header
 
     def digest(self) -> bytes:
-        return digest_of(hashed(self.store.checksum + self.values.checksum, self._head()))
+        return digest_of(hashed(self.store.checksum + self.values.checksum, self._snapshot_header()))
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
-        return write_stream(self.agreed, chain([self._head()], self.values.capture(), self.store.capture()))
+        return write_stream(self.agreed, chain([self._snapshot_header()], self.values.capture(), self.store.capture()))
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterable[bytes]) -> None:
         layout, records = read_stream(pieces, "queue", newest=self.version)
-        counters, tubes, holders, routes, stirred, doomed, *more = next(records)
+        counters, tubes, holders, routes, to_dispatch, to_purge, *since_version_2 = next(records)
         self._clear()
         self.agreed = layout
-        for name, value in zip(_SAVED, counters, strict=True):
+        for name, value in zip(_SAVED_COUNTERS, counters, strict=True):
             setattr(self, name, value)
         for name, *saved in tubes:
             tube = self.store.tube(name)
@@ -679,12 +878,15 @@ class WorkQueue(QueueState, StateMachine):
                 self._pauses.add((tube.paused_until, name))
         self.holders.load(*holders)
         self.routes.load(*routes)
-        self._stirred, self._doomed = dict.fromkeys(stirred), dict.fromkeys(doomed)
-        consumers, self.routes.ttls, fleeting, self.values.serial, count = more or ([], {}, [], 0, 0)
-        self.routes.fleeting = dict.fromkeys(fleeting)
-        for each in consumers:
-            self.holders.consume(*each)
-        for record in islice(records, count):
+        self._tubes_to_dispatch = dict.fromkeys(to_dispatch)
+        self._tubes_to_purge = dict.fromkeys(to_purge)
+        consumers, ttls, auto_delete, serial, value_count = since_version_2 or ([], {}, [], 0, 0)
+        self.routes.ttls = ttls
+        self.routes.auto_delete = dict.fromkeys(auto_delete)
+        self.values.serial = serial
+        for consumer in consumers:
+            self.holders.consume(*consumer)
+        for record in islice(records, value_count):
             self.values.load(*record)
         for record in records:
             job = self.store.load(*record)
@@ -703,4 +905,8 @@ class WorkQueue(QueueState, StateMachine):
         return examples.query(self, random)
 
 
-_HANDLERS: Final = {name[4:]: method for name, method in vars(WorkQueue).items() if name.startswith("_on_")}
+_HANDLERS: Final = {
+    name.removeprefix("_on_"): method for name, method in vars(WorkQueue).items() if name.startswith("_on_")
+}
+"""The method for each operation."""
+_HANDLERS["excuse"] = _HANDLERS.pop("extend_leases")  # The operation keeps the name that logs have stored.

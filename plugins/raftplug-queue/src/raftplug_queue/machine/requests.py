@@ -1,10 +1,18 @@
-"""The transitions and queries of the queue.  Durations are in microseconds.
+"""The transitions and queries of the queue, with the type and limit of each field.  Durations are in microseconds.
+
+A request is a dict with the name of its operation under "op".  The tables here map each operation to a check for each
+field.  A request is checked before it changes anything, so a bad one is refused whole.  queue.py says what the
+transitions do, and views.py what the queries return.
 
 A client chooses a random id for its *lease*, and numbers each `reserve` with a rising *ticket*.  The pair identifies
 the waiter, and then the reservation, so a client can cancel a request whose outcome it never learned.
 
-Version 1 is that of release 0.2.0.  Version 2 adds operations and fields, and frees names at the limits.
-Version 3 adds `open`, and lets a worker whose lease has ended finish its job.
+Each version of the machine has a table of its own.  A group accepts an addition only once it runs that version, since
+a replica with older code would refuse what the others execute.
+
+- Version 1 is that of release 0.2.0.
+- Version 2 adds results, chords and messages in parts, and frees unused names at the limits.
+- Version 3 adds `open`, and lets a worker whose lease has ended finish its job.
 """
 
 from __future__ import annotations
@@ -19,16 +27,18 @@ SECOND: Final = 1_000_000
 MAX_U32: Final = (1 << 32) - 1
 MAX_BODY: Final = 4 << 20
 MAX_VALUE: Final = 64 << 20
-"""Of a result or a message in parts."""
+"""The most bytes of a result, or of a message that is sent in parts."""
 PAGE_BYTES: Final = 512 << 10
 """An answer takes no further value once it has this size."""
 MAX_TTL_S: Final = 86_400
 MAX_BATCH: Final = 128
 MAX_COUNT: Final = 64
-"""Jobs of one reservation, and tickets of one request."""
+"""The most jobs of one reservation, and the most tickets of one request."""
 MAX_WATCHED: Final = 1_000
 PRIORITY: Final = 1024
+"""The default priority.  Lower numbers are more urgent."""
 TTR_S: Final = 60
+"""The default time to run: how long a job stays reserved before it is delivered again."""
 STATES: Final = ("ready", "delayed", "buried", "reserved")
 READY, DELAYED, BURIED, RESERVED = range(4)
 _NAME: Final = re.compile(r"[^\x00-\x1f\x7f-\x9f]{1,255}")
@@ -61,23 +71,33 @@ def _list(item: Check, most: int) -> Check:
     def check(value: Any, what: str) -> None:
         if type(value) is not list or len(value) > most:
             raise ValueError(f"{what} must be a list of at most {most:,} items")
-        for each in value:
-            item(each, what)
+        for element in value:
+            item(element, what)
 
     return check
 
 
-_U32, _ID, _TIME = _between(0, MAX_U32), of_type(int), _between(0, MAX_U32 * SECOND)
-_FLAG, _NAMES = optional(of_type(bool), False), _list(_name, MAX_WATCHED)
+# Checks of single fields.
+_U32: Final = _between(0, MAX_U32)
+_ID: Final = of_type(int)
+_TIME: Final = _between(0, MAX_U32 * SECOND)
+_TTL: Final = optional(_TIME, 0)
+_FLAG: Final = optional(of_type(bool), False)
+_NAMES: Final = _list(_name, MAX_WATCHED)
+_OPTIONAL_NAME: Final = optional(or_none(_name), None)
+_ROOM: Final = optional(one_of("", WORK, CONTROL), "")
+
+# Fields that several operations share.
 _HOLDER: Final = {"lease": _ID, "ticket": _ID}
 _TICKETS: Final = {"lease": whole, "tickets": _list(whole, MAX_COUNT)}
-_NEW: Final[dict[str, Check]] = {"body": _body, "priority": optional(_U32, PRIORITY), "attempts": optional(_U32, 0)}
-_RETURN: Final[dict[str, Check]] = {"id": _ID, **_HOLDER, "priority": optional(or_none(_U32), None)}
+_NEW_JOB: Final[dict[str, Check]] = {"body": _body, "priority": optional(_U32, PRIORITY), "attempts": optional(_U32, 0)}
+_HELD_JOB: Final[dict[str, Check]] = {"id": _ID, **_HOLDER, "priority": optional(or_none(_U32), None)}
 _BINDING: Final = {"tube": _name, "exchange": _text, "kind": one_of("direct", "topic", "fanout"), "pattern": _text}
-_BATCHED: Final[dict[str, dict[str, Check]]] = {
+
+_VERSION_1: Final[dict[str, dict[str, Check]]] = {
     "put": {
         "tube": _name,
-        **_NEW,
+        **_NEW_JOB,
         "delay": optional(_TIME, 0),
         "ttr": optional(_between(SECOND, MAX_U32 * SECOND), TTR_S * SECOND),
         "key": optional(or_none(_text), None),
@@ -92,8 +112,8 @@ _BATCHED: Final[dict[str, dict[str, Check]]] = {
     },
     "reserve_job": {"id": _ID, **_HOLDER},
     "delete": {"id": _ID, "lease": optional(_ID, 0), "ticket": optional(_ID, 0)},
-    "release": {**_RETURN, "delay": optional(_TIME, 0), "unused": _FLAG},
-    "bury": _RETURN,
+    "release": {**_HELD_JOB, "delay": optional(_TIME, 0), "unused": _FLAG},
+    "bury": _HELD_JOB,
     "touch": _TICKETS,
     "cancel": {**_TICKETS, "unused": _FLAG},
     "kick": {"tube": _name, "state": one_of("buried", "delayed"), "count": whole},
@@ -108,13 +128,18 @@ _BATCHED: Final[dict[str, dict[str, Check]]] = {
     "bind": {**_BINDING, "lease": optional(whole, 0), "limit": optional(whole, 0)},
     "unbind": _BINDING,
     "unbind_all": {"tube": _name},
-    "publish": {"exchange": _text, "routing_key": _text, **_NEW, "transient": _FLAG},
+    "publish": {"exchange": _text, "routing_key": _text, **_NEW_JOB, "transient": _FLAG},
 }
-_ROOM: Final = optional(one_of("", WORK, CONTROL), "")
-_STAGED, _TTL = optional(or_none(_name), None), optional(_TIME, 0)
-_MESSAGE: Final[dict[str, Check]] = {"room": _ROOM, "staged": _STAGED, "chord": _STAGED, "number": optional(whole, 0)}
-_VALUE: Final[dict[str, Check]] = {"key": _name, "data": _body, "staged": _STAGED, "ttl": _TTL, "room": _ROOM}
-_ADDED: Final[dict[str, dict[str, Check]]] = {
+
+# The operations that version 2 adds, and the fields that it adds to earlier ones.
+_MESSAGE: Final[dict[str, Check]] = {
+    "room": _ROOM,
+    "staged": _OPTIONAL_NAME,
+    "chord": _OPTIONAL_NAME,
+    "number": optional(whole, 0),
+}
+_VALUE: Final[dict[str, Check]] = {"key": _name, "data": _body, "staged": _OPTIONAL_NAME, "ttl": _TTL, "room": _ROOM}
+_ADDED_IN_2: Final[dict[str, dict[str, Check]]] = {
     "put": _MESSAGE,
     "publish": _MESSAGE,
     "reserve": {"lazy": _FLAG, "ordered": _FLAG},
@@ -130,15 +155,19 @@ _ADDED: Final[dict[str, dict[str, Check]]] = {
     "resize": {"key": _name, "size": optional(_U32, 0), "add": optional(_U32, 0), "ttl": _TTL, "room": _ROOM},
     "finish": {"key": _name},
 }
-_TABLES: Final = {1: _BATCHED, 2: {op: {**_BATCHED.get(op, {}), **_ADDED.get(op, {})} for op in _BATCHED | _ADDED}}
-_TABLES[3] = _TABLES[2] | {
-    "delete": {**_BATCHED["delete"], "late": _FLAG},
+_VERSION_2: Final = {op: _VERSION_1.get(op, {}) | _ADDED_IN_2.get(op, {}) for op in _VERSION_1 | _ADDED_IN_2}
+_VERSION_3: Final[dict[str, dict[str, Check]]] = _VERSION_2 | {
+    "delete": {**_VERSION_1["delete"], "late": _FLAG},
     "open": {"key": _name, "sending": _name, "ttl": _TTL, "room": _ROOM},
 }
+
+_TABLES: Final = {1: _VERSION_1, 2: _VERSION_2, 3: _VERSION_3}
 BATCHED: Final = {version: Ops(table) for version, table in _TABLES.items()}
+"""By version, the operations that a batch may contain: all but `batch` itself."""
 TRANSITIONS: Final = {
     version: Ops({**table, "batch": {"requests": _list(anything, MAX_BATCH)}}) for version, table in _TABLES.items()
 }
+"""By version, the operations that a log entry may contain."""
 QUERIES: Final = Ops(
     {
         "granted": {**_HOLDER, "lazy": _FLAG},

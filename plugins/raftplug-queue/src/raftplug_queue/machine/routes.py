@@ -1,4 +1,9 @@
-"""Bindings from exchanges to tubes, as in AMQP.  A declared tube is bound to the exchange "" by its own name."""
+"""Routes a published message to tubes (named queues), as AMQP does.
+
+A message is sent to an *exchange* with a routing key.  A *binding* connects an exchange to a tube, and has a kind:
+"direct" takes the messages whose key equals its pattern, "topic" those whose key matches it, and "fanout" all of them.
+A declared tube is bound to the exchange "" by its own name.
+"""
 
 from __future__ import annotations
 
@@ -10,92 +15,122 @@ from raftplug.errors import QuotaExceeded
 
 MAX_BINDINGS: Final = 30_000
 MAX_FANOUT: Final = 2_000
-"""Bindings that one message is compared with."""
+"""The most bindings in one slot, which bounds the work of routing one message."""
 Binding = tuple[str, str, str]
 """Exchange, kind and pattern."""
 
 
 def matches(pattern: str, key: str) -> bool:
-    """Whether a topic pattern matches, in linear time: `*` is one word, and `#` any number of words."""
+    """Return whether a topic pattern matches a routing key: `*` is one word, and `#` any number of words.
+
+    Backtracking could take exponential time on a pattern with many `#`.  So all possible positions advance together,
+    as the bits of one integer.
+    """
     words = key.split(".")
-    everywhere = (2 << len(words)) - 1
-    places: dict[str, int] = {}
-    for place, word in enumerate(words):
-        places[word] = places.get(word, 0) | 1 << place
-    places["*"] = everywhere >> 1
+    all_positions = (2 << len(words)) - 1
+    positions_of: dict[str, int] = {}  # Bit n: this part of a pattern matches word n.
+    for position, word in enumerate(words):
+        positions_of[word] = positions_of.get(word, 0) | 1 << position
+    positions_of["*"] = all_positions >> 1
     reached = 1  # Bit n: the pattern so far can match the first n words.
     for part in pattern.split("."):
-        reached = (reached | -reached) & everywhere if part == "#" else (reached & places.get(part, 0)) << 1
+        if part == "#":
+            reached = (reached | -reached) & all_positions  # Sets every bit above the lowest one.
+            continue
+        reached = (reached & positions_of.get(part, 0)) << 1
     return bool(reached >> len(words))
 
 
 def _slot(exchange: str, kind: str, pattern: str) -> tuple[str, str | None]:
-    return exchange, pattern if kind == "direct" else None
+    """Return where a binding is indexed.
+
+    A direct binding is found by its exact key.  The others of an exchange share a slot, which each message visits.
+    """
+    if kind == "direct":
+        return exchange, pattern
+    return exchange, None
 
 
 class Routes:
-    """All bindings.
+    """All bindings, and the lifetimes of the tubes that are not durable.
+
+    A *pin* is a client's claim on a tube, which ends with the client's lease.
 
     Attributes:
         of_tube: the bindings of each tube that has any.
         temporary: the tubes that end with their last pin, each with its limit of ready jobs, or 0.
         ttls: how long a job may stay ready in a temporary tube, where that is limited.
-        fleeting: the tubes that end once they have neither a pin nor a job.
+        auto_delete: an ordered set of the tubes that end once they have neither a pin nor a job.
+        exchanges: the number of bindings of each exchange that has any.
     """
 
     def __init__(self) -> None:
         self.of_tube: dict[str, set[Binding]] = {}
         self.temporary: dict[str, int] = {}
         self.ttls: dict[str, int] = {}
-        self.fleeting: dict[str, None] = {}
-        self.exchanges: Counter[str] = Counter()  # Their numbers of bindings.
+        self.auto_delete: dict[str, None] = {}
+        self.exchanges: Counter[str] = Counter()
         self._slots: dict[tuple[str, str | None], set[tuple[str, Binding]]] = {}
         self._count = 0
 
     def bind(self, tube: str, binding: Binding, is_idle: Callable[[str], bool] | None = None, spare: int = 0) -> None:
-        """Add a binding, unless it exists.
+        """Add a binding, unless it exists.  Raise QuotaExceeded if there is no room for it.
 
-        At the limit, the oldest tube that `is_idle` and that nobody would miss a copy in loses its bindings.  If there
-        is none, `spare` more bindings are allowed.
+        At the limit, a tube for which `is_idle` holds may lose its bindings to make room.  If none can, `spare` more
+        bindings are allowed.
         """
         if binding in self.of_tube.get(tube, ()):
             return
-        is_crowded = len(self._slots.get(_slot(*binding), ())) >= MAX_FANOUT
-        is_full = self._count >= MAX_BINDINGS + spare
-        if self._count >= MAX_BINDINGS and is_idle and not is_crowded:
-            for other in self.of_tube:
-                if other != tube and is_idle(other) and self._is_alone(other):
-                    self.unbind_all(other)
-                    is_full = False
-                    break
-        if is_full or is_crowded:
+        is_slot_full = len(self._slots.get(_slot(*binding), ())) >= MAX_FANOUT
+        has_room = self._count < MAX_BINDINGS + spare
+        if self._count >= MAX_BINDINGS and is_idle and not is_slot_full:
+            has_room |= self._evict_one(is_idle, keep=tube)
+        if is_slot_full or not has_room:
             raise QuotaExceeded(f"the queue is limited to {MAX_BINDINGS:,} bindings, and {MAX_FANOUT:,} per message")
         self._add(tube, binding)
 
-    def _is_alone(self, tube: str) -> bool:
-        """Whether a message for the tube goes to no other, so that its publisher learns of a missing binding."""
-        return all(each[1] == "direct" and len(self._slots[_slot(*each)]) == 1 for each in self.of_tube[tube])
+    def _evict_one(self, is_idle: Callable[[str], bool], keep: str) -> bool:
+        """Remove the bindings of the oldest idle tube that can safely lose them.  Return whether there was one."""
+        for tube in self.of_tube:
+            if tube != keep and is_idle(tube) and self._is_sole_recipient(tube):
+                self.unbind_all(tube)
+                return True
+        return False
+
+    def _is_sole_recipient(self, tube: str) -> bool:
+        """Return whether each message for the tube goes to no other tube.
+
+        Only then does a publisher notice that the binding is gone, since its message reaches no tube at all.  Otherwise
+        this tube's copy would be lost silently.
+        """
+        return all(
+            kind == "direct" and len(self._slots[exchange, pattern]) == 1
+            for exchange, kind, pattern in self.of_tube[tube]
+        )
 
     def _add(self, tube: str, binding: Binding) -> None:
-        self.exchanges[binding[0]] += 1
+        exchange, _, _ = binding
+        self.exchanges[exchange] += 1
         self.of_tube.setdefault(tube, set()).add(binding)
         self._slots.setdefault(_slot(*binding), set()).add((tube, binding))
         self._count += 1
 
     def unbind(self, tube: str, binding: Binding) -> None:
         """Remove a binding, if it exists."""
-        if binding in self.of_tube.get(tube, ()):
-            slot = _slot(*binding)
-            self.of_tube[tube].remove(binding)
-            self._slots[slot].remove((tube, binding))
-            self._count -= 1
-            self.exchanges[binding[0]] -= 1
-            if not self.exchanges[binding[0]]:
-                del self.exchanges[binding[0]]
-            if not self.of_tube[tube]:
-                del self.of_tube[tube]
-            if not self._slots[slot]:
-                del self._slots[slot]
+        if binding not in self.of_tube.get(tube, ()):
+            return
+        exchange, _, _ = binding
+        slot = _slot(*binding)
+        self.of_tube[tube].remove(binding)
+        self._slots[slot].remove((tube, binding))
+        self._count -= 1
+        self.exchanges[exchange] -= 1
+        if not self.exchanges[exchange]:
+            del self.exchanges[exchange]
+        if not self.of_tube[tube]:
+            del self.of_tube[tube]
+        if not self._slots[slot]:
+            del self._slots[slot]
 
     def unbind_all(self, tube: str) -> None:
         """Remove the bindings of a tube."""
@@ -103,16 +138,19 @@ class Routes:
             self.unbind(tube, binding)
 
     def compared(self, exchange: str) -> int:
-        """How many bindings `tubes` has to match."""
+        """Return how many topic and fanout bindings each message for an exchange is compared with."""
         return len(self._slots.get((exchange, None), ()))
 
     def tubes(self, exchange: str, key: str) -> list[str]:
-        """Where a message goes."""
-        found = *self._slots.get((exchange, key), ()), *self._slots.get((exchange, None), ())
-        return sorted({tube for tube, (_, kind, pattern) in found if kind != "topic" or matches(pattern, key)})
+        """Return the tubes that get a message.  They are sorted, so that all replicas give the copies the same ids."""
+        direct = self._slots.get((exchange, key), ())
+        others = self._slots.get((exchange, None), ())
+        return sorted(
+            {tube for tube, (_, kind, pattern) in (*direct, *others) if kind != "topic" or matches(pattern, key)}
+        )
 
     def capture(self) -> list[Any]:
-        """A copy for a snapshot."""
+        """Return a copy of the bindings and of the temporary tubes, for a snapshot."""
         return [[(tube, sorted(bindings)) for tube, bindings in self.of_tube.items()], dict(self.temporary)]
 
     def load(self, tubes: Any, temporary: dict[str, int]) -> None:

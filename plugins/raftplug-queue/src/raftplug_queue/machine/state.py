@@ -1,4 +1,7 @@
-"""The part of the queue's state that queries read."""
+"""The part of the queue's state that queries read.
+
+It is apart from `WorkQueue` so that views.py and examples.py can use it without importing queue.py, which imports them.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,28 @@ from raftplug_queue.machine.store import Store
 
 
 class QueueState:
-    """The base of `WorkQueue`, which changes it."""
+    """The containers and counters of the queue.  Only its subclass `WorkQueue` changes them.
+
+    Attributes:
+        agreed: the version of the machine that the whole group runs.
+        last_id: the id of the newest job.
+        total, timeouts, burials: how many jobs were ever put, ran out of time, and were buried.
+        wall_offset: the wall clock minus the logged time, at the last transition.  It converts times for display.
+        is_draining: whether new tasks are refused.
+    """
 
     def _clear(self) -> None:
-        self.store, self.holders, self.routes = Store(), Holders(), Routes()
+        self.store = Store()
+        self.holders = Holders()
+        self.routes = Routes()
         self.values = values.Values()
         self.chords = Chords(self.values)
-        self.agreed = 1  # The version that the group runs.
-        self.last_id = self.total = self.timeouts = self.burials = 0
-        self.wall_offset = 0  # Wall clock minus logged time, at the last transition.
+        self.agreed = 1
+        self.last_id = 0
+        self.total = 0
+        self.timeouts = 0
+        self.burials = 0
+        self.wall_offset = 0
         self.is_draining = False
 
     @property
@@ -27,5 +43,5 @@ class QueueState:
         return self.store.size + self.values.size
 
     def is_used(self, tube: str) -> bool:
-        """Whether a tube exists even without jobs."""
+        """Return whether a tube exists even without jobs: it is the default one, a client pins it, or it is bound."""
         return tube == "default" or tube in self.holders.pins or tube in self.routes.of_tube

@@ -1,7 +1,7 @@
-"""Jobs and tubes, with their indexes.
+"""Stores the queue's jobs compactly, and indexes them by tube (named queue), state and time.
 
 A stored job is an immutable tuple of bytes and text: it is small, the garbage collector ignores it, and a snapshot can
-share it.  To change one, `get` it, `unlink` it, set its fields, and `link` it again.
+share it.  To change one, `get` a working copy, `unlink` it from the indexes, set its fields, and `link` it again.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from raftplug_queue.machine.requests import BURIED, READY, RESERVED
 ID_BITS: Final = 53
 """An index entry is one int: the sort key, then the job's id in this many bits."""
 ID_MASK: Final = (1 << ID_BITS) - 1
+
+# The bits of `Record.flags`.
 UNSTARTED: Final = 1
-"""Reserved, and no attempt until its worker says that it has started."""
+"""The job is reserved, but that counts as an attempt only once its worker says that it has started."""
 ONCE: Final = 2
-"""Started, and must not be delivered again."""
+"""The job has started, and must not be delivered again."""
 HELD_BACK: Final = 4
-"""Buried by its task, so that the worker's acknowledgement does not delete it."""
+"""The job's task has buried it, and the worker's acknowledgement must not delete it."""
 IN_PARTS: Final = 8
-"""The key names a value with the rest of the body."""
+"""The job's key names an entry of `Values` that has the rest of the body."""
+
 _JOB_BYTES: Final = 400  # What the quota charges beside the body.
 _KEY_BYTES: Final = 150
 _PAGE: Final = 256  # Jobs per dict.  Resizing a single dict of millions would stall the node.
-_Stored = tuple[bytes, str, bytes, str | None]
+_Stored = tuple[bytes, str, bytes, str | None]  # The packed numbers (the row), the tube, the body and the key.
 
 
 @dataclass(slots=True)
@@ -45,9 +48,9 @@ class Record:
     id: int
     created: int  # Wall clock.
     delay: int
-    ttr: int
-    priority: int
-    attempts: int  # The limit; 0 is none.
+    ttr: int  # Time to run: how long a reservation lasts.
+    priority: int  # Lower is more urgent.
+    attempts: int  # The limit on `tries`; 0 is none.
     checksum: int  # Of tube, body and key.
     state: int = READY
     until: int = 0  # The logged time at which the state ends, if any; of a buried job, its position.
@@ -63,36 +66,63 @@ class Record:
 
 
 _ROW: Final = Struct("<4Q3IB3Q6IB")  # Stored without trailing zeros: half the row of a new job.
-_numbers: Final = attrgetter(*(each.name for each in fields(Record)[3:]))
+_numbers: Final = attrgetter(*(field.name for field in fields(Record)[3:]))  # All but tube, body and key.
 
 
 def cost(body: bytes, key: str | None) -> int:
-    """The bytes of the quota that a job takes."""
+    """Return the bytes of the quota that a job takes."""
     return _JOB_BYTES + len(body) + (0 if key is None else _KEY_BYTES + len(key.encode()))
 
 
 class Tube:
-    """The indexes and counters of one tube."""
+    """The indexes and counters of one tube.
+
+    Attributes:
+        ready, delayed, buried: the index entries of its jobs in that state, sorted by priority, by the end of the
+            delay, and by the order of burial.
+        indexes: these three, by the number of the state.
+        ready_ids: the ids of its ready jobs, which gives the oldest one.
+        keys: the id of the job that has each deduplication key.
+        size, jobs: the quota that its jobs take, and their number.
+        total, deletes, pauses: how many puts, deletions and pauses it has seen.
+        pause, paused_until: the length and the end of the present pause, or 0.
+        is_kept: whether it exists until its pause ends, even if it is empty.
+    """
 
     SAVED: Final = ("total", "deletes", "pauses", "pause", "paused_until", "is_kept")
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.ready, self.delayed, self.buried = self.indexes = SortedList(), SortedList(), SortedList()
+        self.ready = SortedList()
+        self.delayed = SortedList()
+        self.buried = SortedList()
+        self.indexes = (self.ready, self.delayed, self.buried)
         self.ready_ids = SortedList()
         self.keys: dict[str, int] = {}
         self.size = 0
-        self.jobs = self.total = self.deletes = self.pauses = self.pause = self.paused_until = 0
-        self.is_kept = False  # Until its pause ends, even if it is empty.
+        self.jobs = 0
+        self.total = 0
+        self.deletes = 0
+        self.pauses = 0
+        self.pause = 0
+        self.paused_until = 0
+        self.is_kept = False
 
 
 class Store:
-    """All jobs."""
+    """All jobs and tubes.
+
+    Attributes:
+        timers: the index entries of delayed jobs, timed reservations and ready jobs that expire, sorted by time.
+        size: the bytes of the quota that the jobs take.
+        checksum: the sum of the rows' CRCs.  It follows each change, so a digest of the state visits no job.
+    """
 
     def __init__(self) -> None:
         self.tubes = {"default": Tube("default")}
-        self.timers = SortedList()  # Of delayed and reserved jobs, and of ready ones that expire.
-        self.size = self.checksum = 0
+        self.timers = SortedList()
+        self.size = 0
+        self.checksum = 0
         self._pages: dict[int, dict[int, _Stored]] = {}
 
     def tube(self, name: str) -> Tube:
@@ -100,11 +130,11 @@ class Store:
         return self.tubes.get(name) or self.tubes.setdefault(name, Tube(name))
 
     def get(self, id: int) -> Record | None:
-        """A job, if it exists."""
+        """Return a working copy of a job, or None if there is no such job."""
         return self.at(id) if id % _PAGE in self._pages.get(id // _PAGE, ()) else None
 
     def at(self, entry: int) -> Record:
-        """The job of an index entry, or of an id that is known to exist."""
+        """Return a working copy of the job of an index entry, or of an id that is known to exist."""
         id = entry & ID_MASK
         row, tube, body, key = self._pages[id // _PAGE][id % _PAGE]
         return Record(tube, body, key, *_ROW.unpack(row.ljust(_ROW.size, b"\0")))
@@ -113,7 +143,8 @@ class Store:
         """Account for a new job, before its first `link`."""
         tube = self.tube(job.tube)
         tube.jobs += 1
-        self.size += (size := cost(job.body, job.key))
+        size = cost(job.body, job.key)
+        self.size += size
         tube.size += size
         self._pages.setdefault(job.id // _PAGE, {})
         if job.key is not None:
@@ -121,31 +152,36 @@ class Store:
 
     def remove(self, job: Record) -> None:
         """Forget a job, after its last `unlink`."""
-        tube, page = self.tubes[job.tube], self._pages[job.id // _PAGE]
+        tube = self.tubes[job.tube]
+        page = self._pages[job.id // _PAGE]
         tube.jobs -= 1
-        self.size -= (size := cost(job.body, job.key))
+        size = cost(job.body, job.key)
+        self.size -= size
         tube.size -= size
         if job.key is not None:
             del tube.keys[job.key]
         del page[job.id % _PAGE]
         if not page:
             del self._pages[job.id // _PAGE]
-        elif len(page) in (4, 32):  # A dict never shrinks by itself.
+        elif len(page) in (4, 32):  # A dict never shrinks by itself, so a few old jobs would keep a full table.
             self._pages[job.id // _PAGE] = dict(page.items())
 
     def link(self, job: Record) -> None:
         """Store a job, and enter it in the indexes of its state."""
-        row, tube = _ROW.pack(*_numbers(job)).rstrip(b"\0"), self.tubes[job.tube]
+        row = _ROW.pack(*_numbers(job)).rstrip(b"\0")
+        tube = self.tubes[job.tube]
         self._pages[job.id // _PAGE][job.id % _PAGE] = row, tube.name, job.body, job.key
         self.checksum += crc32(row)
         self._index(job, tube, SortedList.add)
 
     def unlink(self, job: Record) -> None:
         """Take a job out of the indexes of its state."""
-        self.checksum -= crc32(self._pages[job.id // _PAGE][job.id % _PAGE][0])
+        row, _, _, _ = self._pages[job.id // _PAGE][job.id % _PAGE]
+        self.checksum -= crc32(row)
         self._index(job, self.tubes[job.tube], SortedList.remove)
 
     def _index(self, job: Record, tube: Tube, change: Any) -> None:
+        """Call `change`, which adds or removes an entry, for each index that a job in this state belongs to."""
         if job.state == READY:
             change(tube.ready, job.priority << ID_BITS | job.id)
             change(tube.ready_ids, job.id)
@@ -156,11 +192,11 @@ class Store:
             change(self.timers, entry)
 
     def capture(self) -> Iterator[_Stored]:
-        """The present jobs in the order of their ids, unaffected by later changes."""
+        """Return the present jobs in the order of their ids, for a snapshot.  Later changes do not affect them."""
         return chain.from_iterable([tuple(page.values()) for page in self._pages.values()])
 
     def load(self, row: bytes, tube: str, body: bytes, key: str | None) -> Record:
-        """Add a job of `capture`."""
+        """Add a job from a snapshot, and return a working copy of it."""
         job = Record(tube, body, key, *_ROW.unpack(row.ljust(_ROW.size, b"\0")))
         self.add(job)
         self.link(job)

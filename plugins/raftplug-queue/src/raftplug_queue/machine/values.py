@@ -1,4 +1,12 @@
-"""Values that expire: the results of tasks, the members of chords, and the parts of large messages."""
+"""A small key-value store inside the queue, whose entries expire.
+
+It holds three kinds of values, which the type of `Value.note` tells apart:
+
+- The *result* of a task.  The note is a bool: whether the result is final.
+- *Staged parts* of a result or message that is too large for one transition.  They are sent one by one, and the last
+  request takes them over.  The note is an int: the number of jobs whose body they are.
+- Chords and their members, with a tuple and a str; see chords.py.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +20,18 @@ from raftplug import ApplyContext
 from raftplug_queue.machine.requests import MAX_VALUE, SECOND
 
 _VALUE_BYTES: Final = 400  # What the quota charges beside key and data.
-_STAGED_US: Final = 3600 * SECOND
+_STAGED_US: Final = 3600 * SECOND  # Then unclaimed parts expire, since their sender may have died.
 
 
 class Value(NamedTuple):
-    """Attributes:
-    note: of a result, whether it is final; of staged parts, the number of their jobs; else see `Chords`.
-    until: the logged time at which it expires; 0 is never.
-    serial: differs after each change.
+    """One stored value.
+
+    Attributes:
+        parts: its data, in the pieces in which it was sent.
+        checksum: the CRC of all parts.
+        note: depends on the kind of value; see the module's docstring.
+        until: the logged time at which it expires; 0 is never.
+        serial: differs after each change, so that a reader can wait for a change, or notice one between two parts.
     """
 
     parts: tuple[bytes, ...] = ()
@@ -29,17 +41,17 @@ class Value(NamedTuple):
     serial: int = 0
 
     def extended(self, data: bytes) -> Value:
-        """With one more part."""
+        """Return a copy with one more part."""
         return self._replace(parts=(*self.parts, data), checksum=crc32(data, self.checksum))
 
 
 def cost(key: str, *parts: bytes) -> int:
-    """The bytes of the quota that a value takes."""
+    """Return the bytes of the quota that a value takes."""
     return _VALUE_BYTES + len(key) + sum(map(len, parts))
 
 
 def topic(key: str) -> str:
-    """What the readers of a value wait for."""
+    """Return the topic that wakes the queries which wait for a result."""
     return f"={key}"
 
 
@@ -47,25 +59,27 @@ class Values:
     """All values.  They are stored as plain tuples, which the garbage collector ignores and a snapshot can share."""
 
     def __init__(self) -> None:
-        self.size = self.checksum = self.serial = 0
+        self.size = 0  # The bytes of the quota that the values take.
+        self.checksum = 0  # Follows each change, so a digest of the state visits no value.
+        self.serial = 0  # Of the last change.
         self._items: dict[str, tuple[Any, ...]] = {}
-        self._timers = SortedList()
+        self._timers = SortedList()  # Pairs of the time of expiry and the key.
 
     def __len__(self) -> int:
         return len(self._items)
 
     def get(self, key: str) -> Value | None:
-        """A value, if it exists."""
+        """Return a value, or None if there is none."""
         return Value._make(self._items[key]) if key in self._items else None
 
     def put(self, key: str, value: Value) -> None:
         """Add or replace a value."""
         self.pop(key)
         self.serial += 1
-        self.load(key, *value[:-1], self.serial)
+        self.load(key, value.parts, value.checksum, value.note, value.until, self.serial)
 
     def pop(self, key: str) -> Value | None:
-        """Remove a value, if it exists."""
+        """Remove and return a value, or return None if there is none."""
         if (value := self.get(key)) is not None:
             del self._items[key]
             self._count(key, value, -1)
@@ -74,28 +88,33 @@ class Values:
         return value
 
     def _count(self, key: str, value: Value, sign: int) -> None:
+        """Add a value to the size and the checksum, or with a `sign` of -1 subtract it."""
         self.size += sign * cost(key, *value.parts)
-        self.checksum += sign * crc32(repr((key, value[1:])).encode())
+        without_parts = value[1:]  # `Value.checksum` stands for them.
+        self.checksum += sign * crc32(repr((key, without_parts)).encode())
 
     def stage(self, at: ApplyContext, key: str, number: int, data: bytes) -> None:
-        """Add a part of a value or message that is too large for one transition."""
-        value = self.staged(key) if number or key in self._items else Value(until=at.time_us + _STAGED_US)
+        """Add the part with this number, counted from 0.  A part that is sent again is ignored."""
+        is_new = number == 0 and key not in self._items
+        value = Value(until=at.time_us + _STAGED_US) if is_new else self.staged(key)
         if number > len(value.parts):
             raise ValueError("a part is missing")
-        if number == len(value.parts) and not value.note:
-            if len(data) + sum(map(len, value.parts)) > MAX_VALUE:
-                raise ValueError(f"a result or message may have at most {MAX_VALUE:,} bytes")
-            self.put(key, value.extended(data))
+        belongs_to_job = bool(value.note)
+        if number < len(value.parts) or belongs_to_job:
+            return
+        if len(data) + sum(map(len, value.parts)) > MAX_VALUE:
+            raise ValueError(f"a result or message may have at most {MAX_VALUE:,} bytes")
+        self.put(key, value.extended(data))
 
     def staged(self, key: str) -> Value:
-        """The parts that were staged under a key; none for an empty key."""
+        """Return the parts that were staged under a key.  The key "" gives a value without parts."""
         value = self.get(key) if key else Value()
         if value is None or type(value.note) is not int:
             raise ValueError("the parts that were sent before have expired")
         return value
 
     def assembled(self, staged: str, data: bytes) -> Value:
-        """Take the staged parts, and add the last one."""
+        """Remove the parts that were staged under a key, and return them with `data` as the last one."""
         value = self.staged(staged)
         if value.note:
             raise ValueError("the parts that were sent before belong to a job")
@@ -103,34 +122,51 @@ class Values:
         return value.extended(data)
 
     def refer(self, key: str, change: int) -> None:
-        """Count the jobs that a staged message belongs to.  It ends with the last one."""
-        if (value := self.pop(key)) is not None and value.note + change > 0:
-            self.put(key, value._replace(note=value.note + change, until=0))
+        """Change the number of jobs that share these staged parts.  The parts last exactly as long as any job does."""
+        value = self.pop(key)
+        if value is None:
+            return
+        references = value.note + change
+        if references > 0:
+            self.put(key, value._replace(note=references, until=0))
 
     def set(self, at: ApplyContext, key: str, data: bytes, staged: str, ttl: int, final: bool) -> None:
-        """Store a result, unless there is a final one."""
-        if (old := self.get(key)) is not None and type(old.note) is not bool:
+        """Store a result for `ttl`, or forever if that is 0.
+
+        A final result is never replaced, so a task that is delivered twice cannot undo its success.
+        """
+        old = self.get(key)
+        if old is not None and type(old.note) is not bool:
             raise ValueError("the key is that of staged parts")
         value = self.assembled(staged, data)
-        if old is None or old.note is not True:
-            self.put(key, value._replace(note=final, until=ttl and at.time_us + ttl))
-            at.touch(topic(key))
+        if old is not None and old.note:
+            return
+        until = at.time_us + ttl if ttl else 0
+        self.put(key, value._replace(note=final, until=until))
+        at.touch(topic(key))
 
     def due(self) -> int | None:
-        """When the next value expires."""
-        return self._timers[0][0] if self._timers else None
+        """Return the logged time at which the next value expires, or None."""
+        if not self._timers:
+            return None
+        until: int
+        until, _ = self._timers[0]
+        return until
 
     def expire_one(self) -> None:
         """Remove the value that expires next."""
-        self.pop(self._timers[0][1])
+        _, key = self._timers[0]
+        self.pop(key)
 
     def capture(self) -> Iterator[tuple[Any, ...]]:
-        """The present values, unaffected by later changes."""
+        """Return the present values for a snapshot.  Later changes do not affect them."""
         return ((key, *value) for key, value in self._items.copy().items())
 
     def load(self, key: str, parts: Any, checksum: int, note: Any, until: int, serial: int) -> None:
-        """Add a value of `capture`."""
-        value = Value(tuple(parts), checksum, tuple(note) if type(note) is list else note, until, serial)
+        """Add a value with a given serial, such as one from a snapshot."""
+        if type(note) is list:
+            note = tuple(note)  # A snapshot turns tuples into lists, whose `repr` would change the checksum.
+        value = Value(tuple(parts), checksum, note, until, serial)
         self._items[key] = tuple(value)
         self._count(key, value, 1)
         if until:

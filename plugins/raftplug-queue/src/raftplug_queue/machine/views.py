@@ -1,4 +1,10 @@
-"""Answers to queries, and gauges.  Points in time are given by the leader's wall clock, for display."""
+"""The answers to the queue's queries, and its gauges.  Nothing here changes the state.
+
+`WorkQueue.query` calls the function that has the name of the query's operation, with the fields that requests.py lists.
+A function that returns `Wait` is called again when a transition touches one of the topics that it names.
+
+Jobs' timers run on the log's own clock.  Answers convert them to the leader's wall clock, for display.
+"""
 
 from __future__ import annotations
 
@@ -15,53 +21,60 @@ from raftplug_queue.machine.requests import BURIED, PAGE_BYTES, SECOND, STATES
 from raftplug_queue.machine.state import QueueState
 from raftplug_queue.machine.store import ID_BITS, UNSTARTED, Record, Tube
 
-_URGENT: Final = 1024 << ID_BITS
-_GAUGED_TUBES: Final = 190
+_URGENT: Final = 1024 << ID_BITS  # As in beanstalkd, a job with a priority below 1024 counts as urgent.
+_GAUGED_TUBES: Final = 190  # Bounds the number of metrics: each tube has five.
 _COUNTERS: Final = ("reserves", "timeouts", "releases", "buries", "kicks")
 _SHOWN: Final = ("id", "tube", "body", "key", "priority", "created", "delay", "ttr", "attempts", *_COUNTERS)
 _EMPTY: Final = Tube("")
 
 
 def delivery(job: Record, lazy: bool = False) -> list[Any]:
-    """What a worker gets.  A lazy one also learns whether it has to send `start`."""
+    """Return what a worker gets of a reserved job.  With `lazy`, it also learns whether it has to send `start`."""
     is_unstarted = bool(job.flags & UNSTARTED)
-    return [job.id, job.body, job.ttr, job.tube, job.priority, job.tries + is_unstarted] + [is_unstarted] * lazy
+    attempt = job.tries + 1 if is_unstarted else job.tries
+    fields = [job.id, job.body, job.ttr, job.tube, job.priority, attempt]
+    if lazy:
+        fields.append(is_unstarted)
+    return fields
 
 
 def granted(queue: QueueState, lease: int, ticket: int, lazy: bool) -> Any:
-    """Wait while a ticket is in line; then its jobs, which are none if it has ended."""
+    """Wait while a `reserve` stands in line; then return its jobs, which are none if it was cancelled."""
     if (lease, ticket) in queue.holders.waiters:
         return Wait(topic(lease, ticket))
     return [delivery(queue.store.at(id), lazy) for id in queue.holders.jobs(lease, ticket)]
 
 
 def job(queue: QueueState, id: int) -> dict[str, Any] | None:
-    """A job with its counters."""
+    """Return a job with its counters, or None if there is no such job."""
     found = queue.store.get(id)
     if found is None:
         return None
-    until = found.until + queue.wall_offset if found.until and found.state != BURIED else 0
+    has_timer = found.until and found.state != BURIED  # A buried job's `until` is its position, and no time.
+    until = found.until + queue.wall_offset if has_timer else 0
     return {**{name: getattr(found, name) for name in _SHOWN}, "state": STATES[found.state], "until": until}
 
 
 def first(queue: QueueState, tube: str, state: str) -> dict[str, Any] | None:
-    """The next job of a tube in a state."""
+    """Return the next job of a tube in a state, or None."""
     index = queue.store.tubes.get(tube, _EMPTY).indexes[STATES.index(state)]
     return job(queue, queue.store.at(index[0]).id) if index else None
 
 
 def _counts(tube: Tube) -> dict[str, int]:
     ready, delayed, buried = map(len, tube.indexes)
-    urgent, reserved = tube.ready.bisect_left(_URGENT), tube.jobs - ready - delayed - buried
+    urgent = tube.ready.bisect_left(_URGENT)
+    reserved = tube.jobs - ready - delayed - buried
     return {"urgent": urgent, "ready": ready, "reserved": reserved, "delayed": delayed, "buried": buried}
 
 
 def _oldest(queue: QueueState, tube: Tube) -> int:
+    """Return the wall-clock time at which a tube's oldest ready job was put, or 0."""
     return queue.store.at(tube.ready_ids[0]).created if tube.ready_ids else 0
 
 
 def tube(queue: QueueState, tube: str) -> dict[str, Any] | None:
-    """The counters of a tube."""
+    """Return the counters of a tube, or None if it is not in use."""
     if not (
         tube in queue.store.tubes
         or tube in queue.holders.lines
@@ -83,18 +96,19 @@ def tube(queue: QueueState, tube: str) -> dict[str, Any] | None:
 
 
 def tubes(queue: QueueState) -> list[Any]:
-    """The counters of the tubes with jobs or waiters, except temporary ones."""
-    known = (queue.store.tubes.keys() | islice(sorted(queue.holders.lines), 1000)) - queue.routes.temporary.keys()
-    return [tube(queue, name) for name in sorted(known)]
+    """Return the counters of the stored tubes and of some that only have waiters.  Temporary tubes are left out."""
+    awaited = islice(sorted(queue.holders.lines), 1000)
+    shown = (queue.store.tubes.keys() | awaited) - queue.routes.temporary.keys()
+    return [tube(queue, name) for name in sorted(shown)]
 
 
 def names(queue: QueueState) -> list[str]:
-    """The tubes, including those that a connection only uses or watches."""
+    """Return the names of all tubes, including those that a connection only uses or watches."""
     return [*queue.store.tubes, *sorted(queue.holders.pins.keys() - queue.store.tubes.keys())]
 
 
 def totals(queue: QueueState) -> dict[str, Any]:
-    """The counters of the whole queue."""
+    """Return the counters of the whole queue."""
     rows = list(map(_counts, queue.store.tubes.values()))
     return {
         **{name: sum(row[name] for row in rows) for name in rows[0]},
@@ -108,88 +122,117 @@ def totals(queue: QueueState) -> dict[str, Any]:
 
 
 def version(queue: QueueState) -> int:
-    """The version that the group runs."""
+    """Return the version of the machine that the group runs."""
     return queue.agreed
 
 
 def usage(queue: QueueState) -> list[list[Any]]:
-    """What uses the quota: kind, count and bytes."""
+    """Return what uses the quota, as rows of kind, count and bytes."""
     tubes = queue.store.tubes
+    all_jobs = sum(tube.jobs for tube in tubes.values())
     temporary = [tubes[name] for name in queue.routes.temporary if name in tubes]
-    count, size = sum(each.jobs for each in temporary), sum(each.size for each in temporary)
+    temporary_jobs = sum(tube.jobs for tube in temporary)
+    temporary_bytes = sum(tube.size for tube in temporary)
     return [
-        ["jobs", sum(each.jobs for each in tubes.values()) - count, queue.store.size - size],
-        ["temporary", count, size],
+        ["jobs", all_jobs - temporary_jobs, queue.store.size - temporary_bytes],
+        ["temporary", temporary_jobs, temporary_bytes],
         ["results", len(queue.values), queue.values.size],
     ]
 
 
 def is_ready(queue: QueueState, tubes: list[str]) -> bool:
-    """Whether `reserve` would get a job."""
-    return any(each.ready and not each.paused_until for each in (queue.store.tubes.get(name, _EMPTY) for name in tubes))
+    """Return whether `reserve` would get a job from these tubes."""
+    watched = (queue.store.tubes.get(name, _EMPTY) for name in tubes)
+    return any(tube.ready and not tube.paused_until for tube in watched)
 
 
 def declared(
     queue: QueueState, tube: str, exchange: str, kind: str, pattern: str, lease: int, keeps_jobs: bool
 ) -> list[Any]:
-    """Whether `bind` would change nothing; and the tube's ready jobs and consumers."""
-    routes, holders = queue.routes, queue.holders
+    """Return whether `bind` would change nothing, and the tube's numbers of ready jobs and of consumers.
+
+    Celery declares its queues again and again.  With this read, a binding that exists costs no commit.
+    """
+    routes = queue.routes
+    holders = queue.holders
     if lease:
-        is_same = lease in holders.leases and tube in holders.by_lease[lease].pins
-        is_same &= tube in routes.fleeting or not keeps_jobs
+        is_pinned = lease in holders.leases and tube in holders.by_lease[lease].pins
+        has_lifetime = is_pinned and (tube in routes.auto_delete or not keeps_jobs)
     else:
-        is_same = tube not in routes.temporary and tube not in routes.fleeting
-    is_same &= (exchange, kind, pattern) in routes.of_tube.get(tube, ())
-    return [is_same, len(queue.store.tubes.get(tube, _EMPTY).ready), holders.consumers[tube]]
+        has_lifetime = tube not in routes.temporary and tube not in routes.auto_delete
+    has_binding = (exchange, kind, pattern) in routes.of_tube.get(tube, ())
+    ready = len(queue.store.tubes.get(tube, _EMPTY).ready)
+    return [has_lifetime and has_binding, ready, holders.consumers[tube]]
 
 
 def bindings(queue: QueueState, exchange: str | None) -> list[list[str]]:
-    """Tube, exchange, kind and pattern of each binding: of one exchange, or of all that have a name."""
-    rows = ([tube, *each] for tube, found in queue.routes.of_tube.items() for each in sorted(found))
-    return [row for row in rows if (row[1] if exchange is None else row[1] == exchange)]
+    """Return the tube, exchange, kind and pattern of an exchange's bindings.  None selects all exchanges but ""."""
+    rows = []
+    for tube, tube_bindings in queue.routes.of_tube.items():
+        for name, kind, pattern in sorted(tube_bindings):
+            if name == exchange or (exchange is None and name):
+                rows.append([tube, name, kind, pattern])
+    return rows
 
 
 def bound_topic(exchange: str) -> str:
-    """What `is_bound` waits for."""
+    """Return the topic that wakes `is_bound` when an exchange gets a binding."""
     return f">{exchange}"
 
 
 def is_bound(queue: QueueState, exchange: str, known: bool | None) -> Any:
-    """Whether an exchange has a binding, once that differs from `known`.  The end of one is seen at the deadline."""
-    found = exchange in queue.routes.exchanges
-    return Wait(bound_topic(exchange), answer=found) if found == known and queue.agreed > 1 else found
+    """Return whether an exchange has a binding, once that differs from `known`.
+
+    Only a new binding wakes the query.  The caller learns of a removed one when its wait ends.
+    """
+    has_binding = exchange in queue.routes.exchanges
+    if has_binding == known and queue.agreed > 1:  # In version 1, `bind` touches no topic.
+        return Wait(bound_topic(exchange), answer=has_binding)
+    return has_binding
 
 
 def changed(queue: QueueState, keys: list[str], serials: list[int]) -> Any:
-    """Wait for values with other serials; then key, serial, number of parts and first part of some of them."""
-    rows, size = list[Any](), 0
-    for key, serial in zip(keys, serials, strict=True):
-        if size < PAGE_BYTES and (value := queue.values.get(key)) is not None and value.serial != serial:
+    """Wait until any of these values has another serial than the caller knows, and return a page of those.
+
+    Each row has the key, the serial, the number of parts, and the first part.
+    """
+    rows: list[Any] = []
+    size = 0
+    for key, known_serial in zip(keys, serials, strict=True):
+        value = queue.values.get(key) if size < PAGE_BYTES else None
+        if value is not None and value.serial != known_serial:
             rows.append([key, value.serial, len(value.parts), value.parts[0]])
             size += len(value.parts[0])
-    return rows if rows or not keys else Wait(*map(values.topic, keys), answer=[])
+    if rows or not keys:
+        return rows
+    return Wait(*map(values.topic, keys), answer=[])
 
 
 def part(queue: QueueState, key: str, number: int) -> list[Any] | None:
-    """The serial of a value, its number of parts, and one of them."""
+    """Return the serial of a value, its number of parts, and one part; None if there is no such part."""
     value = queue.values.get(key)
-    return [value.serial, len(value.parts), value.parts[number]] if value and number < len(value.parts) else None
+    if value is None or number >= len(value.parts):
+        return None
+    return [value.serial, len(value.parts), value.parts[number]]
 
 
 def members(queue: QueueState, key: str, first: str) -> list[Any] | None:
-    """See `Chords.page`."""
+    """Return a page of the results of a chord's members, as `Chords.page` describes it."""
     return queue.chords.page(key, first)
 
 
 def gauges(queue: QueueState) -> Iterator[Gauge]:
-    """Depth and age of the fullest tubes."""
+    """Yield the use of the quota, and the depth and age of the fullest tubes that are not temporary."""
     yield Gauge("queue_draining", int(queue.is_draining), help="1 while new jobs are refused.")
     for kind, _, size in usage(queue):
         yield Gauge("queue_used_bytes", size, {"kind": kind}, "The part of the quota that is used.")
-    lasting = (each for each in queue.store.tubes.values() if each.name not in queue.routes.temporary)
-    for each in heapq.nlargest(_GAUGED_TUBES, lasting, key=lambda each: each.jobs):
-        labels, counts, oldest = {"tube": each.name}, _counts(each), _oldest(queue, each)
+    lasting = (tube for tube in queue.store.tubes.values() if tube.name not in queue.routes.temporary)
+    for tube in heapq.nlargest(_GAUGED_TUBES, lasting, key=lambda tube: tube.jobs):
+        labels = {"tube": tube.name}
+        counts = _counts(tube)
+        oldest = _oldest(queue, tube)
         for state in STATES:
             yield Gauge(f"queue_{state}_jobs", counts[state], labels, f"Jobs that are {state}.")
-        age = oldest and max(0.0, time.time() - oldest / SECOND)
+        # This node's clock may be behind that of the leader which dated the job.
+        age = max(0.0, time.time() - oldest / SECOND) if oldest else 0
         yield Gauge("queue_oldest_job_age_seconds", age, labels, "Time since the oldest ready job was put.")
