@@ -1,7 +1,13 @@
-"""`Blocks`: the key space in intervals of a few hundred keys.
+"""Divides the keys of the kv store into *blocks*: intervals of a few hundred keys, with all their versions.
 
-Counts, range deletes and snapshot captures cost one step per block.  Replicas may divide their keys differently, so no
-result may depend on the boundaries.
+With one large dict, a count, a range delete or the capture of a snapshot would visit every key, and stall the node.
+With blocks, they cost one step per block, plus the keys of the two blocks at the ends of the range.
+
+A snapshot shares the blocks with the running store, which copies a block before it first changes it (copy on write).
+Replicas may divide their keys differently, so no result may depend on the boundaries.
+
+A *record* is one version of a key; see records.py.  Records sort by their revisions, so they can be compared with
+`stamp(revision)`, and bisected.  The record of a deletion (a tombstone) is shorter than `HEAD`.
 """
 
 from __future__ import annotations
@@ -17,123 +23,152 @@ from raftplug_kv.records import HEAD, costs, deletion, hashes, stamp
 _MOST_KEYS: Final = 680  # A dict doubles its table at 683.
 _SHORT: Final = 16  # Up to so many old versions are a tuple, which the garbage collector stops tracking.
 
+_History = dict[bytes, Sequence[bytes]]  # By key, the replaced records and the tombstones, the oldest first.
+_BulkDeletion = tuple[int, dict[bytes, bytes]]  # A revision, and the records that it deleted.
+
 
 class Block:
-    """The keys of an interval with their records.
+    """The keys of one interval, with their present and earlier records.
+
+    A deletion of many keys is kept as one item, so that it costs no step per key.  `old` merges such bulk deletions
+    into the keys' histories when they are first needed.
 
     Attributes:
-        live: the present records.
-        keys: of `live`, sorted.
-        sum, size: the hashes and the costs of `live`.
+        live: the present record of each key.
+        keys: the keys of `live`, sorted.
+        sum, size: the sums of the hashes and of the costs of `live`.
         newest: no record has a higher revision.
         has_leases: False only if no present record has a lease.
-        generation: see `Blocks.own`.
+        generation: if it is below that of `Blocks`, a snapshot may share this block, which must then not change.
     """
 
     __slots__ = ("_counted", "_past", "generation", "has_leases", "keys", "live", "newest", "size", "sum")
 
-    def __init__(self, live: dict[bytes, bytes], old: dict[bytes, Sequence[bytes]], *sources: Block) -> None:
-        self.live, self.keys = live, sorted(live)
-        self.sum, self.size = hashes(live.values()), costs(live)
-        self.newest: int = max((each.newest for each in sources), default=0)
-        self.has_leases: bool = any(each.has_leases for each in sources)
-        self.generation: int = min((each.generation for each in sources), default=0)
-        # The old records, and the deletions that are not among them yet.  One attribute: a snapshot's thread reads it.
-        self._past: tuple[dict[bytes, Sequence[bytes]], tuple[tuple[int, dict[bytes, bytes]], ...]] = old, ()
-        self._counted = 0, 0
+    def __init__(self, live: dict[bytes, bytes], old: _History, *sources: Block) -> None:
+        """`sources` are the blocks that were split or merged to make this one."""
+        self.live = live
+        self.keys = sorted(live)
+        self.sum = hashes(live.values())
+        self.size = costs(live)
+        self.newest: int = max((source.newest for source in sources), default=0)
+        self.has_leases: bool = any(source.has_leases for source in sources)
+        # The lists of old records are taken over from the sources, so this block is shared if any of them is.
+        self.generation: int = min((source.generation for source in sources), default=0)
+        # The history, and the bulk deletions that are not merged into it yet.  They are one attribute, so that a
+        # snapshot's thread always reads a matching pair.
+        self._past: tuple[_History, tuple[_BulkDeletion, ...]] = old, ()
+        self._counted = 0, 0  # The revision that `count` was last asked for, and the answer.
 
     @property
-    def old(self) -> dict[bytes, Sequence[bytes]]:
-        """The replaced records and the deletions of each key, the oldest first."""
-        old, deleted = self._past
-        if deleted:
-            old = dict(old)
-            for revision, items in deleted:
-                gone = deletion(revision)
-                old.update({key: (*old.get(key, ()), record, gone) for key, record in items.items()})
+    def old(self) -> _History:
+        """The replaced records and the tombstones of each key, the oldest first."""
+        old, bulk_deletions = self._past
+        if bulk_deletions:
+            old = dict(old)  # Another thread may be reading the dict.
+            for revision, deleted in bulk_deletions:
+                tombstone = deletion(revision)
+                old.update({key: (*old.get(key, ()), record, tombstone) for key, record in deleted.items()})
             self._past = old, ()
         return old
 
     def retire(self, key: bytes, *records: bytes) -> None:
-        """Append to a key's old records."""
-        old = self.old if self._past[1] else self._past[0]
-        found = old.get(key, ())
-        if type(found) is list:
-            found += records
+        """Append records to the history of a key."""
+        old, bulk_deletions = self._past
+        if bulk_deletions:  # They are earlier, so they must enter the history first.
+            old = self.old
+        history = old.get(key, ())
+        if type(history) is list:
+            history += records
+        elif len(history) < _SHORT:
+            old[key] = (*history, *records)
         else:
-            old[key] = (*found, *records) if len(found) < _SHORT else [*found, *records]
+            old[key] = [*history, *records]  # A tuple would be copied for each further version.
 
     def delete(self, keys: list[bytes], revision: int) -> tuple[int, int]:
-        """Delete present keys.  Returns their hashes and costs."""
-        if len(keys) == len(self.keys):
-            items, total, size = self.live, self.sum, self.size
-            self.live, self.keys, self.has_leases = {}, [], False
+        """Delete present keys at a revision.  Return the sums of their hashes and of their costs."""
+        if len(keys) == len(self.keys):  # The whole block goes, without a step per key.
+            deleted = self.live
+            hash_sum = self.sum
+            size = self.size
+            self.live = {}
+            self.keys = []
+            self.has_leases = False
         else:
-            items = dict(zip(keys, map(self.live.pop, keys), strict=True))
-            total, size = hashes(items.values()), costs(items)
+            deleted = dict(zip(keys, map(self.live.pop, keys), strict=True))
+            hash_sum = hashes(deleted.values())
+            size = costs(deleted)
             if len(keys) == 1:
                 del self.keys[bisect_left(self.keys, keys[0])]
             else:
-                self.keys = [*filterfalse(items.__contains__, self.keys)]
-        if len(items) < _SHORT:
-            for key, record in items.items():
+                self.keys = [*filterfalse(deleted.__contains__, self.keys)]
+        if len(deleted) < _SHORT:
+            for key, record in deleted.items():
                 self.retire(key, record, deletion(revision))
         else:
-            self._past = self._past[0], (*self._past[1], (revision, items))
-        self.sum, self.size, self.newest = self.sum - total, self.size - size, revision
-        return total, size
+            old, bulk_deletions = self._past
+            self._past = old, (*bulk_deletions, (revision, deleted))
+        self.sum -= hash_sum
+        self.size -= size
+        self.newest = revision
+        return hash_sum, size
 
     def at(self, revision: int) -> dict[bytes, bytes]:
-        """The records that were present at a revision."""
-        later, (old, deleted) = stamp(revision + 1), self._past
+        """Return the records that were present at a revision, by key."""
+        later = stamp(revision + 1)
+        old, bulk_deletions = self._past
         found = {key: record for key, record in self.live.items() if record < later}
-        for items in (items for when, items in deleted if when > revision):
-            found.update({key: record for key, record in items.items() if record < later})
-        earlier = {key for when, items in deleted if when <= revision for key in items} if old else ()
+        already_deleted: set[bytes] = set()  # Their tombstones are not in `old` yet, where they would seem present.
+        for deleted_at, deleted in bulk_deletions:
+            if deleted_at > revision:
+                found.update({key: record for key, record in deleted.items() if record < later})
+            elif old:
+                already_deleted.update(deleted)
         for key, records in old.items():
-            if records[0] < later and key not in found and key not in earlier:
+            if records[0] < later and key not in found and key not in already_deleted:
                 record = records[bisect_left(records, later) - 1]
                 if len(record) >= HEAD:
                     found[key] = record
         return found
 
     def view(self, revision: int) -> tuple[list[bytes], dict[bytes, bytes]]:
-        """The sorted keys and the records at a revision; 0 is the present."""
+        """Return the sorted keys and their records at a revision; 0 is the present."""
         if not 0 < revision < self.newest:
             return self.keys, self.live
         found = self.at(revision)
         return sorted(found), found
 
     def count(self, revision: int) -> int:
-        """The number of keys at a revision, which each page of a range asks for again."""
+        """Return the number of keys at a revision.  It is cached, since each page of a range asks for it again."""
         if not 0 < revision < self.newest:
             return len(self.keys)
-        counted = self._counted  # Read once: the thread of slow ranges counts too.
-        if counted[0] != revision:
-            counted = self._counted = revision, len(self.at(revision))
-        return counted[1]
+        counted_revision, count = self._counted  # Read as one pair, since the thread of slow ranges counts too.
+        if counted_revision != revision:
+            count = len(self.at(revision))
+            self._counted = revision, count
+        return count
 
     def known(self) -> list[bytes]:
-        """The keys that have any record, sorted."""
+        """Return the keys that have any record, present or earlier, sorted."""
         old = self.old
         return sorted([*self.keys, *filterfalse(self.live.__contains__, old)]) if old else self.keys
 
     def records(self) -> Iterator[bytes]:
-        """All records, in any order."""
-        old, deleted = self._past
+        """Yield all records and tombstones, in any order."""
+        old, bulk_deletions = self._past
         yield from self.live.values()
         for records in old.values():
             yield from records
-        for revision, items in deleted:
+        for revision, deleted in bulk_deletions:
             yield deletion(revision)
-            yield from items.values()
+            yield from deleted.values()
 
     def copy(self) -> Block:
-        """A block that can change while this one is read."""
+        """Return a block that can change while this one is read."""
         other = copy(self)
-        old, deleted = other._past
-        other.live, other.keys = dict(self.live), list(self.keys)
-        other._past = {key: records[:] for key, records in old.items()}, deleted
+        old, bulk_deletions = other._past
+        other.live = dict(self.live)
+        other.keys = list(self.keys)
+        other._past = {key: records[:] for key, records in old.items()}, bulk_deletions
         return other
 
 
@@ -146,16 +181,16 @@ class Blocks:
         self._generation = 0
 
     def find(self, key: bytes) -> Block:
-        """The block of a key, for reading."""
+        """Return the block of a key, for reading only."""
         return self._blocks[bisect_right(self._bounds, key)]
 
     def between(self, key: bytes, end: bytes | None) -> list[Block]:
-        """The blocks of [key, end), for reading.  Only the first and the last can have other keys."""
+        """Return the blocks of [key, end), for reading only.  The first and the last may have other keys too."""
         last = None if end is None else bisect_left(self._bounds, end) + 1
         return self._blocks[bisect_right(self._bounds, key) : last]
 
     def own(self, key: bytes) -> Block:
-        """The block of a key, for a change."""
+        """Return the block of a key for a change, after copying it if a snapshot may share it."""
         place = bisect_right(self._bounds, key)
         block = self._blocks[place]
         if block.generation != self._generation:
@@ -165,15 +200,20 @@ class Blocks:
 
     def split(self, block: Block) -> None:
         """Halve a block if it is full."""
-        live, old = block.live, block.old
-        if len(live) > _MOST_KEYS or len(old) > _MOST_KEYS:
-            keys = block.known()
-            place, middle = bisect_right(self._bounds, keys[0]), len(keys) // 2
-            self._bounds.insert(place, keys[middle])
-            self._blocks[place : place + 1] = [
-                Block({k: live[k] for k in half if k in live}, {k: old[k] for k in half if k in old}, block)
-                for half in (keys[:middle], keys[middle:])
-            ]
+        live = block.live
+        old = block.old
+        if len(live) <= _MOST_KEYS and len(old) <= _MOST_KEYS:
+            return
+        keys = block.known()
+        place = bisect_right(self._bounds, keys[0])
+        middle = len(keys) // 2
+        halves = []
+        for half in (keys[:middle], keys[middle:]):
+            half_live = {key: live[key] for key in half if key in live}
+            half_old = {key: old[key] for key in half if key in old}
+            halves.append(Block(half_live, half_old, block))
+        self._bounds.insert(place, keys[middle])
+        self._blocks[place : place + 1] = halves
 
     def merge(self, key: bytes) -> None:
         """Join the block of a key with a neighbour if it is nearly empty."""
@@ -183,24 +223,26 @@ class Blocks:
             left, right = self._blocks[place : place + 2]
             self._blocks[place : place + 2] = [Block(left.live | right.live, left.old | right.old, left, right)]
             del self._bounds[place]
-            self.split(self._blocks[place])
+            self.split(self._blocks[place])  # The neighbour may have been nearly full.
 
     def extent(self, key: bytes, end: bytes | None) -> int:
-        """About how many keys [key, end) has, with the deleted ones."""
+        """Estimate how many keys [key, end) has, including deleted ones."""
         return len(self.between(key, end)) * _MOST_KEYS // 2
 
     def frozen(self) -> Blocks:
-        """A copy for reading, which later changes do not alter."""
+        """Return a copy for reading, which later changes do not alter."""
         other = copy(self)
-        other._blocks, other._bounds = self.share(), list(self._bounds)
+        other._blocks = self.share()
+        other._bounds = list(self._bounds)
         return other
 
     def share(self) -> list[Block]:
-        """All blocks, which later changes do not alter."""
+        """Return all blocks, which later changes do not alter: the new generation makes `own` copy each one."""
         self._generation += 1
         return list(self._blocks)
 
 
 def within(keys: list[bytes], key: bytes, end: bytes | None) -> list[bytes]:
-    """The part of sorted keys that lies in [key, end)."""
-    return keys[bisect_left(keys, key) : None if end is None else bisect_left(keys, end)]
+    """Return the part of sorted keys that lies in [key, end); None is no end."""
+    stop = None if end is None else bisect_left(keys, end)
+    return keys[bisect_left(keys, key) : stop]

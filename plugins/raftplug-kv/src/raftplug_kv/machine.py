@@ -1,4 +1,19 @@
-"""`Machine`: the state machine "kv"."""
+"""`Machine`, the replicated state machine "kv": what each transition and query does.
+
+It holds two key spaces.  `Store` has keys and values of bytes, with the revisions, transactions, leases and watches of
+etcd.  `Values` has text keys with plain data, and no history.
+
+**Dispatch.**  A request is a dict that names its operation under "op".  The method `_NAME` applies the transition NAME,
+and `_ask_NAME` answers the query NAME.  A transition makes all its checks before its first change, so one that is
+refused changes nothing.
+
+**History.**  After each change, `_housekeeping` wakes the watches and compacts history that is too large or too old.
+The memory is freed in small steps (*sweeps*), by later writes and by `tick`, so that no single entry stalls the node.
+
+**Versions.**  `_version` is the version of this machine that the whole group runs.  A rule that a later version added
+tests it, so that old entries replay as they first ran, and so that replicas agree during a rolling upgrade.  Version 2
+adds the quota and the limits on history and on the work of a request.  Version 3 adds faster puts and snapshots.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +46,13 @@ LEAST_TTL_S: Final = 2
 MOST_TTL_S: Final = 9_000_000_000
 
 _USUAL_HISTORY_BYTES: Final = 64 << 20
-_STEP: Final = KEPT_REVISIONS // 10
-_PROGRESS: Final = 1_000  # After so many revisions a watch gets another cursor, also without events.
+_COMPACTION_STEP: Final = KEPT_REVISIONS // 10  # Compactions by age remove at least so many revisions.
+_PROGRESS_REVISIONS: Final = 1_000  # After so many revisions a watch gets a new cursor, even without events.
 # A running watch is a round trip behind the writers.  This much compacted history stays for it, for this long.
 _GRACE_BYTES: Final = 1 << 20
 _GRACE_US: Final = 10_000_000
-_SWEEP_KEYS: Final = 200  # Whose compacted versions one step frees.  More would count as a slow entry.
-_SWEEP_US: Final = 5_000  # Between two steps.
+_SWEEP_KEYS: Final = 200  # One sweep frees the compacted versions of so many keys.  More would count as a slow entry.
+_SWEEP_US: Final = 5_000  # The pause between two sweeps by ticks.
 _MOST_TOPICS: Final = 1_000  # A revision with more keys wakes all watches instead.
 _MOST_VISITS: Final = 100_000  # Keys that the ranges and compares of a request may look at, beside one scan.
 _SLOW_VISITS: Final = 25_000  # A range that looks at more keys is answered in another thread.
@@ -45,8 +60,10 @@ _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys ar
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
 _TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
-_KNOWN: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_2 | {"lease_keepalive_all"}}
-_METHODS: Final = {op: sys.intern(f"_{op}") for op in _KNOWN[3]}  # Only interned names hit the method cache.
+_TRANSITIONS_BY_VERSION: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_2 | {"lease_keepalive_all"}}
+_METHODS: Final = {
+    op: sys.intern(f"_{op}") for op in _TRANSITIONS_BY_VERSION[3]
+}  # Only interned names hit the method cache.
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
@@ -58,8 +75,8 @@ class Machine(StateMachine):
     """The state machine "kv": byte keys with revisions, and text keys with plain data.  See docs/kv.md.
 
     Attributes:
-        salt: tells the cluster and its members from those of others.  It is empty in a store that clients may have
-            known before version 3.
+        salt: makes the ids of the cluster and its members differ from those of other clusters.  It is empty in a store
+            that clients may have known before version 3, so that their ids stay.
     """
 
     stable_transitions = True
@@ -69,17 +86,18 @@ class Machine(StateMachine):
         self._values = Values()
         self._store = Store()
         self._leases = Leases()
-        self._time_us = 0  # Of the last entry.
+        self._time_us = 0  # The logged time of the last entry.
         self._formats = Formats()
-        self._version = 1  # At which the group applies.
+        self._version = 1  # The version that the whole group runs.
         self.salt = ""
-        self._grace_ends: int | None = None
-        self._sweep_at = 0
-        self._visits = 0  # Of the request that is being executed.
+        self._grace_ends: int | None = None  # When the compacted history that was spared for watches is given up.
+        self._sweep_at = 0  # When a tick may sweep again.
+        self._visits = 0  # The keys that the present request has visited.
 
     def upgraded(self, at: ApplyContext) -> None:
         """Switch to the behaviour and the snapshot layout of the group's new version."""
-        if self._version == 1 and at.version > 2 and self._store.revision == 1 and not self.size():
+        is_unused = self._store.revision == 1 and not self.size()
+        if self._version == 1 and at.version > 2 and is_unused:
             self.salt = at.random().randbytes(8).hex()
         self._set_version(at.version)
 
@@ -102,41 +120,48 @@ class Machine(StateMachine):
             ValueError: the transition is invalid, or conflicts with the state; nothing was changed.
         """
         if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
-            _op(transition, frozenset(values.CHANGES))
+            _checked_op(transition, frozenset(values.CHANGES))
             return self._values.apply(transition)
-        if self._version > 2 and (answers := self._put_each([transition], at)):
-            return answers[0]
-        op = _op(transition, _KNOWN[self._version])
-        if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
-            return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
+        if self._version > 2:
+            answers = self._put_each([transition], at)
+            if answers:
+                return answers[0]
+        op = _checked_op(transition, _TRANSITIONS_BY_VERSION[self._version])
+        is_for_store = op == "put" and type(transition.get("key")) is bytes  # Both key spaces have a "put".
+        if op in values.CHANGES and not is_for_store:
+            admit = partial(self._admit, at=at) if self._version >= 2 else None
+            return self._values.apply(transition, admit)
         if op == "txn" and self._version > 2 and type(transition.get("most_operations")) is int:
             request = {**transition}
             most = request.pop("most_operations")
             answer = self._txn(complete(request, most), at)
         else:
             answer = getattr(self, _METHODS[op])(complete(transition), at)
-        self._end(at)
+        self._end_revision(at)
         return answer
 
     def _several(self, several: Request, at: ApplyContext) -> list[Any]:
         """Apply transitions one after the other, as if each had come by itself."""
-        if self._version > 2 and (answers := self._put_each(several["requests"], at)):
-            return answers
-        return self._each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
+        if self._version > 2:
+            answers = self._put_each(several["requests"], at)
+            if answers:
+                return answers
+        return self._execute_each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
 
-    def _each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
-        """The answer to each request, or the name and the text of its error.
+    def _execute_each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
+        """Return the answer to each request of a batch, or the name and the text of its error.
 
         Once there are too many bytes of answers, or too many keys were visited, the rest gets None and is not executed.
         """
         answers: list[Any] = []
-        size = self._visits = 0
+        size = 0
+        self._visits = 0
         pack = msgpack.Packer().pack
         for request in requests:
             answer = None
             if size <= reads.PAGE_BYTES and self._visits <= _MOST_VISITS // 4:
                 try:
-                    _op(request, known)
+                    _checked_op(request, known)
                     answer = execute(request)
                     size += len(pack(answer))
                 except QuotaExceeded as error:
@@ -147,54 +172,67 @@ class Machine(StateMachine):
         return answers
 
     def _admit(self, growth: int, at: ApplyContext) -> None:
+        """Raise QuotaExceeded unless the state may grow by so many bytes."""
         if self._version >= 2:
             quota.admit(growth, self.size(), at.max_state_bytes)
 
     def _has_room(self, keys: Collection[bytes], values: Iterable[bytes], at: ApplyContext) -> bool:
-        """Whether the quota would allow the puts even if all their keys were new."""
+        """Return whether the quota would allow these puts even if all their keys were new."""
         most = sum(map(len, keys)) + sum(map(len, values)) + quota.KEY_BYTES * len(keys)
         return not 0 < at.max_state_bytes < self.size() + most
 
     def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
-        if not self._has_room([each["key"] for each in requests], [each.get("value", b"") for each in requests], at):
+        """Raise QuotaExceeded unless the puts fit.  Their exact growth is computed only near the quota."""
+        keys = [request["key"] for request in requests]
+        new_values = [request.get("value", b"") for request in requests]
+        if not self._has_room(keys, new_values, at):
             self._admit(quota.growth(self._store, requests), at)
 
     def _put_each(self, requests: list[Any], at: ApplyContext) -> list[Any] | None:
-        """Give each put a revision, and tend the history once.  None, unless all are plain and surely fit the quota."""
-        keys, values = [], []
-        for each in requests:
-            if not _is_plain_put(each):
+        """The fast path: give each put its own revision, with one round of housekeeping, and return the answers.
+
+        It does nothing, and returns None, unless all requests are plain puts that surely fit the quota.
+        """
+        keys = []
+        values = []
+        for request in requests:
+            if not _is_plain_put(request):
                 return None
-            keys.append(each["key"])
-            values.append(each["value"])
+            keys.append(request["key"])
+            values.append(request["value"])
         if not self._has_room(keys, values, at):
             return None
         first = self._store.revision + 1
         self._store_values(zip(keys, values, strict=True), apart=True)
-        self._tend(keys, at)
+        self._housekeeping(keys, at)
         return [{"revision": revision} for revision in range(first, first + len(keys))]
 
     def _txn(self, txn: Request, at: ApplyContext) -> Request:
-        """Execute one of two lists of requests."""
-        most = self._visits + len(self._store) + _MOST_VISITS
-        path = self._path(txn, most)
-        requests = list(_taken(txn, iter(path)))
-        ranges = [each for each in requests if each["op"] == "range"]
-        for each in requests:  # Of several errors, etcd tells of the first put first.
-            if each["op"] == "put":
-                self._check_put(each)
-        for each in ranges:
-            if each["revision"] < min(0, self._store.compacted):  # Elsewhere that is the present one.
+        """Execute a transaction: its "success" requests if all its compares hold, or else its "failure" requests.
+
+        The branches are chosen and checked first, since there is no way to undo a part of a transaction.
+        """
+        most_visits = self._visits + len(self._store) + _MOST_VISITS
+        path = self._evaluate_compares(txn, most_visits)
+        requests = list(_executed_requests(txn, iter(path)))
+        ranges = [request for request in requests if request["op"] == "range"]
+        for request in requests:  # If there are several errors, etcd reports that of the first put.
+            if request["op"] == "put":
+                self._check_put(request)
+        for request in ranges:
+            # Outside a transaction, a negative revision means the present one.
+            if request["revision"] < min(0, self._store.compacted):
                 raise errors.compacted()
-            self._store.check_revision(each["revision"])
+            self._store.check_revision(request["revision"])
         if self._version >= 2:
-            self._visit(ranges, most)
+            self._count_visits(ranges, most_visits)
             reads.check_answers(self._store, requests)
             self._admit_puts(requests, at)
         return self._run_txn(txn, iter(path))
 
     def _put(self, put: Request, at: ApplyContext) -> Request:
-        if put["lease"] and put["lease"] not in self._leases:  # As in etcd, the first error; in a txn it is the last.
+        # etcd checks the lease first for a single put, but last for one in a transaction.
+        if put["lease"] and put["lease"] not in self._leases:
             raise errors.LeaseNotFound
         self._check_put(put)
         self._admit_puts([put], at)
@@ -212,6 +250,7 @@ class Machine(StateMachine):
         return {"revision": self._store.revision}
 
     def _compact_to(self, revision: int, at: ApplyContext, spare_bytes: int = 0) -> None:
+        """Compact the history, and wake all watches, which must find out whether they can go on."""
         previous = self._store.compacted
         self._store.compact(revision)
         if self._version < 2:  # Its snapshots have no traces, so watches rely on history that is freed one step late.
@@ -223,10 +262,12 @@ class Machine(StateMachine):
         at.touch(_COMPACTION)
 
     def _forget(self, at: ApplyContext, spare_bytes: int = 0) -> None:
+        """Give up the compacted history, except for its newest `spare_bytes`, and begin to free it."""
         self._store.forget(self._store.compacted, spare_bytes)
         self._sweep(at)
 
     def _sweep(self, at: ApplyContext, keys: int = 0) -> None:
+        """Free the compacted versions of `keys` keys, or of `_SWEEP_KEYS` if that is more."""
         self._store.sweep(max(keys, _SWEEP_KEYS))
         self._sweep_at = at.time_us + _SWEEP_US
         if not self._store.unswept:
@@ -247,7 +288,8 @@ class Machine(StateMachine):
         items = request["items"]
         are_pairs = {list}.issuperset(map(type, items)) and {2}.issuperset(map(len, items))
         are_bytes = are_pairs and {bytes}.issuperset(map(type, chain.from_iterable(items)))
-        if not are_bytes or b"" in (found := dict(items)):
+        found = dict(items) if are_bytes else {}
+        if not are_bytes or b"" in found:
             raise errors.InvalidRequest("put_all: items must be a list of [key, value], with keys that are not empty")
         if not self._has_room(found, found.values(), at):
             self._admit_puts([{"op": "put", "key": key, "value": value} for key, value in found.items()], at)
@@ -260,20 +302,27 @@ class Machine(StateMachine):
             raise errors.InvalidRequest("typed: keys must be a list of bytes")
         answer = self._txn(complete({**request["txn"], "op": "txn"}), at)
         for key in request["keys"]:
-            if (found := self._store.get(key)) and (mod := numbers(found)[0]) > self._store.revision:
-                self._formats.typed[key, mod] = None
+            record = self._store.get(key)
+            if record is None:
+                continue
+            revision, _, _, _ = numbers(record)
+            if revision > self._store.revision:  # This transaction has written it.
+                self._formats.typed[key, revision] = None
         return answer
 
     def _lease_grant(self, request: Request, at: ApplyContext) -> Request:
         """Grant a lease; without an id it gets one."""
-        id, ttl, random = request["id"], max(request["ttl"], LEAST_TTL_S), at.random()
+        id = request["id"]
+        ttl = max(request["ttl"], LEAST_TTL_S)
+        random = at.random()
         if ttl > MOST_TTL_S:
             raise errors.OutOfRange("etcdserver: too large lease TTL")
         while not id or (id in self._leases and not request["id"]):
             id = random.getrandbits(62 if self._version < 2 else 53)  # Random, so a restore repeats none.
         self._admit(0 if id in self._leases else quota.LEASE_BYTES, at)
+        limit = {"most_s": MOST_TTL_S} if self._version > 2 else {}
         try:
-            self._leases.grant(id, ttl, at, **({"most_s": MOST_TTL_S} if self._version > 2 else {}))
+            self._leases.grant(id, ttl, at, **limit)
         except LeaseExists:
             raise errors.LeaseExists from None
         return {"revision": self._store.revision, "id": id, "ttl": ttl}
@@ -283,7 +332,7 @@ class Machine(StateMachine):
             keys = self._leases.revoke(request["id"])
         except UnknownLease:
             raise errors.LeaseNotFound from None
-        self._remove(keys)
+        self._delete_leased_keys(keys)
         return {"revision": self._revision()}
 
     def _lease_keepalive(self, request: Request, at: ApplyContext) -> Request:
@@ -296,43 +345,50 @@ class Machine(StateMachine):
         return {"revision": self._store.revision, "ttls": [self._renew(id, at) for id in request["ids"]]}
 
     def _renew(self, id: int, at: ApplyContext) -> int:
+        """Renew a lease, and return its TTL, or 0 if it has ended."""
         if id not in self._leases:
             return 0
         self._leases.renew(id, at)
         return int(self._leases.ttl(id))
 
     def due(self) -> int | None:
-        due, grace = self._leases.due(), self._grace_ends
-        if self._store.unswept:
-            due = self._sweep_at if due is None else min(due, self._sweep_at)
-        return due if grace is None else grace if due is None else min(due, grace)
+        due = self._leases.due()
+        if self._store.unswept and (due is None or self._sweep_at < due):
+            due = self._sweep_at
+        if self._grace_ends is not None and (due is None or self._grace_ends < due):
+            due = self._grace_ends
+        return due
 
     def tick(self, at: ApplyContext) -> None:
-        """Expire the leases that are due, and delete the keys of each in one revision."""
+        """Free some compacted history, and expire the leases that are due.  Each lease's keys go in one revision."""
         if self._grace_ends is not None and self._grace_ends <= at.time_us:
             self._grace_ends = None
             self._forget(at)
         elif self._store.unswept and self._sweep_at <= at.time_us:
             self._sweep(at)
         for _, keys in self._leases.expire(at):
-            self._remove(keys)
-            self._end(at)
+            self._delete_leased_keys(keys)
+            self._end_revision(at)
 
     # -- requests in a txn -----------------------------------------------------------------------------------------
 
-    def _path(self, txn: Request, most_visits: int) -> list[bool]:
-        """Whether the compares hold: those of the txn, then of each txn in the branch that is taken."""
+    def _evaluate_compares(self, txn: Request, most_visits: int) -> list[bool]:
+        """Return whether the compares hold: those of the txn, then those of each nested txn in the chosen branch.
+
+        As in etcd, all of them see the state before the transaction.
+        """
         if self._version >= 2:
-            self._visit(txn["compare"], most_visits)
-        path = [all(reads.holds(self._store, each) for each in txn["compare"])]
+            self._count_visits(txn["compare"], most_visits)
+        path = [all(reads.holds(self._store, compare) for compare in txn["compare"])]
         for request in txn["success" if path[0] else "failure"]:
             if request["op"] == "txn":
-                path += self._path(request, most_visits)
+                path += self._evaluate_compares(request, most_visits)
         return path
 
-    def _visit(self, requests: list[Request], most: int) -> None:
-        for each in requests:
-            self._visits += reads.visits(self._store, each)
+    def _count_visits(self, requests: list[Request], most: int) -> None:
+        """Refuse a transaction that would visit more than `most` keys, since it would stall every replica."""
+        for request in requests:
+            self._visits += reads.visits(self._store, request)
             if self._visits > most:
                 raise errors.InvalidRequest("the ranges and compares of this txn scan too many keys: split it")
 
@@ -343,7 +399,9 @@ class Machine(StateMachine):
             raise errors.LeaseNotFound
 
     def _run_txn(self, txn: Request, path: Iterator[bool]) -> Request:
-        succeeded, responses = next(path), []
+        """Execute a checked transaction.  `path` yields the results of `_evaluate_compares`."""
+        succeeded = next(path)
+        responses = []
         run: dict[str, Callable[[Request], Request]] = {
             "range": lambda request: reads.ranged(self._store, request, None),
             "put": self._run_put,
@@ -355,59 +413,78 @@ class Machine(StateMachine):
         return {"revision": self._revision(), "succeeded": succeeded, "responses": responses}
 
     def _run_put(self, put: Request) -> Request:
-        key, value, lease = put["key"], put["value"], put["lease"]
-        before = self._store.get(key) if put["prev_kv"] or put["ignore_value"] or put["ignore_lease"] else None
-        if before:
-            value = before[HEAD:] if put["ignore_value"] else value
-            lease = numbers(before)[3] if put["ignore_lease"] else lease
+        key = put["key"]
+        value = put["value"]
+        lease = put["lease"]
+        needs_previous = put["prev_kv"] or put["ignore_value"] or put["ignore_lease"]
+        before = self._store.get(key) if needs_previous else None
+        if before and put["ignore_value"]:
+            value = before[HEAD:]
+        if before and put["ignore_lease"]:
+            _, _, _, lease = numbers(before)
         self._store_values([(key, value)], lease)
         if lease:
             self._leases.attach(lease, key)
-        answer = {"revision": self._store.revision + 1}
-        return {**answer, "prev_kv": row(key, before) if before else None} if put["prev_kv"] else answer
+        answer: Request = {"revision": self._store.revision + 1}
+        if put["prev_kv"]:
+            answer["prev_kv"] = row(key, before) if before else None
+        return answer
 
     def _store_values(self, items: Iterable[tuple[bytes, bytes]], lease: int = 0, apart: bool = False) -> None:
         for former, key in self._store.put(items, lease, apart):
             self._leases.detach(former, key)
 
     def _run_delete(self, request: Request) -> Request:
-        store, key, end = self._store, request["key"], request["range_end"]
-        before = {"prev_kvs": [row(*each) for each in store.range(key, end)]} if request["prev_kv"] else {}
+        store = self._store
+        key = request["key"]
+        end = request["range_end"]
+        before = {}
+        if request["prev_kv"]:
+            before["prev_kvs"] = [row(name, record) for name, record in store.range(key, end)]
         for leases, keys in store.leased(key, end):
             self._leases.detach_all(leases, keys)
         count = store.delete_range(key, end)
         return {"revision": self._revision(), "deleted": count, **before}
 
-    def _remove(self, keys: list[Any]) -> None:
+    def _delete_leased_keys(self, keys: list[Any]) -> None:
         """Remove the keys of a lease that has ended."""
         self._store.delete_all(sorted(keys))
 
     def _revision(self) -> int:
-        """The revision of the changes so far."""
+        """Return the revision that includes the changes so far, even if it is not complete yet."""
         return self._store.revision + self._store.is_changing()
 
-    def _end(self, at: ApplyContext) -> None:
+    def _end_revision(self, at: ApplyContext) -> None:
         """Give the changes a revision, and compact what is too old."""
-        self._tend(self._store.end(), at)
+        self._housekeeping(self._store.end(), at)
 
-    def _tend(self, changed: list[bytes], at: ApplyContext) -> None:
+    def _housekeeping(self, changed: list[bytes], at: ApplyContext) -> None:
+        """Wake the watches of the changed keys, free some compacted history, and compact what exceeds the limits."""
         self._time_us = at.time_us
         store = self._store
-        at.touch(*(changed if len(changed) <= _MOST_TOPICS else [_COMPACTION]))
-        is_batch = self._version > 2 and len(changed) > 1  # Its last revision says nothing of how many it has.
-        if store.unswept and changed and (is_batch or not store.revision % max(1, _SWEEP_KEYS // 2 // len(changed))):
-            self._sweep(
-                at, min(2 * len(changed), 10 * _SWEEP_KEYS)
-            )  # Keeps pace with the writes, however rare ticks are.
+        topics = changed if len(changed) <= _MOST_TOPICS else [_COMPACTION]
+        at.touch(*topics)
+
+        # Writes sweep about twice as many keys as they change, so memory is freed however rare ticks are.
+        if store.unswept and changed:
+            revisions_per_sweep = max(1, _SWEEP_KEYS // 2 // len(changed))
+            # A batch may take many revisions at once, and so could miss every multiple of that number.
+            is_batch = self._version > 2 and len(changed) > 1
+            if is_batch or store.revision % revisions_per_sweep == 0:
+                self._sweep(at, min(2 * len(changed), 10 * _SWEEP_KEYS))
+
+        # The history may exceed its size by an eighth, so that not every write compacts.
         if 0 < at.history_bytes * 9 // 8 < store.history and self._version >= 2:
             oldest = store.keeping(at.history_bytes)
             if oldest > max(store.compacted, store.first):
                 self._compact_to(oldest, at)
-        if store.revision - store.compacted >= KEPT_REVISIONS + _STEP:
+
+        # The number of revisions is limited too.  Whoever raises `history_bytes` gets as many as can fit into it.
+        if store.revision - store.compacted >= KEPT_REVISIONS + _COMPACTION_STEP:
             is_raised = self._version > 2 and at.history_bytes > _USUAL_HISTORY_BYTES
-            kept = at.history_bytes // quota.KEY_BYTES if is_raised else KEPT_REVISIONS  # No change costs less.
+            kept = at.history_bytes // quota.KEY_BYTES if is_raised else KEPT_REVISIONS
             oldest = store.ordinal(store.revision) - kept
-            if oldest - store.ordinal(store.compacted) >= _STEP:
+            if oldest - store.ordinal(store.compacted) >= _COMPACTION_STEP:
                 self._compact_to(store.numbered(oldest), at)
 
     # -- queries ---------------------------------------------------------------------------------------------------
@@ -418,14 +495,17 @@ class Machine(StateMachine):
         Raises:
             ValueError: the query is invalid, or names something that does not exist.
         """
-        op = _op(request, QUERIES)
-        return self._values.get(request) if op == "get" else getattr(self, _ASKS[op])(complete(request))
+        op = _checked_op(request, QUERIES)
+        if op == "get":
+            return self._values.get(request)
+        return getattr(self, _ASKS[op])(complete(request))
 
     def is_slow(self, request: Request) -> bool:
         """Whether `query` may answer this range with a future, because it scans many keys."""
         if not request.get("range_end"):
             return False
-        store, request = self._store, complete(request)
+        store = self._store
+        request = complete(request)
         if 0 < request["revision"] < store.revision:
             return store.extent(request["key"], request["range_end"]) > _SLOW_VISITS
         return reads.visits(store, {**request, "revision": 0}) > _SLOW_VISITS
@@ -438,10 +518,10 @@ class Machine(StateMachine):
         return reads.ranged(self._store, request, reads.ANSWER_BYTES)
 
     def _ask_several(self, several: Request) -> list[Any]:
-        return self._each(several["requests"], frozenset(("range",)), self._batched_range)
+        return self._execute_each(several["requests"], frozenset(("range",)), self._batched_range)
 
     def _batched_range(self, request: Request) -> Any:
-        """None for a slow or oversized range, which the client then sends alone."""
+        """Answer a range of a batch.  A slow or oversized one gets None, and the client then sends it alone."""
         try:
             return None if self.is_slow(request) else self.query(request)
         except errors.ResponseTooLarge:
@@ -451,27 +531,37 @@ class Machine(StateMachine):
         return reads.page(self._store, request)
 
     def _ask_watch(self, request: Request) -> Any:
-        """The events from a revision on, and a cursor for those that follow.
+        """Return a cursor for the next call, and the events from a revision on; or wait for such events.
 
         An int as the cursor is the first revision, or 0 for the next one, and is answered at once.  A list is the
         cursor of an earlier answer, which waits for events.  With `fragment` an answer may end within a revision.
         """
-        store, key, end, cursor = self._store, request["key"], request["range_end"], request["cursor"]
-        is_first = type(cursor) is int
-        first, start = (cursor, 0) if is_first else _position(cursor)
-        if first and ((is_first and first < store.compacted) or store.has_missed(key, end, first)):
+        store = self._store
+        key = request["key"]
+        end = request["range_end"]
+        cursor = request["cursor"]
+        is_new = type(cursor) is int
+        first, start = (cursor, 0) if is_new else _position(cursor)
+        # A new watch cannot begin in compacted history.  A running one goes on as long as it has missed nothing.
+        begins_too_early = is_new and first < store.compacted
+        if first and (begins_too_early or store.has_missed(key, end, first)):
             raise errors.compacted()
-        events, following = reads.events(store, request, first, start)
-        if len(following) > 1:
-            return [following, {"revision": following[0], "events": events, "fragment": True}]
-        is_behind = following[0] <= store.revision or following[0] - first >= _PROGRESS or first <= store.compacted
-        if events or is_first or start or is_behind:
-            return [following, {"revision": min(following[0] - 1, store.revision), "events": events}]
+        events, next_cursor = reads.events(store, request, first, start)
+        next_revision = next_cursor[0]
+        if len(next_cursor) > 1:  # It has a position within that revision.
+            return [next_cursor, {"revision": next_revision, "events": events, "fragment": True}]
+        has_more = next_revision <= store.revision
+        # Even without events the cursor must move on, or compactions would overtake it.
+        is_cursor_old = next_revision - first >= _PROGRESS_REVISIONS or first <= store.compacted
+        if events or is_new or start or has_more or is_cursor_old:
+            return [next_cursor, {"revision": min(next_revision - 1, store.revision), "events": events}]
+        if not end:
+            return Wait(_COMPACTION, key, prefixes=[])
         prefix = b"" if end == ALL else common_prefix(key, end)
-        return Wait(_COMPACTION, *([] if end else [key]), prefixes=[prefix] if end else [])
+        return Wait(_COMPACTION, prefixes=[prefix])
 
     def _ask_lease(self, request: Request) -> Request:
-        """The remaining and the whole TTL of a lease, in seconds, -1 if there is none; its keys, or a page of them."""
+        """Return the remaining seconds of a lease (-1 if there is none), its TTL, and all or a page of its keys."""
         id = request["id"]
         if id not in self._leases:
             return {"revision": self._store.revision, "id": id, "ttl": -1, "granted": 0, "keys": []}
@@ -494,22 +584,26 @@ class Machine(StateMachine):
 
     def _ask_status(self, request: Request) -> Request:
         store = self._store
-        restored = store.gaps[-1][1] if store.gaps else 0
+        restored = 0  # The first revision after the last restore.
+        if store.gaps:
+            _, restored = store.gaps[-1]
         counts = {"keys": len(store), "leases": len(self._leases)}
         return {"revision": store.revision, "compacted": store.compacted, "restored": restored, **counts}
 
     def _ask_formats(self, request: Request) -> Request:
-        """The format of each `[key, mod revision]`."""
-        if any(type(each) is not list or [*map(type, each)] != [bytes, int] for each in request["versions"]):
+        """Return the format of each `[key, mod revision]`."""
+        versions = request["versions"]
+        if any(type(version) is not list or [*map(type, version)] != [bytes, int] for version in versions):
             raise errors.InvalidRequest("formats: versions must be a list of [key, revision]")
-        return {"revision": self._store.revision, "formats": [self._formats.of(*each) for each in request["versions"]]}
+        formats = [self._formats.of(key, revision) for key, revision in versions]
+        return {"revision": self._store.revision, "formats": formats}
 
     def _ask_dicts(self, request: Request) -> Request:
-        """A page of the dicts' prefixes; it is empty after the last one."""
+        """Return a page of the prefixes of `DistributedDict`s; it is empty after the last one."""
         return {"revision": self._store.revision, "items": _page(self._formats.prefixes.irange(request["start"]))}
 
     def _ask_texts(self, request: Request) -> Request:
-        """A page of text keys with their values; it is empty after the last one."""
+        """Return a page of text keys with their values; it is empty after the last one."""
         items = self._values.items(request["start"], request["prefix"], request["limit"])
         return {"revision": self._store.revision, "items": _page(items)}
 
@@ -536,7 +630,7 @@ class Machine(StateMachine):
         Raises:
             ValueError: the snapshot is invalid; nothing was changed.
         """
-        self._adopt(snapshots.from_plain(snapshot.data))
+        self._load_state(snapshots.from_plain(snapshot.data))
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
         return snapshots.to_stream(self._capture())
@@ -549,12 +643,14 @@ class Machine(StateMachine):
         """
         self.__init__()  # type: ignore[misc]
         try:
-            self._adopt(snapshots.from_stream(pieces))
+            self._load_state(snapshots.from_stream(pieces))
         except (StopIteration, TypeError, ValueError, LookupError) as error:
             raise ValueError(f"the kv machine cannot load this snapshot: {str(error) or 'it is truncated'}") from None
 
     def _capture(self) -> snapshots.State:
-        store, header = self._store, {}
+        """Return the state for a snapshot, in the newest layout that every member can read."""
+        store = self._store
+        header: dict[str, Any] = {}
         if self._version >= 2 or store.gaps:  # Until then a member may run a release that reads only layout 2.
             header = {
                 "layout": snapshots.LAYOUT if self._version > 2 else 3,
@@ -564,18 +660,20 @@ class Machine(StateMachine):
                 "grace_ends": self._grace_ends,
                 "unswept": [self._sweep_at, [*map(list, store.unswept)]],
                 "formats": self._formats.snapshot(),
-            } | ({"salt": self.salt} if self.salt else {})
+            }
+            if self.salt:
+                header["salt"] = self.salt
         leases = [self._time_us, self._leases.snapshot()]
         parts = store.raw_snapshot() if self._version > 2 else store.snapshot(split=bool(header))
         return snapshots.State(header, self._values.snapshot(), leases, parts)
 
-    def _adopt(self, state: snapshots.State) -> None:
+    def _load_state(self, state: snapshots.State) -> None:
         header = state.header
         self._values.restore(state.values)
         self._time_us, leases = state.leases
         self._leases.restore(leases)
         self._store = Store()
-        self._store.restore(state.store, header.get("gaps", []), header.get("layout", 0) > 3)
+        self._store.restore(state.store, header.get("gaps", []), is_raw=header.get("layout", 0) > 3)
         self._sweep_at, unswept = header.get("unswept", (0, ()))
         self._store.unswept += map(tuple, unswept)
         self._grace_ends = header.get("grace_ends")
@@ -602,7 +700,8 @@ class Machine(StateMachine):
     def example_transition(self, random: Random) -> Any:
         """Return a random transition for the contract kit; most are valid in the current state."""
         if random.random() < 0.2:
-            name, value = random.choice("abcdef"), random.choice([None, 1, 0.5, "text", b"bytes", [1, [2]], {"a": [3]}])
+            name = random.choice("abcdef")
+            value = random.choice([None, 1, 0.5, "text", b"bytes", [1, [2]], {"a": [3]}])
             op = random.choice(values.CHANGES)
             fields: Request = {
                 "put": {"value": value},
@@ -610,7 +709,8 @@ class Machine(StateMachine):
                 "cas": {"expect": None, "value": value},
             }
             return {"op": op, "key": name, **fields.get(op, {})}
-        key, lease = random.choice((b"a", b"b", b"ba", b"c")), random.choice([0, 0, *self._leases])
+        key = random.choice((b"a", b"b", b"ba", b"c"))
+        lease = random.choice([0, 0, *self._leases])
         put = {"op": "put", "key": key, "value": random.randbytes(3), "lease": lease}
         delete = {"op": "delete_range", "key": key, "range_end": random.choice((b"", b"c")), "prev_kv": True}
         compare = {"key": key, "target": "VERSION", "result": "LESS", "value": 2}
@@ -638,7 +738,8 @@ class Machine(StateMachine):
 
     def example_query(self, random: Random) -> Any:
         """Return a random query for the contract kit; most depend on the state."""
-        key, end = random.choice((b"a", b"b", b"ba", b"c")), random.choice((b"", b"c", ALL))
+        key = random.choice((b"a", b"b", b"ba", b"c"))
+        end = random.choice((b"", b"c", ALL))
         watch = {"op": "watch", "key": key, "range_end": end}
         return random.choice(
             [
@@ -655,7 +756,8 @@ class Machine(StateMachine):
         )
 
 
-def _op(request: Any, known: frozenset[str]) -> str:
+def _checked_op(request: Any, known: frozenset[str]) -> str:
+    """Return the operation of a request.  Raise ValueError unless it is one of `known`."""
     if type(request) is not dict:
         raise ValueError(f'a dict like {{"op": …, "key": …}} is wanted, not {kind(request)}')
     op = request.get("op")
@@ -665,28 +767,28 @@ def _op(request: Any, known: frozenset[str]) -> str:
 
 
 def _is_plain_put(request: Any) -> bool:
-    """Whether it is a valid put without a lease or an option."""
-    return (
-        type(request) is dict
-        and request.get("op") == "put"
-        and type(request.get("value")) is bytes
-        and type(key := request.get("key")) is bytes
-        and bool(key)
-        and (len(request) == 3 or (len(request) == 4 and type(request.get("lease")) is int and not request["lease"]))
-    )
+    """Return whether a request is a valid put of bytes, without a lease or an option."""
+    if type(request) is not dict or request.get("op") != "put":
+        return False
+    key = request.get("key")
+    if type(key) is not bytes or not key or type(request.get("value")) is not bytes:
+        return False
+    if len(request) == 3:  # It has no field but op, key and value.
+        return True
+    return len(request) == 4 and type(request.get("lease")) is int and not request["lease"]
 
 
-def _taken(txn: Request, path: Iterator[bool]) -> Iterator[Request]:
-    """The puts, deletes and ranges that a txn will execute."""
+def _executed_requests(txn: Request, path: Iterator[bool]) -> Iterator[Request]:
+    """Yield the puts, deletes and ranges that a txn will execute, given the results of its compares."""
     for request in txn["success" if next(path) else "failure"]:
         if request["op"] == "txn":
-            yield from _taken(request, path)
+            yield from _executed_requests(request, path)
         else:
             yield request
 
 
 def _position(cursor: Any) -> tuple[int, int]:
-    """The revision of a cursor, and the position among its changes."""
+    """Return the revision of a watch's cursor, and the position among that revision's changes."""
     if type(cursor) is not list or [*map(type, cursor)] not in ([int], [int, int]) or min(cursor) < 1:
         raise errors.InvalidRequest(
             f"watch: the cursor is that of an earlier answer, or a revision, not {short(cursor)}"
@@ -695,8 +797,10 @@ def _position(cursor: Any) -> tuple[int, int]:
 
 
 def _page(items: Iterator[Any], most: int = reads.PAGE_BYTES) -> list[Any]:
-    """The first items, as many as fit into an answer."""
-    page, size, pack = [], 0, msgpack.Packer().pack
+    """Return the first items, up to the one with which they exceed `most` bytes."""
+    page = []
+    size = 0
+    pack = msgpack.Packer().pack
     for item in items:
         page.append(item)
         size += len(pack(item))
