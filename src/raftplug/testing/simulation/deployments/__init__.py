@@ -1,10 +1,28 @@
 """Simulated deployments: nodes restart with edited code, and no answer may ever be contradicted.
 
-From the bottom up: `drafts` (generated source), `editions` (the state machines), `scenarios` (what a seed draws),
-`stage` (time and network), `host` (a node), `history` and `states` (safety), `load` (the callers), `operator`
-(liveness), `faults`, `rollouts` and `twins` (the scenarios with generated edits), `deployment` (the run).
+Raft assumes that all replicas execute an entry alike.  During a deployment they run different code, so they may not.
+These simulations check that raftplug copes with that.  One version of the application's code is an *edition*, and a
+seed determines the whole run.  Begin with deployment.py.
 
-The scenario "refactorings" compares the group with plain Python, so it also finds a value that all replicas lose:
-`model` (the oracle), `programs` (generated source), `refactorings` (its edits), `callers` (real proxies), `releases`
-(the rollouts).
+The setting:
+
+- `scenarios`: the ways to deploy, and the parameters that a seed draws.
+- `stage`: virtual time and the network.
+- `host`: one node, with its disk and its installed edition.
+- `editions`: the state machines under test; `drafts` generates and edits their source.
+- `load`: the callers.
+
+The checks:
+
+- `history`: all answers fit one linearizable history.
+- `states`: replicas at one index have equal states.
+- `operator`: the group makes progress.
+
+The scripts:
+
+- `faults`: restarts, crashes and partitions.
+- `rollouts`: the scenario "edits", which deploys generated edits.
+- `twins`: the scenario "twins", which compares keyed objects with single instances.
+- `releases`: the scenario "refactorings".  It compares the group with plain Python, so it also finds a value that all
+  replicas lose.  It uses `model` (the oracle), `programs` (generated source), `refactorings` (its edits) and `callers`.
 """

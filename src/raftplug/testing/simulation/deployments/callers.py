@@ -1,4 +1,8 @@
-"""The callers of a refactored program: they use raftplug's real proxies, and compare each answer with the model."""
+"""The callers of the scenario "refactorings": they use raftplug's real proxies, and compare each answer with a model.
+
+A refactoring keeps the meaning of a program, so every answer must equal that of `model.Book`, which is plain Python.
+That holds for a caller with the class of any release so far, since callers are not deployed together with the nodes.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +73,7 @@ class _Call(NamedTuple):
     idempotency_key: str | None = None
 
     def on(self, target: Any) -> Any:
+        """Make the call on a proxy or on the model."""
         return getattr(target, self.method)(self.first, **self.keywords)
 
     def __str__(self) -> str:
@@ -77,7 +82,7 @@ class _Call(NamedTuple):
         return f"{self.method}({', '.join(arguments)}){repetition}"
 
 
-class _Subject:
+class _TrackedObject:
     """An object of the group, and what its callers know of it.
 
     It has one call at a time, so that the order of its calls is known and the model gives each one's exact result.
@@ -85,8 +90,9 @@ class _Subject:
     Attributes:
         key: its key, or a name for the trace if it is the single instance.
         writes: the methods that change it.  Without "buy", it holds no record.
-        is_cold: whether no call changes it after the first ones.
-        kept: the calls with an idempotency key that were answered, and their results.
+        is_cold: whether no call changes it after the first ones, so that it stays as the first release stored it.
+        idempotent_calls: the calls with an idempotency key that were answered, and their results.
+        is_busy: whether a call waits for its answer.
     """
 
     def __init__(self, key: str, writes: tuple[str, ...], *, is_cold: bool = False) -> None:
@@ -94,7 +100,7 @@ class _Subject:
         self.writes = writes
         self.is_cold = is_cold
         self.model = model.Book()
-        self.kept: list[tuple[_Call, Any]] = []
+        self.idempotent_calls: list[tuple[_Call, Any]] = []
         self.is_busy = False
 
 
@@ -102,7 +108,7 @@ class Callers:
     """Makes random calls while `is_on`, each with the class of any release so far, and single ones on request.
 
     Attributes:
-        releases: the editions that callers have imported.  None is ever retired.
+        releases: the names of those that callers have imported.  Old ones stay in use.
         writes: how many were answered.
     """
 
@@ -113,14 +119,14 @@ class Callers:
         self._stage = stage
         self._client = client
         self._is_keyed = stage.setup.kind is Kind.KEYED
-        self._subjects = [_Subject("book", ("charge", "buy"))]
+        self._subjects = [_TrackedObject("book", ("charge", "buy"))]
         if self._is_keyed:
             keys = stage.random.sample("abcd", 4)  # Any of the objects may be the first in the store.
             self._subjects = [
-                _Subject(keys[0], ("charge", "buy")),
-                _Subject(keys[1], ("charge",)),
-                _Subject(keys[2], ("charge", "buy"), is_cold=True),
-                _Subject(keys[3], ("charge",), is_cold=True),
+                _TrackedObject(keys[0], ("charge", "buy")),
+                _TrackedObject(keys[1], ("charge",)),
+                _TrackedObject(keys[2], ("charge", "buy"), is_cold=True),
+                _TrackedObject(keys[3], ("charge",), is_cold=True),
             ]
         self._confirmed_reads = 0
         stage.after(0, self._call_now_and_then)
@@ -151,7 +157,8 @@ class Callers:
         self._stage.wait(2 * TIMEOUT_MS, self.is_idle)
         return self._confirmed_reads == expected
 
-    def _available(self) -> list[_Subject]:
+    def _available(self) -> list[_TrackedObject]:
+        """Return the objects that may get a random call now."""
         return [subject for subject in self._subjects if not subject.is_cold and not subject.is_busy]
 
     def _call_now_and_then(self) -> None:
@@ -164,10 +171,12 @@ class Callers:
         else:
             self._start(chance.choice(self._available()), self._new_call("statement"))
 
-    def _new_write(self, subject: _Subject) -> _Call:
+    def _new_write(self, subject: _TrackedObject) -> _Call:
+        """Choose a write.  Some get an idempotency key, and some repeat an earlier call that had one."""
         chance = self._stage.random
-        if subject.kept and chance.random() < 0.15:
-            return chance.choice(subject.kept)[0]
+        if subject.idempotent_calls and chance.random() < 0.15:
+            earlier_call, _ = chance.choice(subject.idempotent_calls)
+            return earlier_call
         call = self._new_call(chance.choice(subject.writes))
         if chance.random() < 0.2:
             return call._replace(idempotency_key=f"request-{chance.getrandbits(48)}")
@@ -177,23 +186,26 @@ class Callers:
         """Choose distinct arguments that differ from the defaults.  Unless `is_complete`, some may be left out."""
         chance = self._stage.random
         names = [*PARAMETERS[method]]
-        chosen = chance.sample(names, len(names) if is_complete else chance.randint(0, len(names)))
+        count = len(names) if is_complete else chance.randint(0, len(names))
+        chosen = chance.sample(names, count)
         keywords = dict(zip(chosen, chance.sample(range(1, 10), len(chosen)), strict=True))
         number = chance.randint(1, 9)
         return _Call(method, number if method == "charge" else f"text {number}", keywords)
 
-    def _start(self, subject: _Subject, call: _Call, reader: str | None = None) -> None:
+    def _start(self, subject: _TrackedObject, call: _Call, reader: str | None = None) -> None:
         subject.is_busy = True
         self._resume(self._make_call(subject, call, reader))
 
     def _resume(self, task: Coroutine[Future, None, None]) -> None:
+        """Run a coroutine until it awaits a reply, and again once that has come."""
         try:
             future = task.send(None)
         except StopIteration:
             return
         future.add_done_callback(lambda _: self._stage.after(0, self._resume, task))
 
-    async def _make_call(self, subject: _Subject, call: _Call, reader: str | None) -> None:
+    async def _make_call(self, subject: _TrackedObject, call: _Call, reader: str | None) -> None:
+        """Make a call through the proxy of a random release, and check its answer or its error."""
         release = self._stage.random.choice(self.releases)
         text = f"{subject.key}.{call} by a caller with {release}"
         deadline = self._stage.now + TIMEOUT_MS * MS
@@ -213,20 +225,21 @@ class Callers:
             self._check(subject, call, answer, text)
         subject.is_busy = False
 
-    def _proxy(self, release: str, subject: _Subject, reader: str | None) -> Any:
+    def _proxy(self, release: str, subject: _TrackedObject, reader: str | None) -> Any:
         book = self._stage.editions.class_of(release)
         connection: Any = _Connection(self._stage, self._client, reader)
         if self._is_keyed:
             return async_objects(book, connection, timeout=None)[subject.key]
         return async_proxy(book, connection, timeout=None)
 
-    def _check(self, subject: _Subject, call: _Call, answer: Any, text: str) -> None:
-        first_results = [result for kept_call, result in subject.kept if kept_call == call]
+    def _check(self, subject: _TrackedObject, call: _Call, answer: Any, text: str) -> None:
+        """Compare an answer with the model.  A repeated idempotent call must get its first result, and no effect."""
+        first_results = [result for kept_call, result in subject.idempotent_calls if kept_call == call]
         expected = first_results[0] if first_results else call.on(subject.model)
         if answer != expected:
             raise Violation(f"model: {text} gives {answer}, and plain Python {expected}")
         if call.idempotency_key is not None:
-            subject.kept.append((call, expected))
+            subject.idempotent_calls.append((call, expected))
         self._stage.report.acknowledged += 1
         if call.method == "statement":
             self._confirmed_reads += 1

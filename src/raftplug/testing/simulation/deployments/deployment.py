@@ -1,4 +1,13 @@
-"""One seeded deployment: its phases."""
+"""Runs one simulated deployment from its seed, and turns the first violated check into a report.
+
+An *edition* is one version of the application's code.  Most scenarios have three phases:
+
+1. All nodes start with one edition.
+2. Under load, faults restart nodes with other editions, crash them, and cut the network.
+3. The faults end.  The group must serve again, and its replicas must converge once they all run one edition.
+
+The scenarios with generated edits have scripts of their own: `Rollouts`, `Twins` and `Releases`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +45,8 @@ class Deployment:
     def __init__(self, seed: int, *, core: Any = None, scenario: str | None = None, keep_trace: bool = False) -> None:
         if scenario is not None and scenario not in SCENARIOS:
             raise InvalidArgument(f"unknown scenario {scenario!r}: choose from {', '.join(SCENARIOS)}")
-        self._stage = stage = Stage(seed, core, scenario, keep_trace)
+        stage = Stage(seed, core, scenario, keep_trace)
+        self._stage = stage
         self.setup = stage.setup
         self.hosts = [Host(stage, id) for id in stage.plan.ids]
         self._load = Load(stage, self.hosts)
@@ -45,19 +55,24 @@ class Deployment:
 
     def run(self) -> Report:
         """Run to the end, or to the first violation."""
-        stage, report, cause = self._stage, self._stage.report, None
+        stage = self._stage
+        report = stage.report
+        cause = None
         try:
             with stage.resources:
                 self._play()
         except Violation as violation:
-            report.violation, cause = f"{violation} ({self.setup.name}, time {stage.now})", violation.__cause__
+            report.violation = f"{violation} ({self.setup.name}, time {stage.now})"
+            cause = violation.__cause__
             stage.note("VIOLATION", report.violation)
         stage.end_trace()
-        if report.trace and cause is not None:  # Outside the checksum, since it differs between the cores.
+        # A traceback differs between the two cores, so it is added only after the trace's checksum is taken.
+        if report.trace and cause is not None:
             report.trace += "".join(traceback.format_exception(cause)).splitlines()
         return report
 
     def _play(self) -> None:
+        """Run the scenario's script.  A group that stalls is a violation, unless the scenario promises nothing."""
         if self.setup.name == "twins":
             self._load.is_on = False
             Twins(self._stage, self.hosts[0]).play()
@@ -81,6 +96,7 @@ class Deployment:
                 raise
 
     def _inject_faults(self) -> None:
+        """Inject the scenario's faults.  A stall ends them early, unless the group must recover by itself."""
         try:
             for name in self.setup.scenario.script:
                 self._faults.inject(name)
@@ -92,12 +108,18 @@ class Deployment:
         self._stage.network.cut_until.clear()
 
     def _recover(self) -> None:
-        operator, heals = self._operator, self.setup.scenario.promise is Promise.HEALS
-        if not heals and self.setup.scenario.code is not Code.RANDOM:  # No code repeats its outcomes.
+        """Check that the group serves after the faults, and that it can converge on one edition and be upgraded."""
+        operator = self._operator
+        scenario = self.setup.scenario
+        recovers_by_itself = scenario.promise is Promise.HEALS
+        # No edition can reproduce the outcomes of random code, so supplying one would not help.
+        if not recovers_by_itself and scenario.code is not Code.RANDOM:
             operator.supply_code()
         operator.expect("a write after the faults", operator.serves)
         operator.audit()
         operator.roll_out(self._stage.random.choice(self.hosts).edition)
+        # A crash during a rollout may stall the group, so it is tried only where recovery is promised.
+        end_process = self._faults.end if recovers_by_itself else Host.stop
         for edition in self.setup.upgrades:
             self._stage.fault("upgrade", edition)
-            operator.roll_out(edition, self._faults.end if heals else Host.stop)
+            operator.roll_out(edition, end_process)

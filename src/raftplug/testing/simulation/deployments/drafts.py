@@ -1,4 +1,13 @@
-"""Writes the source of a `Replicated` class, and edits it as people do.  No edit is one that the manual forbids."""
+"""Generates the source of a `Replicated` class, and edits it as people do.  No edit is one that the manual forbids.
+
+A `Draft` describes one version of the class, by the *members* that it has.  A member is named by its kind and a number,
+such as "count_1", and stands for an attribute, a field of a record, a timer or a method.  `_KINDS` gives the lines that
+each kind adds to the places of `_TEMPLATE`.  An edit adds or drops members, changes their values, or raises the class's
+version, with a step of `migrate` that may have a bug.
+
+Two kinds of timers are set in `__init__`.  A "timer" has a method of its own.  "Notices" share one method, and differ
+only in their argument, which makes it harder for raftplug to match them across edits.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +16,13 @@ from typing import Final, NamedTuple
 
 
 class _Lines(NamedTuple):
-    """The lines that a member adds to each place of the template."""
+    """The line that a member adds to each place of the template; "" adds none.
+
+    Attributes:
+        init, use, read: go into the methods `__init__`, `use` and `shown`.
+        item, price: go into the bodies of the records `Item` and `Price`.
+        method: goes into the body of the class.
+    """
 
     init: str = ""
     item: str = ""
@@ -35,12 +50,12 @@ _KINDS: Final = {
     "holder": _Lines(),  # An attribute with the id of the notice that has its number.
     "method": _Lines(method="@replicated\n    def {name}(self): self.items.append(Item({value}))"),
 }
-_HOLDERS: Final = {
+_OWNERS: Final = {
     **dict.fromkeys(("count", "label", "numbers", "record", "holder"), ("method", "self")),
     **dict.fromkeys(("size", "tags"), ("item", "self.items[0]")),
     "unit": ("price", "self.items[0].price"),
 }
-"""By each kind of member that is stored: the place for the body of its class, and the path to an object of that."""
+"""For each kind of stored member: the template's place in the class that has it, and the path to such an object."""
 MEMBERS: Final = tuple(f"{kind}_{number}" for kind in _KINDS for number in (1, 2))
 _TEMPLATE: Final = """\
 from dataclasses import dataclass, field
@@ -93,13 +108,13 @@ class {title}(Replicated):
 
 
 class Draft(NamedTuple):
-    """One edition of the class.
+    """The description of one version of the class's source.
 
     Attributes:
-        behavior: a constant for the methods that the caller of `source` adds.
+        behavior: a constant for the methods that the caller of `source` adds.  It makes their results differ.
         members: the value of each attribute, field, timer and method that it has of `MEMBERS`.
-        bells: the timers whose methods it has.  A dropped timer keeps its method.
-        steps: a line of `migrate` for each version after the first; empty if that needs none.
+        bells: the timers whose methods it has.  A dropped timer keeps its method, since it may still be pending.
+        steps: a line of `migrate` for each version after the first; empty if that version needs none.
         is_failing: whether the last step raises.
     """
 
@@ -120,23 +135,40 @@ class Draft(NamedTuple):
     def source(self, title: str, methods: str) -> str:
         """Return a module with the class `title`.  `methods` ends its body, and must define `_begin` for `__init__`."""
         places: dict[str, list[str]] = {place: [] for place in _Lines._fields}
-        # Notices come first, in the order of their values, so that edits insert and reorder them.
-        for name, value in sorted(self.members.items(), key=lambda each: each[1] if "notice" in each[0] else 100):
-            holder = name.replace("notice", "holder")
-            holder = f"self.{holder} = " if holder in self.members else ""
-            for place, line in _KINDS[name.partition("_")[0]]._asdict().items():
-                places[place] += [line.format(name=name, value=value, delay=_delay(value), holder=holder)] * bool(line)
+        self._add_members(places)
         for name in self.bells:
             places["method"].append(f"def _{name}(self): self.rung = sorted([*self.rung, {name!r}])")
         self._keep_absent_readable(places)
-        if any(self.steps) or self.is_failing:
-            places["method"].append("def migrate(self, old):")
-            places["method"] += [f"    if old == {old}: {step}" for old, step in enumerate(self.steps, 1) if step]
+        places["method"] += self._migrate_lines()
+        depths = {"init": 2, "use": 3, "read": 3}  # Of the indentation, where it is more than one level.
+        texts = {}
+        for place, lines in places.items():
+            line_break = "\n" + "    " * depths.get(place, 1)
+            texts[place] = line_break.join(lines)
+        return _TEMPLATE.format(title=title, version=self.version, **texts) + methods
+
+    def _add_members(self, places: dict[str, list[str]]) -> None:
+        """Add the lines of each member to their places."""
+        # Notices come first, in the order of their values, so that edits insert and reorder them.
+        notices = sorted((name for name in self.members if _kind_of(name) == "notice"), key=self.members.__getitem__)
+        others = [name for name in self.members if name not in notices]
+        for name in notices + others:
+            value = self.members[name]
+            holder = name.replace("notice", "holder")
+            assignment = f"self.{holder} = " if holder in self.members else ""
+            for place, line in _KINDS[_kind_of(name)]._asdict().items():
+                if line:
+                    places[place].append(line.format(name=name, value=value, delay=_delay(value), holder=assignment))
+
+    def _migrate_lines(self) -> list[str]:
+        """Return the lines of the method `migrate`, or none if no version needs it."""
+        if not any(self.steps) and not self.is_failing:
+            return []
+        lines = ["def migrate(self, old):"]
+        lines += [f"    if old == {old}: {step}" for old, step in enumerate(self.steps, 1) if step]
         if self.is_failing:
-            places["method"].append(f"    if old == {len(self.steps)}: raise ValueError('the migration has a bug')")
-        depths = {"init": 2, "use": 3, "read": 3}
-        joined = {place: ("\n" + "    " * depths.get(place, 1)).join(lines) for place, lines in places.items()}
-        return _TEMPLATE.format(title=title, version=self.version, **joined) + methods
+            lines.append(f"    if old == {len(self.steps)}: raise ValueError('the migration has a bug')")
+        return lines
 
     def _keep_absent_readable(self, places: dict[str, list[str]]) -> None:
         """Give each absent attribute and field a constant that a method reads.
@@ -146,34 +178,47 @@ class Draft(NamedTuple):
         """
         reads = []
         for name in MEMBERS:
-            holder = _HOLDERS.get(name.partition("_")[0])
-            if holder is not None and name not in self.members:
-                place, path = holder
+            owner = _OWNERS.get(_kind_of(name))
+            if owner is not None and name not in self.members:
+                place, path = owner
                 places[place].append(f"{name} = None")
                 reads.append(f"{path}.{name}")
         places["method"].append(f"def _absent(self): return [{', '.join(reads)}]")
 
     def edited(self, chance: Random) -> Draft:
-        """Return the next edition.  It adds members or drops some, since both at once would look like a renaming."""
-        members, adds = dict(self.members), chance.random() < 0.7 or not self.members
-        for name in chance.sample(MEMBERS if adds else [*members], chance.randint(1, 4 if adds else len(members))):
-            if adds:
-                members[name] = chance.randrange(100)
-            else:
-                del members[name]
-        draft = self._replace(members=members, behavior=chance.choice((self.behavior, chance.randrange(3))))
+        """Return a random edit of this draft.  Some edits also raise the version."""
+        members = self._edited_members(chance)
+        behavior = chance.choice((self.behavior, chance.randrange(3)))
+        draft = self._replace(members=members, behavior=behavior)
         draft = draft._replace(bells=tuple(sorted({*self.bells, *draft.delays()})))
         if chance.random() < 0.7:
             return draft
-        assigned = [f"self.{name} = -1" for name in members if name.startswith("count")]
-        step = chance.choice(["", "self.migrated.append(old)", *assigned])
+        assignments = [f"self.{name} = -1" for name in members if name.startswith("count")]
+        step = chance.choice(["", "self.migrated.append(old)", *assignments])
         return draft._replace(steps=(*self.steps, step), is_failing=chance.random() < 0.25)
 
+    def _edited_members(self, chance: Random) -> dict[str, int]:
+        """Add or change some members, or drop some.  Adding and dropping at once would look like a rename."""
+        members = dict(self.members)
+        if chance.random() < 0.7 or not members:
+            for name in chance.sample(MEMBERS, chance.randint(1, 4)):
+                members[name] = chance.randrange(100)
+        else:
+            for name in chance.sample([*members], chance.randint(1, len(members))):
+                del members[name]
+        return members
+
     def corrected(self, chance: Random) -> Draft:
-        """Return an edition with the same members and version, but other values, and a `migrate` that works."""
+        """Return a draft with the same members and version, but other values, and a `migrate` that works."""
         members = {name: chance.choice((value, chance.randrange(100))) for name, value in self.members.items()}
         return self._replace(members=members, is_failing=False)
 
 
+def _kind_of(member: str) -> str:
+    kind, _, _ = member.partition("_")
+    return kind
+
+
 def _delay(value: int) -> float:
+    """Return the seconds of a timer.  The half keeps it away from the whole seconds at which `Twins` compares."""
     return value % 3 + 0.5

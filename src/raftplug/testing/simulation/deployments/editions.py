@@ -1,4 +1,12 @@
-"""State machines in several editions.  The state is a list of rows: a call's token, its outcome, and a hash chain."""
+"""The state machines that the simulated deployments run, each in several *editions* (versions of its code).
+
+All have the same state, a list of rows.  Each write appends one with its unique token, its outcome, and a hash over all
+rows so far (the *chain*), so that history.py can check answers against it.  An edition's *behavior* is a number that
+changes the outcomes of some kinds of writes, as an edit of the code would.
+
+Each edition is a real module in a temporary file, since raftplug identifies code by a fingerprint of its source.  These
+modules import this one, and use its private functions and classes by name.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +29,19 @@ EDITS: Final = ("edition-a", "edition-b", "edition-c")
 UPGRADE: Final = "edition-v2"
 FAILING_UPGRADE: Final = "edition-failing-v2"
 POISON: Final = "poison"
+"""The kind of write at which every replica fails."""
 Rows = list[list[Any]]
+"""For each write: its token, its outcome as text, and the chain."""
 
 
 class Kind(Enum):
     """The kinds of state machines."""
 
-    REPLICATED = auto()
-    PLAIN = auto()
-    NO_SNAPSHOTS = auto()
-    STABLE = auto()
-    KEYED = auto()
+    REPLICATED = auto()  # A single instance of a `Replicated` class.
+    PLAIN = auto()  # A subclass of `StateMachine`.
+    NO_SNAPSHOTS = auto()  # A plain machine that cannot save its state.
+    STABLE = auto()  # A plain machine that declares `stable_transitions`: no edit changes a result.
+    KEYED = auto()  # Many instances of a `Replicated` class, by key.
 
     @property
     def is_class(self) -> bool:
@@ -39,11 +49,24 @@ class Kind(Enum):
 
 
 def _head(rows: Rows) -> list[int]:
-    return [len(rows), rows[-1][2] if rows else 0]
+    """Return the number of rows and the last hash of the chain, which together identify the whole history."""
+    if not rows:
+        return [0, 0]
+    _, _, chain = rows[-1]
+    return [len(rows), chain]
 
 
 def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> Any:
-    """Append a row.  The result shows "nothing", the "outcome", or also the "head" of the chain."""
+    """Execute a write, which appends a row, and return its outcome and the new head, or None for each that is hidden.
+
+    Args:
+        rows: the state.
+        behavior: of the running edition.
+        token: identifies the write.
+        call: its kind.  "amount" and "order" have outcomes that depend on the behavior; "refusal" fails under one
+            behavior only; POISON always stops the replica.  Any other kind is the same in all editions.
+        shows: what the result reveals: "nothing", the "outcome", or also the "head".
+    """
     if call == POISON:
         raise MemoryError(POISON)
     if call == "refusal" and token % len(EDITS) == behavior:
@@ -53,8 +76,11 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
         outcome = [100 + behavior]
     elif call == "order":
         outcome = outcome[behavior:] + outcome[:behavior]
-    rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), _head(rows)[1])])
-    return [None if shows == "nothing" else outcome, _head(rows) if shows == "head" else None]
+    _, chain = _head(rows)
+    rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), chain)])
+    shown_outcome = None if shows == "nothing" else outcome
+    shown_head = _head(rows) if shows == "head" else None
+    return [shown_outcome, shown_head]
 
 
 _METHODS: Final = """
@@ -92,6 +118,8 @@ _METHODS: Final = """
 
 
 class _Plain(StateMachine):
+    """The base of the plain state machines.  With `noise` it is not deterministic: a tenth of its writes may differ."""
+
     BEHAVIOR = 0
 
     def __init__(self, noise: Random | None) -> None:
@@ -99,13 +127,19 @@ class _Plain(StateMachine):
         self._noise = noise
 
     def apply_transition(self, transition: Any) -> Any:
-        strays = self._noise is not None and self._noise.random() < 0.1
-        return _execute(self.rows, 1 if strays else self.BEHAVIOR, *transition[1:])
+        _, token, call, shows = transition
+        deviates = self._noise is not None and self._noise.random() < 0.1
+        behavior = 1 if deviates else self.BEHAVIOR
+        return _execute(self.rows, behavior, token, call, shows)
 
     def query(self, request: Any) -> Any:
         if request[0] == "history":
             return list(self.rows)
-        return _head(self.rows) if len(self.rows) >= request[1] else Wait("rows")
+        _, least_rows = request
+        return _head(self.rows) if len(self.rows) >= least_rows else Wait("rows")
+
+
+# Each of the next classes adds one optional method of `StateMachine`.  An edition inherits from some of them.
 
 
 class _Snapshots(_Plain):
@@ -139,7 +173,7 @@ class _Time(_Plain):
 
 
 _FEATURES: Final = {"digest": "_Digest", "batches": "_Batches", "time": "_Time"}
-_STEP: Final = "editions._execute(self.rows, 0, 0, 'same', 'nothing')"
+_MIGRATION_STEP: Final = "editions._execute(self.rows, 0, 0, 'same', 'nothing')"  # A second run would show as a row.
 
 
 class Editions(dict[str, Draft]):
@@ -156,9 +190,13 @@ class Editions(dict[str, Draft]):
         self, kind: Kind, features: tuple[str, ...], is_harmless: bool, run: Run, resources: ExitStack
     ) -> None:
         super().__init__({name: Draft(0 if is_harmless else number) for number, name in enumerate(EDITS)})
-        self[UPGRADE], self[FAILING_UPGRADE] = Draft(steps=(_STEP,)), Draft(steps=(_STEP,), is_failing=True)
-        self._kind, self._features, self._run, self._resources = kind, features, run, resources
-        self._classes: dict[str, Any] = {}
+        self[UPGRADE] = Draft(steps=(_MIGRATION_STEP,))
+        self[FAILING_UPGRADE] = Draft(steps=(_MIGRATION_STEP,), is_failing=True)
+        self._kind = kind
+        self._features = features
+        self._run = run
+        self._resources = resources
+        self._classes: dict[str, Any] = {}  # Of the editions that were imported.
 
     def edit(self, name: str) -> str:
         """Add an edit of an edition, and return its name."""
@@ -169,25 +207,37 @@ class Editions(dict[str, Draft]):
         return self._add(self[name].corrected(self._run.random))
 
     def _add(self, draft: Draft) -> str:
-        self[name := f"edition-{len(self):02}"] = draft
+        name = f"edition-{len(self):02}"
+        self[name] = draft
         self._run.note(name, "is", draft)
         return name
 
     def explains(self, error: BaseException) -> bool:
-        """Whether a faulty `migrate` has met a stored object after a corrected one raised the group's version."""
-        has_run = any(self[name].is_failing for name in self._classes)
-        return self._kind is Kind.KEYED and has_run and getattr(error, "kind", None) == "MigrationFailed"
+        """Return whether an error is to be expected from an edition whose `migrate` has a bug.
+
+        Keyed objects are migrated when they are loaded.  So a node with the faulty code can still meet an old object
+        after a corrected edition has raised the group's version.
+        """
+        has_faulty_code_run = any(self[name].is_failing for name in self._classes)
+        return self._kind is Kind.KEYED and has_faulty_code_run and getattr(error, "kind", None) == "MigrationFailed"
 
     def source(self, name: str) -> str:
         """Return the text of an edition.  Its last line gives each edition a fingerprint of its own."""
-        draft, kind = self[name], self._kind
-        if kind.is_class:
+        draft = self[name]
+        if self._kind.is_class:
             text = draft.source("Book", _METHODS.format(behavior=draft.behavior))
         else:
-            bases = [*map(_FEATURES.get, self._features), "_Plain" if kind is Kind.NO_SNAPSHOTS else "_Snapshots"]
-            text = f"class Book({', '.join(f'editions.{each}' for each in bases)}):\n    BEHAVIOR = {draft.behavior}\n"
-            text += "    stable_transitions = True\n" * (kind is Kind.STABLE)
+            text = self._plain_source(draft.behavior)
         return f"from {__package__} import editions\n{text}\nNAME = {name!r}\n"
+
+    def _plain_source(self, behavior: int) -> str:
+        bases = [_FEATURES[feature] for feature in self._features]
+        bases.append("_Plain" if self._kind is Kind.NO_SNAPSHOTS else "_Snapshots")
+        base_list = ", ".join(f"editions.{base}" for base in bases)
+        text = f"class Book({base_list}):\n    BEHAVIOR = {behavior}\n"
+        if self._kind is Kind.STABLE:
+            text += "    stable_transitions = True\n"
+        return text
 
     def class_of(self, name: str) -> Any:
         """Return the class of an edition, after importing it if need be."""
@@ -202,7 +252,8 @@ class Editions(dict[str, Draft]):
             path = Path(directory, f"{name}.py")
             path.write_text(source)
             spec: Any = spec_from_file_location(name, path)
-            module = sys.modules[name] = module_from_spec(spec)
+            module = module_from_spec(spec)
+            sys.modules[name] = module
             self._resources.callback(sys.modules.pop, name, None)
             spec.loader.exec_module(module)
         self._classes[edition] = sys.modules[edition].Book

@@ -1,8 +1,18 @@
-"""The faults of a deployment.  Restarts follow one another; partitions last while later faults happen."""
+"""The faults of a simulated deployment: restarts with other code, crashes, lost disks and partitions.
+
+`Faults.inject(NAME)` calls the method `_NAME` with a node.  Restarts follow one another, since each method runs the
+simulation until its nodes are started again.  A partition lasts while later faults happen.
+
+A fault does nothing if it would break an assumption of Raft or of the scenario, for example by losing a disk that a
+quorum depends on.  A violation after such a fault would be no bug.
+
+Terms: an *edition* is one version of the application's code.  A *seal* is a log entry with the checksum of the outcomes
+so far; replicas with other code compare their own outcomes with it.  A *witness* votes, but has no state machine.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -47,7 +57,8 @@ FAULTS: Final = {
     "upgrade": "a new version is rolled out, corrected or rolled back",
     "code_supplied": "an operator starts the code that a node names",
 }
-_ENDS: Final = ("stop", "kill", "power_loss")
+"""What each name in a report means."""
+_ENDS: Final = ("stop", "kill", "power_loss")  # The ways in which a process can end.
 _SKIP_ROUNDS: Final = 5  # `raftplug skip` must be repeated for a node that lacked the entry, or its record.
 
 
@@ -55,21 +66,31 @@ class Faults:
     """Injects the faults that the scenario allows."""
 
     def __init__(self, stage: Stage, hosts: list[Host], load: Load, operator: Operator) -> None:
-        self._stage, self._hosts, self._load, self._operator = stage, hosts, load, operator
-        self._choice, self._scenario = stage.random.choice, stage.setup.scenario
+        self._stage = stage
+        self._hosts = hosts
+        self._load = load
+        self._operator = operator
+        self._choice = stage.random.choice
+        self._scenario = stage.setup.scenario
         self._ends = [name for name in self._scenario.faults if name in _ENDS]
 
     def inject(self, name: str | None) -> None:
-        """Wait a while, perhaps until just after an answer, and inject this fault or any."""
-        stage, choice, answers = self._stage, self._choice, self._load.history.answers
+        """Wait a while, and inject the named fault, or a random one."""
+        stage = self._stage
+        choice = self._choice
         stage.wait(choice((0, 20, 300, 1_000)))
         if choice((False, True)):
+            # Just after an answer is the most dangerous moment: a caller knows an outcome that may be stored nowhere.
+            answers = self._load.history.answers
             wanted = len(answers) + choice((1, 3))
             self._load.burst(6)
             stage.wait(1_500, lambda: len(answers) >= wanted)
-        host = choice(choice((self._hosts, [*filter(Host.leads, self._hosts)] or self._hosts)))
-        others = [each for each in self._scenario.faults if each not in _ENDS]
-        name = name or choice(["restart"] * 7 + ["partition", "partition", "lose_replies", "transfer", *others])
+        leaders = [*filter(Host.leads, self._hosts)]
+        candidates = choice((self._hosts, leaders or self._hosts))
+        host = choice(candidates)
+        if not name:
+            special = [fault for fault in self._scenario.faults if fault not in _ENDS]
+            name = choice(["restart"] * 7 + ["partition", "partition", "lose_replies", "transfer", *special])
         getattr(self, f"_{name}")(host)
 
     def end(self, host: Host) -> None:
@@ -77,171 +98,223 @@ class Faults:
         name = self._choice(self._ends)
         if name != "stop":
             self._stage.fault(name, host.id, host.position())
-        {"stop": host.stop, "kill": host.kill, "power_loss": host.lose_power}[name]()
+        ways = {"stop": host.stop, "kill": host.kill, "power_loss": host.lose_power}
+        ways[name]()
 
     def _start(self, *hosts: Host) -> None:
-        """Start nodes after a while.  A paced deployment edits one at a time, and mixes at most two editions."""
+        """Start nodes after a while, with a random edition.
+
+        A paced deployment edits only the first of them, mixes at most two editions, and waits until they are ready.
+        """
         self._stage.wait(self._choice((0, 50, 900)))
-        running, is_paced = sorted({each.edition for each in self._hosts}), self._scenario.is_paced
-        edition = self._choice(running if is_paced and len(running) > 1 else self._stage.setup.editions)
+        is_paced = self._scenario.is_paced
+        installed = sorted({host.edition for host in self._hosts})
+        edition = self._choice(installed if is_paced and len(installed) > 1 else self._stage.setup.editions)
         for host in hosts:
-            host.start(edition if host is hosts[0] or not is_paced else None)
+            keeps_edition = is_paced and host is not hosts[0]
+            host.start(None if keeps_edition else edition)
         if "power_loss" not in self._ends:
-            self._stage.wait(1)  # A kill before the first turn leaves the record incomplete, as a power loss does.
+            # A kill before the first turn would leave the record of outcomes incomplete, as a power loss does.
+            self._stage.wait(1)
         if is_paced:
             self._operator.await_ready(*hosts)
 
-    def _others(self, host: Host, count: int) -> list[Host]:
-        return self._stage.random.sample([each for each in self._hosts if each is not host], count)
+    def _sample_others(self, host: Host, count: int) -> list[Host]:
+        return self._stage.random.sample([other for other in self._hosts if other is not host], count)
+
+    def _all_others(self, host: Host) -> list[Host]:
+        """Return all other members, in a random order."""
+        return self._sample_others(host, len(self._hosts) - 1)
 
     def _voters(self) -> list[str]:
-        return [each.id for each in self._hosts if each.id in self._stage.setup.voters]
+        """Return the ids of the voters that have not been removed."""
+        return [host.id for host in self._hosts if host.id in self._stage.setup.voters]
 
     def _restart(self, host: Host) -> None:
-        count = 0 if self._scenario.is_paced else self._choice((0, self._stage.random.randrange(len(self._hosts))))
-        hosts = [host, *self._others(host, count)]
-        for each in hosts:
-            self.end(each)
+        """End and start a node and, unless the deployment is paced, perhaps others with it."""
+        count = 0
+        if not self._scenario.is_paced:
+            count = self._choice((0, self._stage.random.randrange(len(self._hosts))))
+        hosts = [host, *self._sample_others(host, count)]
+        for member in hosts:
+            self.end(member)
         self._start(*hosts)
 
     def _blackout(self, host: Host) -> None:
+        """All nodes lose power at once."""
         self._stage.fault("blackout")
-        for each in self._hosts:
-            each.lose_power()
-        self._start(host, *self._others(host, len(self._hosts) - 1))
+        for member in self._hosts:
+            member.lose_power()
+        self._start(host, *self._all_others(host))
 
     def _outcome_write(self, host: Host) -> None:
+        """For a while a node cannot record its outcomes.  It may end during that time."""
         self._stage.fault("outcome_write", host.id)
         host.file.is_full = True
         self._load.burst(6)
         self._stage.wait(self._choice((10, 500)))
-        if restarts := self._choice((False, True, True)):
+        restarts = self._choice((False, True, True))
+        if restarts:
             self.end(host)
         host.file.is_full = False
         if restarts:
             self._start(host)
 
     def _lose_disk(self, host: Host) -> None:
+        """A voting replica is killed, and rejoins with an empty disk."""
         voters = self._voters()
-        if len(voters) > 2 and host.id in voters and not host.is_witness and all(map(self._knows_disks, self._hosts)):
-            self._stage.fault("kill", host.id, host.position())
-            host.kill()
-            # A witness never leads, so entries that only it holds would block every election.
-            if not self._stage.setup.witnesses or self._operator.serves():
-                self._stage.fault("lose_disk", host.id)
-                host.new_disk(joins=True)
-            self._start(host)
+        if len(voters) < 3 or host.id not in voters or host.is_witness or not self._all_know_disks():
+            return
+        self._stage.fault("kill", host.id, host.position())
+        host.kill()
+        # A witness never leads, so entries that only it holds would block every election.
+        if not self._stage.setup.witnesses or self._operator.serves():
+            self._stage.fault("lose_disk", host.id)
+            host.new_disk(joins=True)
+        self._start(host)
 
     def _lose_author(self, host: Host) -> None:
-        setup, others = self._stage.setup, self._others(host, len(self._hosts) - 1)
-        if (
-            len(self._voters()) < 3
-            or setup.witnesses
-            or not host.leads()
-            or not all(map(self._knows_disks, self._hosts))
-        ):
+        """The only node that has saved the old code's state loses its disk, after all have started with new code.
+
+        Only the leader stops cleanly, which saves its state.  The pieces of its snapshot are dropped, so that no other
+        member gets a copy.
+        """
+        others = self._all_others(host)
+        if len(self._voters()) < 3 or self._stage.setup.witnesses or not host.leads() or not self._all_know_disks():
             return
         self._stage.fault("lose_author", host.id)
         self._operator.serves()
-        for each in others:
-            each.kill()
+        for other in others:
+            other.kill()
         host.stop()
         edition = self._other_edition(host)
-        for each in self._hosts:
-            each.start(edition)
+        for member in self._hosts:
+            member.start(edition)
         if host.node is not None:
-            host.driver().tap(lambda send: lambda to, kind, body: None if kind == PIECE else send(to, kind, body))
+            host.driver().tap(_without_snapshot_pieces)
         self._stage.poll(5_000, self._operator.serves)
         host.kill()
         host.new_disk(joins=True)
         host.start()
 
     def _other_edition(self, host: Host) -> str:
-        running = sorted({each.edition for each in self._hosts} - {host.edition})
-        return self._choice(running or [each for each in self._stage.setup.editions if each != host.edition])
+        """Choose an edition that a node does not have; if possible, one that another member has already."""
+        installed = sorted({member.edition for member in self._hosts} - {host.edition})
+        return self._choice(installed or [edition for edition in self._stage.setup.editions if edition != host.edition])
 
     def _rollout(self, host: Host) -> None:
-        """Go on at the pace of readiness, with the leader last and just after an answer."""
+        """Give all nodes another edition: each just after an answer, once the one before is ready, the leader last."""
         edition = self._other_edition(host)
         self._stage.fault("rollout", edition)
-        for each in sorted(self._hosts, key=Host.leads):
-            if each.edition != edition:
+        for member in sorted(self._hosts, key=Host.leads):
+            if member.edition != edition:
                 self._operator.serves()
-                self.end(each)
-                each.start(edition)
-                self._operator.await_ready(each)
+                self.end(member)
+                member.start(edition)
+                self._operator.await_ready(member)
 
     def _stop_unsealed(self, host: Host) -> None:
+        """Restart all nodes while the leader's latest outcomes have no committed seal."""
         if self.stop_before_seal(host):
-            self._start(host, *self._others(host, len(self._hosts) - 1))
+            self._start(host, *self._all_others(host))
 
     def stop_before_seal(self, host: Host) -> bool:
-        """Stop all nodes if this one leads, and soon has outcomes that wait for a seal; return whether it had."""
-        stage, others = self._stage, self._others(host, len(self._hosts) - 1)
+        """Stop all nodes if this one leads, and soon has outcomes that wait for a seal.  Return whether it had."""
+        stage = self._stage
+        others = self._all_others(host)
         self._load.burst(6)
-        if not (host.leads() and stage.wait(100, lambda: host.node and host.driver().standing.has(Status.UNSEALED))):
+        if not host.leads():
+            return False
+        if not stage.wait(100, lambda: host.node and host.driver().standing.has(Status.UNSEALED)):
             return False
         stage.fault("stop_unsealed", host.id)
-        stage.network.cut_links([(host.id, each.id) for each in others], 1_000 * MS)
-        for each in (*others, host):
-            each.stop()
+        stage.network.cut_links([(host.id, other.id) for other in others], 1_000 * MS)  # The seal reaches nobody.
+        for member in (*others, host):
+            member.stop()
         return True
 
     def spare(self) -> Host | None:
-        """Return a member without which the others have a quorum, if there is one."""
+        """Choose a member without which the others have a quorum, preferably the leader; None if there is none."""
         voters = self._voters()
-        has_spare = len(voters) > 2 and not self._stage.setup.witnesses
-        spares = [each for each in self._hosts if has_spare or each.id not in voters]
+        can_spare_voter = len(voters) > 2 and not self._stage.setup.witnesses
+        spares = [host for host in self._hosts if can_spare_voter or host.id not in voters]
         return self._choice([*spares, *filter(Host.leads, spares)] or [None])
 
     def _remove(self, _: Host) -> None:
         """A member ends for good just after an answer, and the others start with another edition."""
-        if (host := self.spare()) is None or not all(map(self._knows_disks, self._hosts)):
+        host = self.spare()
+        if host is None or not self._all_know_disks():
             return
         self._operator.serves()
-        edition, others = self._other_edition(host), self._others(host, len(self._hosts) - 1)
-        for each in (host, *others):
-            self.end(each)
-        for each in others:
-            each.start(edition)
+        edition = self._other_edition(host)
+        others = self._all_others(host)
+        for member in (host, *others):
+            self.end(member)
+        for other in others:
+            other.start(edition)
         self.dismiss(host)
 
     def dismiss(self, host: Host) -> None:
-        """Remove a member that is down."""
+        """Remove a member that is down.  If the scenario lets the group stop, it may first get the code it asks for."""
         self._stage.fault("remove", host.id)
         self._hosts.remove(host)
-        if not self._stage.poll(5_000, partial(self._operator.removes, host)):
-            if self._scenario.promise is Promise.NAMES_CODE:
-                self._operator.supply_code()
-            self._operator.expect(f"the removal of {host.id}", partial(self._operator.removes, host))
+        try_to_remove = partial(self._operator.removes, host)
+        if self._stage.poll(5_000, try_to_remove):
+            return
+        if self._scenario.promise is Promise.NAMES_CODE:
+            self._operator.supply_code()
+        self._operator.expect(f"the removal of {host.id}", try_to_remove)
 
     def _stop_quorum(self, host: Host) -> None:
-        stage, operator, choice = self._stage, self._operator, self._choice
+        """Check that a quorum which has stopped cleanly can serve with other code, while the other voters are away.
+
+        That is promised only if the quorum runs one edition and is connected when it stops.  The members that stay
+        away may end in any way.
+        """
         if self._scenario.promise is not Promise.HEALS:
             return
+        stage = self._stage
+        operator = self._operator
         stage.fault("stop_quorum")
-        was_quiet, stage.quiet = stage.quiet, True
+        was_quiet = stage.quiet
+        stage.quiet = True
         stage.network.cut_until.clear()
         operator.roll_out(host.edition)
-        edition, voters = self._other_edition(host), [each for each in self._hosts if each.id in stage.setup.voters]
+
+        edition = self._other_edition(host)
+        voters = [member for member in self._hosts if member.id in stage.setup.voters]
         away = stage.random.sample(voters, (len(voters) - 1) // 2)
-        ends = {each: choice(("stop", "kill", "lose_power")) if each in away else "stop" for each in self._hosts}
+        ends = dict.fromkeys(self._hosts, "stop")  # For each node, the name of the method of `Host` that ends it.
+        for member in self._hosts:
+            if member in away:
+                ends[member] = self._choice(("stop", "kill", "lose_power"))
         self._load.is_on = True
         if stage.setup.witnesses:  # A witness never leads, so the replica that stays must have all entries.
-            getattr(away[0], ends.pop(away[0]))()
+            first = away[0]
+            getattr(first, ends.pop(first))()
             operator.expect("a write with a member away", operator.serves)
-        steps = [self._ending(each, how, choice((0, 0, 4, 20, 100, 300))) for each, how in ends.items()]
-        while steps := [each for each in steps if next(each, False)]:
-            self._load.burst(choice((0, 0, 1)))
-            stage.wait(5)
-        for each in self._hosts:
-            if each not in away:
-                each.start(edition)
+        self._end_concurrently(ends)
+
+        for member in self._hosts:
+            if member not in away:
+                member.start(edition)
         operator.expect("a write by a quorum that has stopped cleanly", operator.serves)
         stage.quiet = was_quiet
         self._start(*away)
 
-    def _ending(self, host: Host, how: str, pauses: int) -> Iterator[bool]:
+    def _end_concurrently(self, ends: dict[Host, str]) -> None:
+        """End nodes under load, each after a random pause, so that their clean stops overlap."""
+        pauses = (0, 0, 4, 20, 100, 300)
+        endings = [self._steps_to_end(host, how, self._choice(pauses)) for host, how in ends.items()]
+        while True:
+            endings = [steps for steps in endings if next(steps, False)]
+            if not endings:
+                return
+            self._load.burst(self._choice((0, 0, 1)))
+            self._stage.wait(5)
+
+    def _steps_to_end(self, host: Host, how: str, pauses: int) -> Iterator[bool]:
+        """End a node after `pauses` idle steps.  Yield True after each step, until it has ended."""
         yield from [True] * pauses
         if how == "stop":
             yield from (True for _ in host.stopping())
@@ -249,37 +322,55 @@ class Faults:
             getattr(host, how)()
 
     def _mid_patch(self, host: Host) -> None:
-        def copies() -> list[tuple[Host, Any]]:
-            installers = ((each, each.driver().installer) for each in self._hosts if each.node)
-            found = ((each, installer.coming or installer.loading) for each, installer in installers)
-            return [(each, install.copied_from) for each, install in found if install and install.is_patch]
-
+        """End a replica that is copying a patch (the rows in which it differs), or the source of that patch."""
         self._load.burst(12)
-        if self._stage.wait(2_000, copies):
-            copier, donor = self._choice(copies())
-            host = self._choice([copier, *(each for each in self._hosts if each.id == donor)])
+        if self._stage.wait(2_000, self._patch_transfers):
+            receiver, source_id = self._choice(self._patch_transfers())
+            host = self._choice([receiver, *(member for member in self._hosts if member.id == source_id)])
             self._stage.fault("mid_patch", host.id)
             self._stage.wait(self._choice((0, 0, 3, 30, 100)))
             self.end(host)
             self._start(host)
         self._operator.compare()
 
+    def _patch_transfers(self) -> list[tuple[Host, Any]]:
+        """Return each node that is receiving or loading a patch, with the id of its source."""
+        transfers = []
+        for host in self._hosts:
+            if host.node:
+                installer = host.driver().installer
+                install = installer.coming or installer.loading
+                if install and install.is_patch:
+                    transfers.append((host, install.copied_from))
+        return transfers
+
+    def _all_know_disks(self) -> bool:
+        """Return whether all nodes know each voter by its present disk: only then does Raft survive the loss of one."""
+        return all(map(self._knows_disks, self._hosts))
+
     def _knows_disks(self, host: Host) -> bool:
-        """Whether a node knows every voter by its present disk: only then does Raft survive the loss of one."""
         if host.node is None or host.driver().applied < host.driver().raft.configuration_index:
             return False
         members = host.driver().raft.configuration
-        return not members.outgoing and all(
-            each.id in members.voters and members.directory_ids.get(each.id) == each.directory_id
-            for each in self._hosts
-            if each.id in self._stage.setup.voters
+        if members.outgoing:  # A change of members is under way.
+            return False
+        voters = [member for member in self._hosts if member.id in self._stage.setup.voters]
+        return all(
+            voter.id in members.voters and members.directory_ids.get(voter.id) == voter.directory_id for voter in voters
         )
 
     def _skip(self, host: Host) -> None:
-        """Propose poison; then stop the replicas, mark it and start them, while one fails at it or waits for marks."""
-        stage, operator = self._stage, self._operator
-        may_stop = self._scenario.promise is not Promise.HEALS and len({each.edition for each in self._hosts}) > 1
-        if may_stop or not all(map(operator.is_ready, self._hosts)) or not host.leads():
+        """Propose an entry at which every replica fails, and get past it as the manual says.
+
+        The operator stops the replicas, marks the entry as skipped on each, and starts them.  That is repeated while
+        any of them still fails at the entry, or waits for the others' marks.
+        """
+        stage = self._stage
+        operator = self._operator
+        has_mixed_code = len({member.edition for member in self._hosts}) > 1
+        if has_mixed_code and self._scenario.promise is not Promise.HEALS:
+            return  # The restarts could stop the group for lack of code.
+        if not all(map(operator.is_ready, self._hosts)) or not host.leads():
             return
         stage.fault("skip", host.id)
         stage.wait(TIMEOUT_MS, self._load.write(host, POISON).done)
@@ -287,32 +378,47 @@ class Faults:
             operator.expect("a stop at the entry, or progress", lambda: self._is_past_poison() or self._is_poisoned())
             if not self._is_poisoned():
                 return
-            for each in operator.replicas:
-                each.stop()
-                each.mark_poison()
-            for each in operator.replicas:
-                each.start()
+            for replica in operator.replicas:
+                replica.stop()
+                replica.mark_poison()
+            for replica in operator.replicas:
+                replica.start()
         raise operator.stalled("the entry to be skipped")
 
     def _is_past_poison(self) -> bool:
         return self._operator.serves() and all(map(self._operator.is_ready, self._hosts))
 
     def _is_poisoned(self) -> bool:
-        return any(POISON in each.failure or "entry_held" in each.problems() for each in self._hosts)
+        return any(POISON in host.failure or "entry_held" in host.problems() for host in self._hosts)
 
     def _partition(self, host: Host) -> None:
-        few = [each.id for each in (host, *self._others(host, self._choice((0, len(self._hosts) // 5))))]
-        links = [(each.id, id) for each in self._hosts if each.id not in few for id in few]
+        """Cut a node, and in a large group perhaps a second one, off from the others, in both directions."""
+        companions = self._sample_others(host, self._choice((0, len(self._hosts) // 5)))
+        minority = [member.id for member in (host, *companions)]
+        inward = [(member.id, id) for member in self._hosts if member.id not in minority for id in minority]
+        outward = [(target, source) for source, target in inward]
         time_ms = self._choice((300, 1_000, 2_500))
-        self._stage.fault("partition", *few, time_ms)
-        self._stage.network.cut_links(links + [(target, source) for source, target in links], time_ms * MS)
+        self._stage.fault("partition", *minority, time_ms)
+        self._stage.network.cut_links(inward + outward, time_ms * MS)
 
     def _lose_replies(self, host: Host) -> None:
+        """A client receives nothing for a while, so it repeats writes that were executed already."""
         client = self._choice(self._load.clients)
         self._stage.fault("lose_replies", client.id)
-        self._stage.network.cut_links([(each.id, client.id) for each in self._hosts], 1_500 * MS)
+        self._stage.network.cut_links([(member.id, client.id) for member in self._hosts], 1_500 * MS)
 
     def _transfer(self, host: Host) -> None:
-        for each in filter(Host.leads, self._hosts):
-            self._stage.fault("transfer", each.id)
-            each.transfer()
+        """The leader hands over to another node."""
+        for leader in filter(Host.leads, self._hosts):
+            self._stage.fault("transfer", leader.id)
+            leader.transfer()
+
+
+def _without_snapshot_pieces(send: Callable[..., Any]) -> Callable[..., None]:
+    """Wrap a driver's function for sending, so that it drops the pieces of snapshots."""
+
+    def send_unless_piece(to: Any, kind: int, body: Any) -> None:
+        if kind != PIECE:
+            send(to, kind, body)
+
+    return send_unless_piece

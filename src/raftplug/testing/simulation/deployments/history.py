@@ -1,4 +1,10 @@
-"""The safety check: every answer lies on one history, in the order of real time."""
+"""The safety check of a deployment: every answer that a caller got lies on one history, in the order of real time.
+
+The state machine under test makes that easy to check.  Each write has a unique *token*, and appends a row with the
+token, its outcome, and a hash over all rows so far (the *chain*).  The *head* is the number of rows and the last hash.
+So an answer that shows a head identifies the entire history before it, and a read of all rows can be compared with
+every earlier answer.
+"""
 
 from __future__ import annotations
 
@@ -30,38 +36,57 @@ class Answer(NamedTuple):
 
 
 class History:
-    """All answers of a run.  `count` is the most rows that one has shown."""
+    """Collects the answers of a run, and raises a Violation for one that is contradicted.
+
+    Attributes:
+        answers: in the order in which they were given.
+        count: the most rows that any of them has shown.
+    """
 
     def __init__(self, run: Run) -> None:
         self.answers: list[Answer] = []
         self.count = 0
         self._run = run
-        self._heads: dict[int, Answer] = {}
+        self._heads: dict[int, Answer] = {}  # By number of rows, the first answer that showed it.
 
     def add(self, answer: Answer) -> None:
-        """Remember an answer, and compare it with an earlier one of the same position."""
+        """Record an answer.  If an earlier one showed as many rows, both must show the same chain."""
         self.answers.append(answer)
-        if answer.head is not None:
-            self.count = max(self.count, answer.head[0])
-            first = self._heads.setdefault(answer.head[0], answer)
-            if first.head != answer.head:
-                self._run.raise_soon(Violation(f"contradicted: '{first.text}' by '{answer.text}'"))
+        if answer.head is None:
+            return
+        row_count, _ = answer.head
+        self.count = max(self.count, row_count)
+        first = self._heads.setdefault(row_count, answer)
+        if first.head != answer.head:
+            self._run.raise_soon(Violation(f"contradicted: '{first.text}' by '{answer.text}'"))
 
     def check(self, who: str, rows: Rows, after: int) -> None:
-        """Check the result of a linearizable read of all rows against the `after` answers that preceded it."""
-        places = {row[0]: place for place, row in enumerate(rows, 1)}
+        """Check the rows that a linearizable read at `who` returned against the `after` answers that preceded it."""
+        places = {token: place for place, (token, _, _) in enumerate(rows, 1)}
         if len(places) != len(rows):
             raise Violation(f"exactly once: {who} has executed a call twice")
-        chains, reached = [0, *(row[2] for row in rows)], [0]
+        reached = [0]  # Item n: the furthest row that the first n answers have shown.
         for answer in self.answers[:after]:
             place = answer.head[0] if answer.head else places.get(answer.token, 0)
-            if (
-                (answer.token is not None and (answer.token in places) == answer.is_refused)
-                or (answer.head is not None and chains[place : place + 1] != answer.head[1:])
-                or (answer.outcome is not None and rows[place - 1][1] != str(answer.outcome))
-            ):
+            if _is_contradicted(answer, rows, place, is_executed=answer.token in places):
                 found = f"row {place}: {rows[place - 1]}" if 0 < place <= len(rows) else "no such row"
                 raise Violation(f"contradicted: '{answer.text}' by {who}, which has {found}")
-            if not answer.is_refused and place < reached[answer.after] + (answer.token is not None):
-                raise Violation(f"linearizability: '{answer.text}' began after row {reached[answer.after]} was known")
+            # A read must see all rows that were known when it began, and a write must come after them.
+            known = reached[answer.after]
+            earliest = known if answer.token is None else known + 1
+            if not answer.is_refused and place < earliest:
+                raise Violation(f"linearizability: '{answer.text}' began after row {known} was known")
             reached.append(max(reached[-1], place))
+
+
+def _is_contradicted(answer: Answer, rows: Rows, place: int, *, is_executed: bool) -> bool:
+    """Return whether the rows disagree with an answer that belongs to the row `place`, counted from 1."""
+    is_write = answer.token is not None
+    if is_write and is_executed == answer.is_refused:
+        return True  # An acknowledged write is lost, or a refused one has taken effect.
+    if place > len(rows):
+        return True
+    outcome, chain = rows[place - 1][1:] if place else (None, 0)
+    if answer.head is not None and answer.head != [place, chain]:
+        return True
+    return answer.outcome is not None and outcome != str(answer.outcome)

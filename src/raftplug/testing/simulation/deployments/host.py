@@ -1,4 +1,12 @@
-"""A node with its disk and its installed edition, under a supervisor that restarts it after a failure."""
+"""One machine of a simulated deployment: a node's process, its disk, and the installed *edition* of the application.
+
+The node is raftplug's real loop, on a simulated disk and network.  The host plays the operating system: it runs the
+node's turns and background jobs as events, can kill it or cut its power, and restarts it after a failure, as a
+supervisor would.
+
+It also checks two things all the time.  A node may end by itself only to refuse its code, or at a *poisonous* entry
+(one that makes every replica fail).  And it may not report a difference of code where there is none.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +45,13 @@ from raftplug.testing.simulation.report import Violation
 TIMEOUT_MS: Final = 3_000
 
 
-class _File(OutcomeFile):
-    """An outcome file whose writes can fail, and which knows its synced part."""
+class _FaultyOutcomeFile(OutcomeFile):
+    """The file in which a node records the outcomes that it has shown, with simulated faults.
+
+    Attributes:
+        is_full: whether the disk is full, so that a replacement fails and an append is cut short.
+        synced: how many of its bytes survive a power loss for certain.
+    """
 
     is_full = False
     synced = 0
@@ -54,9 +67,10 @@ class _File(OutcomeFile):
 
 
 class Host(SimulatedHost):
-    """One member, by default of the stage's group.
+    """One member of a group.  Without `setup` and `network`, that is the stage's group.
 
     Attributes:
+        edition: the name of the installed code.
         failure: why its process last ended by itself, until `start`, or until it answers a read again.
         must_keep_running: whether its process has accepted its code, so that it may not end by itself any more.
     """
@@ -64,14 +78,16 @@ class Host(SimulatedHost):
     def __init__(self, stage: Stage, id: str, setup: Setup | None = None, network: Network | None = None) -> None:
         super().__init__(network or stage.network, id)
         self._setup = setup or stage.setup
-        self.edition, self.failure = EDITS[0], ""
+        self.edition = EDITS[0]
+        self.failure = ""
         self.must_keep_running = False
         self.is_witness = id in stage.setup.witnesses
-        self._stage, self._turns = stage, Turns(stage, self._turn)
-        self._jobs: list[Callable[[], None]] = []
+        self._stage = stage
+        self._turns = Turns(stage, self._turn)
+        self._jobs: list[Callable[[], None]] = []  # Background jobs under way.  Calling one finishes it.
         self._restart_at = NEVER
-        self._noted: dict[str, object] = {"leads": False, "problems": []}
-        self._process = stage.resources.enter_context(ExitStack())
+        self._noted: dict[str, object] = {"leads": False, "problems": []}  # What the trace has last said.
+        self._process = stage.resources.enter_context(ExitStack())  # What is closed when the process ends.
         self.new_disk(joins=False)
         self._monitor()
 
@@ -82,15 +98,17 @@ class Host(SimulatedHost):
     def problems(self) -> dict[str, str]:
         """Return the texts of its problems, by code."""
         found: dict[str, str] = {}
-        for each in self.status().get("problem_details", ()):
-            found[each["code"]] = found.get(each["code"], "") + each["text"]
+        for problem in self.status().get("problem_details", ()):
+            code = problem["code"]
+            found[code] = found.get(code, "") + problem["text"]
         return found
 
     def needs(self) -> list[str]:
         """Return the editions that it asks for.  A text that names several does not ask for the running one."""
         text = self.problems().get("code_needed", self.failure)
-        named = [each for each in self._stage.editions if each in text]
-        return [each for each in named if each != self.edition] or named
+        named = [edition for edition in self._stage.editions if edition in text]
+        others = [edition for edition in named if edition != self.edition]
+        return others or named
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function in the next turn, if the node is up."""
@@ -99,8 +117,14 @@ class Host(SimulatedHost):
             self.wake()
 
     def ask(self, how: str, request: Any) -> Future:
-        """In the running node: "write", "wait", or read with a consistency, by a query or a function of the machine."""
-        future, deadline = Future(), self._stage.now + TIMEOUT_MS * MS
+        """Make a call from within the running node.
+
+        Args:
+            how: "write", "wait", or the consistency of a read.
+            request: the transition or query.  For a read, it may also be a function that gets the state machine.
+        """
+        future = Future()
+        deadline = self._stage.now + TIMEOUT_MS * MS
         if self.node is None:
             raise Violation(f"liveness: {self.id} is down: {self.failure}")
         if how == "write":
@@ -117,10 +141,13 @@ class Host(SimulatedHost):
         self._turns.wake()
 
     def new_disk(self, joins: bool) -> None:
-        """Install an empty disk, with which the node founds the group or joins it automatically."""
-        stage, setup = self._stage, self._setup
-        self.rows, self._joins = SimulatedRows(self.id), joins
-        self.rows.outcome_file = self.file = _File()
+        """Install an empty disk.  The node then bootstraps the group or, with `joins`, joins the running one."""
+        stage = self._stage
+        setup = self._setup
+        self._joins = joins
+        self.rows = SimulatedRows(self.id)
+        self.file = _FaultyOutcomeFile()
+        self.rows.outcome_file = self.file
         if setup.kind is Kind.KEYED:
             self._directory = stage.resources.enter_context(TemporaryDirectory(prefix="raftplug-"))
         members = stage.core.Configuration(setup.voters, learners=setup.learners, witnesses=setup.witnesses)
@@ -138,7 +165,8 @@ class Host(SimulatedHost):
         stored = storage.load(GROUP, repair=True)
         assert stored is not None
         indexes = [index for index, _, _, payload in entries_in(stored) if POISON.encode() in payload]
-        log, outcomes = stored.log(self._stage.core), storage.outcomes()
+        log = stored.log(self._stage.core)
+        outcomes = storage.outcomes()
         tie_to_log(outcomes.of(GROUP), log, stored.repair.bound if stored.repair else 0)
         for index in indexes:
             try:
@@ -152,15 +180,18 @@ class Host(SimulatedHost):
         """Start the stopped node, by default with the edition that it had."""
         if edition not in (None, self.edition):
             self._stage.fault("edit", self.id)
-        self.edition, self.failure = edition or self.edition, ""
+        self.edition = edition or self.edition
+        self.failure = ""
         self.must_keep_running = False
         self._boot()
 
     def _boot(self) -> None:
-        stage, setup = self._stage, self._setup
+        """Start a process with the installed edition."""
+        stage = self._stage
+        setup = self._setup
         stage.note(self.id, "starts", self.edition)
         self._restart_at = NEVER
-        make = stage.editions.class_of(self.edition)
+        machine_class = stage.editions.class_of(self.edition)
         noise = Random(stage.random.random()) if setup.scenario.code is Code.RANDOM else None
         executors = Executors(
             commit=partial(self._submit, setup.disk_us),
@@ -171,7 +202,9 @@ class Host(SimulatedHost):
             self._start_node(
                 self._joins,
                 storage=self._open(self.rows),
-                machines={GROUP: self._of_class(make) if setup.kind.is_class else make(noise)},
+                machines={
+                    GROUP: self._machine_of_class(machine_class) if setup.kind.is_class else machine_class(noise)
+                },
                 settings=stage.plan.settings,
                 executors=executors,
                 clock=lambda: stage.now,
@@ -185,11 +218,13 @@ class Host(SimulatedHost):
             stage.note(self.id, "has a checkpoint at", self.driver().applied)
         self.wake()
 
-    def _of_class(self, kind: Any) -> Any:
+    def _machine_of_class(self, replicated_class: Any) -> Any:
+        """Return a single instance of a `Replicated` class, or a machine of keyed objects with a tiny cache."""
         if self._setup.kind is Kind.REPLICATED:
-            return kind()
+            return replicated_class()
         options = {"cache_objects": self._stage.random.choice((1, 10))}
-        return self._process.enter_context(closing(keyed(kind)(self._directory, options)))
+        machine = keyed(replicated_class)(self._directory, options)
+        return self._process.enter_context(closing(machine))
 
     def transfer(self) -> None:
         """Hand over leadership, if that is possible."""
@@ -206,21 +241,27 @@ class Host(SimulatedHost):
             self._stage.wait(5)
 
     def stopping(self) -> Iterator[None]:
-        """The steps of `stop`.  Let a few milliseconds pass after each."""
-        stage, loop = self._stage, self.node
+        """Stop cleanly in steps: hand over leadership, then save the state.
+
+        The caller lets a few milliseconds pass after each step, and can so interleave the stops of several nodes.
+        """
+        stage = self._stage
+        loop = self.node  # If `self.node` changes, this process has ended meanwhile.
         stage.fault("stop", self.id)
         if self.leads() and len(self._setup.voters) > 1:
             self.transfer()
             end = stage.now + stage.plan.settings.election_timeout_ms * MS
             while stage.now < end and self.node is loop and self.driver().leader in (None, self.id):
                 yield
-        shutdown, is_saved = None, False
+        shutdown = None
+        is_saved = False
 
         def step(loop: NodeLoop) -> None:
             nonlocal shutdown, is_saved
             if not loop.calls.closed:
                 shutdown = shutdown or Shutdown(loop)
-                if is_saved := shutdown.step():
+                is_saved = shutdown.step()
+                if is_saved:
                     stage.note(self.id, "stops at", self.driver().applied, *shutdown.unsaved.values())
 
         end = stage.now + LIMIT_US - 1_000 * MS  # A stop that reaches the limit leaves no snapshot.
@@ -233,6 +274,7 @@ class Host(SimulatedHost):
         self._close()
 
     def _close(self) -> None:
+        """End the process in order: finish its background jobs, and close the node."""
         for finish in list(self._jobs):
             finish()
         if self.node is not None:
@@ -242,19 +284,22 @@ class Host(SimulatedHost):
 
     def kill(self) -> None:
         """End the process at once."""
-        self.node, self._jobs, self._restart_at = None, [], NEVER
+        self.node = None
+        self._jobs = []
+        self._restart_at = NEVER
         self._process.close()
         self._network.links.pop(self.id, None)
         self._noted["leads"] = False
 
     def lose_power(self) -> None:
-        """End the process, and lose any end of what it wrote without a sync."""
+        """End the process, and lose a random part of what it has written without a sync."""
         self.kill()
         synced = self.file.data[: self.file.synced]
         self.rows.lose_power(self._stage.random)
         self.file.data[: len(synced)] = synced
 
     def _fail(self, error: Exception) -> None:
+        """Handle an error that ends the process: schedule a restart if it is allowed, or raise a Violation."""
         self.failure = f"{type(error).__name__}: {error}"
         self._stage.note(self.id, "fails:", self.failure)
         is_refusal = isinstance(error, MachineFailed) and self._may_need_code() and not self.must_keep_running
@@ -266,9 +311,11 @@ class Host(SimulatedHost):
         self._restart_at = self._stage.now + 1_000 * MS
 
     def _may_need_code(self) -> bool:
+        """Return whether nodes may have a reason to ask for other code in this run."""
         return self._setup.kind is not Kind.STABLE and self._setup.scenario.code is not Code.UNEDITED
 
     def _turn(self) -> int:
+        """Run one turn of the node's loop, and return when the next one is due."""
         if self.node is None:
             return NEVER
         try:
@@ -280,9 +327,17 @@ class Host(SimulatedHost):
         return self._due(self.node)
 
     def _apply_slowly(self, job: Job, done: Done) -> None:
-        self._submit(self._setup.apply_us, job, lambda error: self.node.call(None, done, error) if self.node else None)
+        """Run a job of the state machine later, as its own thread would, and report the end to the node's loop."""
+
+        def report(error: BaseException | None) -> None:
+            if self.node:
+                self.node.call(None, done, error)
+
+        self._submit(self._setup.apply_us, job, report)
 
     def _submit(self, longest_us: int, job: Job, done: Done) -> None:
+        """Run a background job after a random delay, unless the process is killed before."""
+
         def finish() -> None:
             if finish in self._jobs:
                 self._jobs.remove(finish)
@@ -293,27 +348,37 @@ class Host(SimulatedHost):
         self._stage.after(self._stage.random.randint(0, longest_us), finish)
 
     def _monitor(self) -> None:
+        """Five times a second: restart a failed process when that is due, and check the node's problems."""
         self._stage.after(200 * MS, self._monitor)
         if self._stage.now >= self._restart_at:
             self._boot()
-        if self.node is not None:
-            problems = self.problems()
-            self._note_change("problems", sorted(problems))
-            is_alarmed = problems.keys() & {"code_needed", "code_differs", "diverged"} and not self._may_need_code()
-            if is_alarmed or ("diverged" in problems and self._setup.scenario.code.is_generated):
-                raise Violation(f"false alarm: {self.id} reports {problems}")
+        if self.node is None:
+            return
+        problems = self.problems()
+        self._note_change("problems", sorted(problems))
+        if not self._may_need_code():
+            false_alarms = {"code_needed", "code_differs", "diverged"}
+        elif self._setup.scenario.code.is_generated:
+            false_alarms = {"diverged"}  # Generated code is deterministic.
+        else:
+            false_alarms = set()
+        if problems.keys() & false_alarms:
+            raise Violation(f"false alarm: {self.id} reports {problems}")
 
     def _on_event(self, name: str, **arguments: Any) -> None:
         if name == "raftplug_snapshot":
             self._stage.note(self.id, "snapshot", arguments["kind"], arguments["index"])
 
     def _note_change(self, name: str, value: object) -> None:
+        """Trace a value if it differs from the one that was traced last."""
         if self._noted[name] != value:
             self._noted[name] = value
             self._stage.note(self.id, name, value, self.position())
 
     def position(self) -> str:
-        """Describe the node's progress."""
+        """Describe the node's edition and progress, for the trace."""
         row = self.status()
-        fields = [f"{name}={row[name]}" for name in ("role", "term", "last", "commit", "applied") if row]
-        return " ".join([self.edition, *(fields or ["down"])])
+        if not row:
+            return f"{self.edition} down"
+        fields = [f"{name}={row[name]}" for name in ("role", "term", "last", "commit", "applied")]
+        return " ".join([self.edition, *fields])

@@ -1,4 +1,11 @@
-"""The callers, in the nodes' processes and in clients.  Each answer goes to the history."""
+"""The callers of a simulated deployment: they write and read at random, from clients and from within the nodes.
+
+Each answer goes to `History`, which checks that none is ever contradicted.  Calls whose outcome is unknown, such as
+those that time out, are only counted: they may or may not have taken effect.
+
+The checked state is that of the single instance, or of the keyed object "book".  A write has a unique *token*, and
+appends a row to it.  A read returns its *head*: the number of rows, and a hash of them.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +29,7 @@ from raftplug.testing.simulation.report import Violation
 
 
 class Client:
-    """A client with a session."""
+    """A client outside the nodes, with a session, on the simulated network."""
 
     def __init__(self, stage: Stage, id: str) -> None:
         self.id = id
@@ -37,38 +44,56 @@ class Load:
         self.history = History(stage)
         self.clients = [Client(stage, f"~c{number}") for number in (1, 2)]
         self.is_on = True
-        self._stage, self._hosts, self._tokens = stage, hosts, count(1)
-        stage.after(0, self._next)
+        self._stage = stage
+        self._hosts = hosts
+        self._tokens = count(1)
+        stage.after(0, self._call_now_and_then)
 
-    def _next(self) -> None:
-        chance, is_bursty = self._stage.random, self._stage.setup.is_bursty
-        self._stage.after(chance.randint(1, 1_200 if is_bursty else 80) * MS, self._next)
-        self.burst(chance.randint(1, 20) if is_bursty else 1)
+    def _call_now_and_then(self) -> None:
+        chance = self._stage.random
+        if self._stage.setup.is_bursty:
+            self._stage.after(chance.randint(1, 1_200) * MS, self._call_now_and_then)
+            self.burst(chance.randint(1, 20))
+        else:
+            self._stage.after(chance.randint(1, 80) * MS, self._call_now_and_then)
+            self.burst(1)
 
     def burst(self, calls: int) -> None:
-        """Make random calls within a few milliseconds."""
-        for _ in range(calls if self.is_on else 0):
-            self._stage.after(self._stage.random.randint(0, 3) * MS, self._call)
+        """Make random calls within a few milliseconds, unless the load is off."""
+        if not self.is_on:
+            return
+        for _ in range(calls):
+            self._stage.after(self._stage.random.randint(0, 3) * MS, self._make_random_call)
 
-    def _call(self) -> None:
+    def _make_random_call(self) -> None:
         choice = self._stage.random.choice
-        up = [each for each in self._hosts if each.node and not each.is_witness]
-        callers: list[Host | Client] = [*self.clients, *up, *filter(Host.leads, up)]
+        setup = self._stage.setup
+        running = [host for host in self._hosts if host.node and not host.is_witness]
+        callers: list[Host | Client] = [*self.clients, *running, *filter(Host.leads, running)]  # Leaders count twice.
         lease = LEASE if self._stage.plan.settings.lease_ms else LINEARIZABLE
-        caller, how = choice(callers), choice(("write", "write", "write", "write", "wait", LINEARIZABLE, lease))
-        if how == "write" and self._stage.setup.kind is Kind.KEYED and choice((True, False, False)):
-            # Other objects displace the checked one from the cache.  Only the seals compare their outcomes.
-            token, call = choice([*enumerate(self._stage.setup.calls)])
-            self.send(caller, how, {ONCE: [str(token), 2, ["write", token, call, "head"]]}, choice("az"))
-        elif how == "write" and "use" in self._stage.setup.calls and choice((True, False, False)):
-            self._change_others(caller)
-        elif how == "write":
-            self.write(caller, choice(self._stage.setup.calls))
-        else:
+        caller = choice(callers)
+        how = choice(("write", "write", "write", "write", "wait", LINEARIZABLE, lease))
+        if how != "write":
             self.read(caller, how)
+        elif setup.kind is Kind.KEYED and choice((True, False, False)):
+            self._write_other_object(caller)
+        elif "use" in setup.calls and choice((True, False, False)):
+            self._call_generated_method(caller)
+        else:
+            self.write(caller, choice(setup.calls))
 
-    def _change_others(self, caller: Host | Client) -> None:
-        """Call a method that the edition may lack, or several of which the last may fail."""
+    def _write_other_object(self, caller: Host | Client) -> None:
+        """Write to another keyed object, with an idempotency key that recurs.
+
+        That displaces the checked object from the cache.  `History` does not see these answers: only raftplug's own
+        checksums compare their outcomes.
+        """
+        choice = self._stage.random.choice
+        token, call = choice([*enumerate(self._stage.setup.calls)])
+        self.send(caller, "write", {ONCE: [str(token), 2, ["write", token, call, "head"]]}, choice("az"))
+
+    def _call_generated_method(self, caller: Host | Client) -> None:
+        """Call a method that the running code may lack, or make a transaction whose last call may fail."""
         choice = self._stage.random.choice
         if self._stage.setup.kind is Kind.KEYED and choice((False, True)):
             calls = [{"key": choice("ayz"), "call": [name, choice(range(3))]} for name in ("use", "use", "check")]
@@ -77,25 +102,26 @@ class Load:
             self.send(caller, "write", [choice(("method_1", "method_2"))], choice("az"))
 
     def create_objects(self) -> None:
-        """Change the object "cold", which no later call changes if it is keyed."""
+        """Create the keyed object "cold", which then stays unwritten through all edits; or use the single instance."""
         self.send(self.clients[0], "write", ["use", 1], "cold")
 
     def write(self, caller: Host | Client, call: str) -> Future:
-        """Propose a write."""
+        """Propose a write of the kind `call`, and record its answer when it comes."""
         token = next(self._tokens)
-        future = self.send(caller, "write", ["write", token, call, self._stage.random.choice(self._stage.setup.shows)])
-        future.add_done_callback(
-            partial(self._end, f"{caller.id} write {token} {call}", len(self.history.answers), token)
-        )
+        shows = self._stage.random.choice(self._stage.setup.shows)
+        future = self.send(caller, "write", ["write", token, call, shows])
+        description = f"{caller.id} write {token} {call}"
+        future.add_done_callback(partial(self._record_answer, description, len(self.history.answers), token))
         return future
 
     def read(self, caller: Host | Client, how: str = LINEARIZABLE) -> Future:
-        """Read the head of the chain with a consistency, or "wait" for a later one."""
-        query: Any = ["head", self.history.count + 2 if how == "wait" else 0]
+        """Read the head with the consistency `how`, or "wait" for two more rows.  Record the answer when it comes."""
+        least_rows = self.history.count + 2 if how == "wait" else 0
+        query: Any = ["head", least_rows]
         if how == "wait" and self._stage.setup.kind.is_class:
             query = {WAIT: [query, None]}
         future = self.send(caller, how, query)
-        future.add_done_callback(partial(self._end, f"{caller.id} {how}", len(self.history.answers), None))
+        future.add_done_callback(partial(self._record_answer, f"{caller.id} {how}", len(self.history.answers), None))
         return future
 
     def send(self, caller: Host | Client, how: str, request: Any, key: str | None = "book") -> Future:
@@ -104,27 +130,42 @@ class Load:
             request = {"key": key, "call": request}
         if isinstance(caller, Host):
             return caller.ask(how, request)
-        future, encoded, deadline = Future(), codec.encode(request), self._stage.now + TIMEOUT_MS * MS
+        future = Future()
+        deadline = self._stage.now + TIMEOUT_MS * MS
         methods: dict[str, Any] = {"write": caller.loop.propose, "wait": caller.loop.wait}
-        caller.loop.call(methods.get(how, partial(caller.loop.read, consistency=how)), encoded, future, deadline)
+        method = methods.get(how, partial(caller.loop.read, consistency=how))
+        caller.loop.call(method, codec.encode(request), future, deadline)
         caller.wake()
         return future
 
-    def _end(self, call: str, after: int, token: int | None, future: Future) -> None:
-        stage, error = self._stage, future.exception(0)
+    def _record_answer(self, call: str, after: int, token: int | None, future: Future) -> None:
+        """Trace the end of a call, and add to the history whatever it proves.
+
+        Args:
+            call: its description.
+            after: the number of answers that were given before it began.
+            token: of a write; None for a read.
+            future: its result or error.
+        """
+        stage = self._stage
+        error = future.exception(0)
         told: Any = future.result(0) if error is None else getattr(error, "kind", type(error).__name__)
         stage.note(call, "->", told)
         text = f"{stage.now} {call} -> {told}"
-        is_refusal = token is not None and told in ("ValueError", "EntrySkipped")
-        if isinstance(error, OutcomeUnknown | SessionExpired):
-            stage.report.unknown += 1
-        elif error is None:
+        is_write = token is not None
+        if error is None:
             stage.report.acknowledged += 1
             if told is not None:
-                outcome, head = (None, told) if token is None else told
+                outcome, head = told if is_write else (None, told)
                 self.history.add(Answer(text, after, token, outcome=outcome, head=head))
-        elif not (isinstance(error, ClusterError) or is_refusal or stage.editions.explains(error)):
+            return
+        if isinstance(error, OutcomeUnknown | SessionExpired):
+            stage.report.unknown += 1
+            return
+        is_refusal = is_write and told in ("ValueError", "EntrySkipped")
+        if not (isinstance(error, ClusterError) or is_refusal or stage.editions.explains(error)):
             stage.raise_soon(Violation(f"unexpected error: {text}: {error}"))
-        elif token is not None:
-            stage.report.acknowledged += isinstance(error, TransitionFailed)
+        elif is_write:  # The error promises that the write has had no effect.
+            if isinstance(error, TransitionFailed):
+                stage.report.acknowledged += 1
             self.history.add(Answer(text, after, token, is_refused=True))

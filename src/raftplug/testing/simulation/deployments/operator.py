@@ -1,4 +1,9 @@
-"""The liveness checks: an operator who waits for the group, rolls out code, and starts the code that a node names."""
+"""The liveness checks of a deployment, in the form of a simulated operator.
+
+The operator waits for the group to serve, rolls out *editions* (versions of the application's code), and starts the
+edition that a stopped group asks for.  A wait that runs out raises `Stalled`.  Along the way, `audit` and `compare`
+read the replicas' states for the safety checks in history.py and states.py.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 
 PATIENCE_MS: Final = 20_000
-_INTERVENTIONS: Final = 30
+_INTERVENTIONS: Final = 30  # The most restarts with requested code before the group counts as stalled.
 
 
 class Stalled(Violation):
@@ -27,19 +32,31 @@ class Stalled(Violation):
 
 
 class Operator:
-    """Sees only answers, status rows and the errors of processes."""
+    """Drives the group, and checks that it makes progress.
+
+    It chooses its actions from what a person could see: answers, status rows and the errors of processes.  So a run
+    also shows that raftplug's messages suffice to repair a group.
+    """
 
     def __init__(self, stage: Stage, hosts: list[Host], load: Load) -> None:
-        self._stage, self._hosts, self._load = stage, hosts, load
+        self._stage = stage
+        self._hosts = hosts
+        self._load = load
         self._states = States()
 
     @property
     def replicas(self) -> list[Host]:
-        return [each for each in self._hosts if not each.is_witness]
+        """The members that have a state machine: all but the witnesses."""
+        return [host for host in self._hosts if not host.is_witness]
 
     def expect(self, what: str, attempt: Callable[[], object]) -> None:
-        """Wait until `attempt` succeeds, or raise Stalled.  The time limit counts only while frames have no faults."""
-        stage, was_quiet = self._stage, self._stage.quiet
+        """Repeat `attempt` until it succeeds, or raise Stalled.
+
+        No progress is promised while the network loses frames.  So after a short try, its faults are switched off
+        (`quiet`), and only then does the time limit count.
+        """
+        stage = self._stage
+        was_quiet = stage.quiet
         stage.note("expects", what)
         if not was_quiet and stage.poll(2_000, attempt):
             return
@@ -51,21 +68,21 @@ class Operator:
 
     def stalled(self, what: str) -> Stalled:
         """Trace the state of each node, and return the error for an expectation that was not met."""
-        for each in self._hosts:
-            self._stage.note(each.id, each.position(), each.problems(), each.failure)
+        for host in self._hosts:
+            self._stage.note(host.id, host.position(), host.problems(), host.failure)
         return Stalled(f"liveness: expected {what}")
 
     def _succeeds(self, future: Future) -> bool:
         return self._stage.wait(TIMEOUT_MS, future.done) and future.exception(0) is None
 
     def serves(self) -> bool:
-        """Try a client's write whose outcome depends on the edition."""
+        """Make a client's write whose outcome depends on the edition, and return whether it succeeds."""
         return self._succeeds(self._load.write(self._load.clients[0], "amount"))
 
     def is_ready(self, host: Host) -> bool:
-        """Try a linearizable read, and ask the node whether a rollout may go on."""
+        """Return whether a node answers a linearizable read, and reports that a rollout may go on."""
         answers = host.node is not None and (host.is_witness or self._succeeds(self._load.read(host)))
-        if not answers or host.node is None:
+        if not answers or host.node is None:  # The node may have ended during the read.
             return False
         host.failure = ""
         return bool(host.status()["ready"])
@@ -76,34 +93,41 @@ class Operator:
             self.expect(f"{host.id} to be ready", partial(self.is_ready, host))
 
     def supply_code(self) -> None:
-        """Restart nodes cleanly with the code that is named, until the group serves."""
+        """Restart nodes cleanly with the editions that they ask for, until the group serves."""
         choice = self._stage.random.choice
         for _ in range(_INTERVENTIONS):
             self.expect("a write or a request for code", lambda: self.serves() or any(map(Host.needs, self._hosts)))
             if self.serves():
                 return
-            if asked := [(host, edition) for host in self._hosts for edition in host.needs()]:
-                host, edition = choice(asked)
-                if host.edition == edition or host.is_witness:
-                    host = choice(self.replicas)
-                self._stage.fault("code_supplied", host.id, edition)
-                host.stop()
-                host.start(edition)
+            requests = [(host, edition) for host in self._hosts for edition in host.needs()]
+            if not requests:
+                continue
+            host, edition = choice(requests)
+            if host.edition == edition or host.is_witness:  # Then the code is needed on another node.
+                host = choice(self.replicas)
+            self._stage.fault("code_supplied", host.id, edition)
+            host.stop()
+            host.start(edition)
         raise self.stalled("a write after the named code was started")
 
     def removes(self, host: Host) -> bool:
-        """Try to remove a member."""
+        """Try to remove a member from the group, and return whether that succeeds."""
         leader = next(filter(Host.leads, self._hosts), None)
         if leader is None:
             return False
-        client, future, index = self._load.clients[0], Future(), leader.driver().raft.configuration_index
+        client = self._load.clients[0]
+        future = Future()
+        index = leader.driver().raft.configuration_index
         request = operation_of("members", ["remove", [host.id], index])
         client.loop.call(client.loop.ask, request, future, self._stage.now + TIMEOUT_MS * MS)
         client.wake()
         return self._succeeds(future)
 
     def roll_out(self, edition: str, stop: Callable[[Host], None] = Host.stop) -> None:
-        """Install an edition by paced restarts; writes must succeed after each, and the replicas converge at last."""
+        """Install an edition on one node after another.
+
+        A write must succeed after each restart, and in the end the replicas must converge.
+        """
         self._stage.note("rolls out", edition)
         self._load.is_on = True
         for host in self._stage.random.sample(self._hosts, len(self._hosts)):
@@ -113,51 +137,67 @@ class Operator:
                 self.await_ready(host)
                 self.expect("a write during the rollout", self.serves)
         if self._stage.editions[edition].is_failing:
-            self.expect("migration_failed", lambda: any("migration_failed" in each.problems() for each in self._hosts))
+            self.expect("migration_failed", lambda: any("migration_failed" in host.problems() for host in self._hosts))
         self.expect("a write after the rollout", self.serves)
         self._load.is_on = False
         self.expect(f"the replicas to converge on {edition}", partial(self._has_converged, edition))
 
     def _has_converged(self, edition: str) -> bool:
-        states, draft = self.audit(), self._stage.editions[edition]
-        version = draft.version - draft.is_failing
-        forbidden = {"diverged", "code_differs", "code_needed", *["migration_failed"] * (not draft.is_failing)}
+        """Return whether all replicas have the same rows, index and version, and no node reports a difference."""
+        states = self.audit()
+        draft = self._stage.editions[edition]
+        version = draft.version
+        forbidden = {"diverged", "code_differs", "code_needed"}
+        if draft.is_failing:
+            version -= 1  # Its migration fails, so the group stays at the version before.
+        else:
+            forbidden.add("migration_failed")
         return (
-            all(each is not None and each == states[0] for each in states)
-            and all(each.node and forbidden.isdisjoint(each.problems()) for each in self._hosts)
-            and all(each.status()["machine_version"] == version for each in self.replicas)
-            and len({each.driver().applied for each in self.replicas}) == 1
+            all(rows is not None and rows == states[0] for rows in states)
+            and all(host.node and forbidden.isdisjoint(host.problems()) for host in self._hosts)
+            and all(replica.status()["machine_version"] == version for replica in self.replicas)
+            and len({replica.driver().applied for replica in self.replicas}) == 1
         )
 
     def audit(self) -> list[Rows | None]:
-        """Read the rows of each running replica and check all earlier answers; None stands for a failed read."""
-        history, after = self._load.history, len(self._load.history.answers)
-        reads = {each.id: self._load.send(each, LINEARIZABLE, ["history"]) for each in self.replicas if each.node}
-        states = {id: future.result(0) for id, future in reads.items() if self._succeeds(future)}
-        for id, rows in states.items():
-            history.check(id, rows, after)
+        """Check all answers so far against each running replica.  Return each one's rows, or None if the read fails."""
+        history = self._load.history
+        answered = len(history.answers)
+        reads = {host.id: self._load.send(host, LINEARIZABLE, ["history"]) for host in self.replicas if host.node}
+        rows_by_id = {id: future.result(0) for id, future in reads.items() if self._succeeds(future)}
+        for id, rows in rows_by_id.items():
+            history.check(id, rows, answered)
         self.compare()
-        return [states.get(each.id) for each in self.replicas]
+        return [rows_by_id.get(host.id) for host in self.replicas]
 
     def compare_refusals(self) -> None:
-        """Compare the replicas after calls that change nothing, and that only some editions refuse."""
+        """Compare the replicas after calls that change nothing, and that only some editions refuse.
+
+        Such a difference shows in no object, but only in the results that are kept for retries.
+        """
         self.compare()
         futures = [self._load.send(self._load.clients[1], "write", ["check", number]) for number in range(3)]
-        self._stage.wait(TIMEOUT_MS, lambda: all(each.done() for each in futures))
+        self._stage.wait(TIMEOUT_MS, lambda: all(future.done() for future in futures))
         self.compare()
 
     def compare(self) -> None:
-        """Read the whole state of each running replica of a class, and compare those at equal indexes."""
+        """Read the whole state of each running replica, and compare those at equal indexes.
+
+        A plain state machine has only its rows, which `audit` checks.
+        """
+        kind = self._stage.setup.kind
+        if not kind.is_class:
+            return
 
         def read(host: Host, machine: Any) -> tuple[Any, ...]:
             applier = host.driver().applier
             return host.id, host.edition, applier.applied, states_of(machine, kind is Kind.KEYED, applier.sessions)
 
-        kind, explains = self._stage.setup.kind, self._stage.editions.explains
-        for future in [
-            each.ask(LINEARIZABLE, partial(read, each)) for each in self.replicas if each.node and kind.is_class
-        ]:
+        futures = [host.ask(LINEARIZABLE, partial(read, host)) for host in self.replicas if host.node]
+        for future in futures:
             if self._succeeds(future):
                 self._states.add(*future.result(0))
-            elif future.done() and isinstance(error := future.exception(0), QueryFailed) and not explains(error):
-                raise Violation(f"unexpected error: a read of the whole state: {error}")
+            elif future.done():
+                error = future.exception(0)
+                if isinstance(error, QueryFailed) and not self._stage.editions.explains(error):
+                    raise Violation(f"unexpected error: a read of the whole state: {error}")

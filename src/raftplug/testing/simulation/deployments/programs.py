@@ -184,8 +184,10 @@ class _Writer:
 
     def _storage(self, declaration: Declaration) -> str:
         """Return the fields of a record, or the `__init__` of a `Replicated` class."""
-        values = [*declaration.values.values()]
-        values = [value.former or value for value in values] + [value for value in values if value.former]
+        # A value that is being renamed keeps its old name in the old position, and gets the new one at the end.
+        in_place = [value.former or value for value in declaration.values.values()]
+        appended = [value for value in declaration.values.values() if value.former]
+        values = in_place + appended
         if declaration.form is Form.REPLICATED:
             pocket = self._program.classes["Pocket"].name
             assignments = [f"    self.{value.name} = {value.initial.format(Pocket=pocket)}\n" for value in values]
@@ -195,6 +197,7 @@ class _Writer:
         return "".join(required + optional)
 
     def _accessors(self, declaration: Declaration) -> list[str]:
+        """Return the properties and methods through which the program reads values of a class."""
         accessors = []
         for role, value in declaration.values.items():
             if value.access is not Access.DIRECT:
@@ -203,6 +206,7 @@ class _Writer:
         return accessors
 
     def _settings(self) -> str:
+        """Return the class attributes of the `Book`: its version, and the stored names of renamed classes."""
         classes = self._program.classes.items()
         aliases = [f"{title}={declaration.name}" for title, declaration in classes if declaration.is_aliased]
         types = f"types = Types({', '.join(aliases)})\n" if aliases else ""
@@ -254,6 +258,7 @@ def statement({self._signature("statement", "heading")}):
 """
 
     def _migrate(self) -> str:
+        """Return the method `migrate`, or "" if this release needs none."""
         if (role := self._program.migrating_role()) is not None:
             body = _Writer(self._program, is_migration=True)._move(role)
         elif self._program.deleted is not None:
@@ -289,6 +294,7 @@ def moved(price):
         return ", ".join(["self", first, *(f"{name}=0" for name in self._program.parameters[method])])
 
     def _discounts(self, method: str) -> str:
+        """Return the terms that subtract a method's inserted parameters, so that a misplaced argument shows."""
         return "".join(f" - {name}" for name in self._program.parameters[method] if name.startswith(INSERTED))
 
     def _read(self, holder: str, role: str) -> str:
@@ -301,6 +307,7 @@ def moved(price):
         return self._stored(holder, role)
 
     def _stored(self, holder: str, role: str) -> str:
+        """Return an expression for a value of the object `holder`, by the name under which it is stored now."""
         value = self._values[role]
         if value.former is None:
             return f"{holder}.{value.name}"
@@ -319,7 +326,8 @@ def moved(price):
     def _new(self, title: str, /, **expressions: str) -> str:
         """Return an expression that makes a record from an expression for each role."""
         name = self._program.classes[title].name
-        early, late = [], []
+        early = []  # The arguments until the version is in effect.
+        late = []  # The arguments from then on.
         for role, expression in expressions.items():
             value = self._values[role]
             early.append(f"{(value.former or value).name}={expression}")

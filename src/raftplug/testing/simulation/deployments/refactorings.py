@@ -1,4 +1,11 @@
-"""The edits of a `Program` that keep its meaning.  Each changes a copy in place, and returns its `Terms`."""
+"""The edits of a `Program` that keep its meaning: renames, moves, and changes of parameters or of a record's kind.
+
+Such an edit is harmless in plain Python, but the stored objects and logged calls still have the old names and order.
+raftplug must either carry them over or refuse the code; it must never lose a value.
+
+Each edit changes a copy of the program in place, and returns its `Terms`: what the manual promises for it.  The
+*recipe* is the manual's way to rename a stored value, in two versions: `_begin_recipe` and `_end_recipe`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +45,10 @@ def refactor(program: Program, chance: Random) -> tuple[Program, Terms]:
 
 
 def _another_name(program: Program, role: str, chance: Random) -> str:
-    """There are few names, so that a value sometimes returns to one under which an outdated copy may be stored."""
+    """Choose a new name for a value.
+
+    There are few names, so that a value sometimes returns to one under which an outdated copy may still be stored.
+    """
     value = program.values()[role]
     names = [role, f"{role}_a", f"{role}_b"]
     if program.owner(role).form is Form.REPLICATED:  # No field of a named tuple may begin with an underscore.
@@ -51,6 +61,7 @@ def _choose_value(program: Program, chance: Random) -> tuple[str, Value]:
 
 
 def _rename(program: Program, chance: Random) -> Terms:
+    """Rename a stored value without a migration."""
     role, value = _choose_value(program, chance)
     old_name = value.name
     value.name = _another_name(program, role, chance)
@@ -89,7 +100,8 @@ def _end_recipe(program: Program, chance: Random) -> Terms:
     value.former = None
     program.version += 1
     text = f"drop {owner.name}.{old_name}"
-    is_tuple = owner.form is Form.NAMED_TUPLE  # The earlier code could not load a shorter one, so none is stored yet.
+    # The earlier code could not load a named tuple that lacks a field, so calls wait until the version is in effect.
+    is_tuple = owner.form is Form.NAMED_TUPLE
     access = chance.choice(list(Access))
     if access is Access.DIRECT:
         return Terms(text, must_be_accepted=True, pauses_calls=is_tuple)
@@ -123,7 +135,10 @@ def _reorder_values(program: Program, chance: Random) -> Terms:
 
 
 def _change_form(program: Program, chance: Random) -> Terms:
-    """A frozen record must stay frozen, also in a rollback, and a mutable one cannot become a named tuple."""
+    """Turn a record into another kind of class.
+
+    A frozen record must stay frozen, also in a rollback, and a mutable one cannot become a named tuple.
+    """
     record = program.classes[chance.choice(_RECORDS)]
     old_form = record.form
     record.form = chance.choice([form for form in RECORD_FORMS if form is not old_form])

@@ -1,6 +1,7 @@
-"""Deploys refactorings of a program one after another, as the manual says, while callers of all releases run.
+"""The scenario "refactorings": deploys refactorings of a program one after another, while callers of all releases run.
 
-Nodes may refuse a refactoring, unless the manual allows it.  Then it is rolled back.  Either way the group keeps
+Each round edits the program without changing its meaning, and rolls the new *release* out node by node, as the manual
+says.  Nodes may refuse a refactoring, unless the manual allows it.  Then it is rolled back.  Either way the group keeps
 serving, no node ends once it has started, and `Callers` compares every answer with a model in plain Python.
 """
 
@@ -45,7 +46,7 @@ class Releases:
         """Play all rounds.  A violation names the refactorings that led to it."""
         history: list[str] = []
         try:
-            self._found_group()
+            self._bootstrap_group()
             for _ in range(_ROUNDS):
                 program, terms = refactor(self._program, self._author)
                 history.append(terms.text)
@@ -54,6 +55,7 @@ class Releases:
             raise Violation(f"{violation}; after: {'; '.join(history)}") from violation.__cause__
 
     def _install(self, program: Program) -> str:
+        """Import the source of a program as a new release, and return the release's name."""
         release = f"release_{next(self._numbers)}"
         modules = modules_of(program, release)
         self._stage.editions.install(release, modules)
@@ -61,7 +63,7 @@ class Releases:
             self._stage.note(f"module {name}:\n{source}")
         return release
 
-    def _found_group(self) -> None:
+    def _bootstrap_group(self) -> None:
         for host in self._hosts:
             host.edition = self._release
             host.start()
@@ -90,7 +92,8 @@ class Releases:
         raises_version = program.version > self._program.version
         for host in chance.sample(self._hosts, len(self._hosts)):
             self._restart(host, release, expects_writes=not terms.pauses_calls)
-            if refusal := self._await_verdict(host):
+            refusal = self._await_verdict(host)
+            if refusal:
                 if terms.must_be_accepted:
                     raise Violation(f"refused: {host.id} does not take an edit that the manual allows: {refusal}")
                 self._stage.fault("refusal", host.id)
@@ -99,6 +102,7 @@ class Releases:
             if not terms.pauses_calls:
                 self._expect_write()
             self._disturb(release, terms)
+            # Once all replicas have a higher version, it takes effect, and the earlier code cannot return.
             is_final = raises_version and all(replica.edition == release for replica in self._operator.replicas)
             if terms.can_be_withdrawn and not is_final and chance.random() < 0.2 / len(self._hosts):
                 return False
@@ -113,6 +117,7 @@ class Releases:
             self._require_start(host)
 
     def _restart(self, host: Host, release: str, *, expects_writes: bool) -> None:
+        """Restart a node cleanly with a release, while a write is under way."""
         self._callers.write()
         self._stage.wait(self._stage.random.choice((0, 2, 20)))
         host.stop()
@@ -161,6 +166,7 @@ class Releases:
         return refusal
 
     def _require_start(self, host: Host) -> None:
+        """Wait until a node is ready.  It must accept its code, since it has run that before."""
         if refusal := self._await_verdict(host):
             raise Violation(f"refused: {host.id} does not take {host.edition}, which it has run before: {refusal}")
 

@@ -1,4 +1,9 @@
-"""Deploys generated edits in the ways that the manual allows.  The group must serve without an operator."""
+"""The scenario "edits": deploys generated edits of a class in each way that the manual allows.
+
+An *edition* is one version of the class's source.  Each round edits the present edition, and begins to deploy it: on
+one node (a *canary*), on all at once, or while a member is away or removed.  Then it completes the rollout, corrects
+the edit, or takes it back.  All of that is allowed, so the group must keep serving without an operator's help.
+"""
 
 from __future__ import annotations
 
@@ -15,34 +20,62 @@ _ROUNDS: Final = 3
 
 
 class Rollouts:
-    """Each round begins and ends with one edition on all nodes."""
+    """Plays the rounds.  Each begins and ends with one edition on all nodes."""
 
     def __init__(self, stage: Stage, hosts: list[Host], load: Load, operator: Operator, faults: Faults) -> None:
-        self._stage, self._hosts, self._load, self._operator, self._faults = stage, hosts, load, operator, faults
-        self._editions, self._choice = stage.editions, stage.random.choice
+        self._stage = stage
+        self._hosts = hosts
+        self._load = load
+        self._operator = operator
+        self._faults = faults
+        self._editions = stage.editions
+        self._choice = stage.random.choice
 
     def play(self) -> None:
         """Play all rounds."""
-        ways: list[Callable[[str], None]] = [self._canary, self._canary, self._canary, self._at_once, self._away]
-        ways += [self._unsealed, self._removing]
+        beginnings: list[Callable[[str], None]] = [
+            *[self._canary] * 3,
+            self._at_once,
+            self._away,
+            self._stop_unsealed,
+            self._remove_member,
+        ]
         self._load.create_objects()
         for _ in range(_ROUNDS):
             before = self._hosts[0].edition
-            edition = self._editions.edit(before)
-            self._choice(ways)(edition)
-            draft = self._editions[edition]
-            is_everywhere = all(each.edition == edition for each in self._operator.replicas)
-            is_final = is_everywhere and draft.version > self._editions[before].version and not draft.is_failing
-            end = self._choice(["correction", *["rollback"] * (not is_final), *["rollout"] * (not draft.is_failing)])
-            if end != "rollout":
-                edition = before if end == "rollback" else self._editions.correct(edition)
-            self._stage.fault(end, edition)
-            for host in self._hosts:
-                if host.edition not in (before, edition):  # First the canaries, so that at most two editions run.
-                    self._restart(host, edition)
-            self._operator.roll_out(edition, self._stop)
+            edited = self._editions.edit(before)
+            begin = self._choice(beginnings)
+            begin(edited)
+            self._finish(before, edited)
+
+    def _finish(self, before: str, edited: str) -> None:
+        """Bring all nodes to one edition: the edited one, a correction of it, or the one before."""
+        ending = self._choice(self._allowed_endings(before, edited))
+        if ending == "rollout":
+            edition = edited
+        elif ending == "rollback":
+            edition = before
+        else:
+            edition = self._editions.correct(edited)
+        self._stage.fault(ending, edition)
+        for host in self._hosts:
+            if host.edition not in (before, edition):  # First the canaries, so that at most two editions run.
+                self._restart(host, edition)
+        self._operator.roll_out(edition, self._stop)
+
+    def _allowed_endings(self, before: str, edited: str) -> list[str]:
+        draft = self._editions[edited]
+        is_everywhere = all(replica.edition == edited for replica in self._operator.replicas)
+        raises_version = draft.version > self._editions[before].version and not draft.is_failing
+        endings = ["correction"]
+        if not (is_everywhere and raises_version):  # Once a new version has taken effect, the old code cannot return.
+            endings.append("rollback")
+        if not draft.is_failing:
+            endings.append("rollout")
+        return endings
 
     def _stop(self, host: Host) -> None:
+        """Compare the replicas, and stop a node cleanly, perhaps while calls are under way."""
         self._operator.compare()
         self._load.burst(self._choice((0, 4)))
         self._stage.wait(self._choice((0, 2, 20)))
@@ -70,7 +103,8 @@ class Rollouts:
             self._operator.await_ready(host)
 
     def _at_once(self, edition: str, away: Host | None = None) -> None:
-        hosts = [each for each in self._stage.random.sample(self._hosts, len(self._hosts)) if each is not away]
+        """All nodes, except one that is `away`, stop cleanly under load, and then start with the edition."""
+        hosts = [host for host in self._stage.random.sample(self._hosts, len(self._hosts)) if host is not away]
         for host in hosts:
             self._load.burst(4)
             self._stage.wait(self._choice((0, 2, 20)))
@@ -85,21 +119,27 @@ class Rollouts:
 
     def _away(self, edition: str) -> None:
         """A member stops cleanly, and returns only after the others serve with the edition."""
-        if (host := self._faults.spare()) is None:
-            return self._at_once(edition)
+        host = self._faults.spare()
+        if host is None:
+            self._at_once(edition)
+            return
         self._stage.fault("away", host.id)
         self._stop(host)
         self._operator.expect("a write without a member", self._operator.serves)
-        self._at_once(edition, host)
-        return self._start([host], edition)
+        self._at_once(edition, away=host)
+        self._start([host], edition)
 
-    def _unsealed(self, edition: str) -> None:
+    def _stop_unsealed(self, edition: str) -> None:
+        """After a canary, all nodes stop while the leader has outcomes whose checksum (seal) is not committed."""
         self._canary(edition)
-        if self._faults.stop_before_seal(next(filter(Host.leads, self._hosts), self._hosts[0])):
+        leader = next(filter(Host.leads, self._hosts), self._hosts[0])
+        if self._faults.stop_before_seal(leader):
             self._start(self._hosts, edition)
 
-    def _removing(self, edition: str) -> None:
+    def _remove_member(self, edition: str) -> None:
+        """After a canary, a member stops and is removed from the group."""
         self._canary(edition)
-        if (host := self._faults.spare()) is not None:
+        host = self._faults.spare()
+        if host is not None:
             self._stop(host)
             self._faults.dismiss(host)

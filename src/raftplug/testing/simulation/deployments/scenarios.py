@@ -1,4 +1,11 @@
-"""The parameters of a deployment, which its seed chooses, and the liveness that is promised for them."""
+"""The scenarios of the simulated deployments, and the parameters that a seed draws for one.
+
+Safety is checked in every scenario: no answer may be contradicted.  Liveness cannot always hold.  If the only node
+whose code can reproduce an answer is gone, the group must stop rather than contradict it.  So each scenario combines a
+kind of edit with the faults that it allows, and says what raftplug promises for that combination.
+
+An *edition* is one version of the application's code.  The order of the draws is part of each seed's meaning.
+"""
 
 from __future__ import annotations
 
@@ -11,20 +18,20 @@ from raftplug.testing.simulation.deployments.editions import EDITS, FAILING_UPGR
 
 
 class Promise(Enum):
-    """What holds beside safety."""
+    """The liveness that a scenario must show.  Safety holds in all of them."""
 
-    HEALS = auto()  # Without an operator.
+    HEALS = auto()  # The group serves again without an operator.
     NAMES_CODE = auto()  # The group may stop, but names the code that makes it serve again.
-    NOTHING = auto()
+    NOTHING = auto()  # The group may stop for good.
 
 
 class Code(Enum):
     """How the code of two processes differs."""
 
-    UNEDITED = auto()
-    HARMLESS = auto()
-    EDITED = auto()
-    RANDOM = auto()
+    UNEDITED = auto()  # All run the same code.
+    HARMLESS = auto()  # The source differs, but gives the same results.
+    EDITED = auto()  # Some calls have other results.
+    RANDOM = auto()  # The code is the same, but not deterministic.
     GENERATED = auto()  # Edits of attributes, fields, timers and methods.
     REFACTORED = auto()  # Generated edits that keep the meaning of the program.
 
@@ -34,14 +41,24 @@ class Code(Enum):
 
 
 class Scenario(NamedTuple):
-    """A way to deploy.  With fewer than `replicas` voting replicas, one restart can remove the last copy of a code."""
+    """A way to deploy.
+
+    Attributes:
+        code: how the editions differ.
+        faults: the names of those that may happen; see `faults.FAULTS`.
+        promise: the liveness that is checked.
+        is_paced: whether one node is edited at a time, and the next one waits until it is ready.
+        replicas: the promise needs so many voting replicas.  With fewer, one restart can remove the last copy of an
+            edition.
+        script: the faults in their order; None lets the seed choose one.
+    """
 
     code: Code
     faults: tuple[str, ...]
     promise: Promise
     is_paced: bool = False
     replicas: int = 1
-    script: tuple[str | None, ...] = (None,) * 12  # Its faults in order; None lets the seed choose.
+    script: tuple[str | None, ...] = (None,) * 12
 
 
 _KEEPING_DISKS: Final = ("stop", "kill", "power_loss", "blackout", "outcome_write", "skip")
@@ -70,10 +87,14 @@ class Setup:
 
     Attributes:
         name: of the scenario.
+        kind: of the state machine.
         features: the optional methods of a plain state machine.
         editions: those that a fault may start.
         upgrades: the editions that are rolled out at the end, in order.
-        calls, shows: the choices for a write and for its result.
+        voters: the ids of the voting members, including the witnesses, which have no state machine.
+        calls: the kinds of writes to choose from.
+        shows: how much of its effect a write's result may reveal.
+        is_bursty: whether calls come in bursts, with long pauses between them.
         disk_us, apply_us: the longest commit and the longest job of a machine; with 0 they end within the turn.
     """
 
@@ -96,15 +117,76 @@ class Setup:
 
 def draw(seed: int, name: str | None) -> Setup:
     """Choose the parameters.  Naming the scenario that the seed would choose gives the same ones."""
-    name = name or max(SCENARIOS, key=lambda each: Random(f"{seed} {each}").random())
-    scenario, choice = SCENARIOS[name], Random(f"{seed} deployment").choice
+    if not name:
+        # Each scenario draws its own lot, so that adding one changes only the seeds that it wins.
+        name = max(SCENARIOS, key=lambda candidate: Random(f"{seed} {candidate}").random())
+    scenario = SCENARIOS[name]
+    random = Random(f"{seed} deployment")
+    choice = random.choice
+
     kind = choice((*Kind, Kind.REPLICATED, Kind.PLAIN, Kind.PLAIN))
     replicas = choice((1, 2, 3, 3, 3, 5))
-    if name == "patches":
-        kind, replicas = Kind.KEYED, max(2, replicas)
+    if name == "patches":  # Only keyed objects are copied as patches, and that takes a second replica.
+        kind = Kind.KEYED
+        replicas = max(2, replicas)
     witnesses = ["w1"] if replicas == 2 else []
-    editions = EDITS[: choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1]
-    settings = {
+    edition_count = choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1
+    settings = _draw_settings(random)
+    if scenario.code is Code.RANDOM:
+        kind = Kind.PLAIN
+        settings["strict_outcomes"] = 1  # Without it, code that is not deterministic may contradict an answer.
+    elif scenario.code.is_generated:
+        kind = choice((Kind.REPLICATED, Kind.KEYED))
+    else:
+        scenario = _adapted(scenario, kind, replicas)
+
+    features: tuple[str, ...] = ()
+    if not kind.is_class:
+        features = choice(((), ("digest",))) + choice(((), ("batches",), ("time",)))
+    upgrades = choice(((), (UPGRADE,), (FAILING_UPGRADE, UPGRADE), (FAILING_UPGRADE, EDITS[0])))
+    differing_calls = choice((("amount",), ("refusal",), ("order",), ("amount", "refusal", "order")))
+    learners = choice(([], [], [], ["l1"]))
+    calls: tuple[str, ...] = differing_calls
+    if kind.is_class:
+        calls += ("timer",)
+    if kind is Kind.KEYED:
+        calls += ("message",)
+    calls += ("same",) * choice((1, 4, 20))
+    # A result may hide its outcome only if raftplug checksums the state.  Otherwise nothing could reveal a difference.
+    has_checked_effects = kind.is_class or "digest" in features
+    shows = choice((("head",), ("outcome",), ("outcome", "nothing" if has_checked_effects else "head")))
+    setup = Setup(
+        name=name,
+        scenario=scenario,
+        kind=kind,
+        features=features,
+        editions=EDITS[:edition_count],
+        upgrades=upgrades if kind.is_class and scenario.code is Code.EDITED else (),
+        voters=[f"n{number + 1}" for number in range(replicas)] + witnesses,
+        witnesses=witnesses,
+        learners=learners,
+        settings=settings,
+        calls=calls,
+        shows=shows,
+        is_bursty=choice((False, True)),
+        disk_us=choice((0, 0, 1_000, 30_000)),
+        apply_us=choice((0, 0, 2_000, 40_000)),
+    )
+    if name == "twins":
+        return replace(setup, kind=Kind.KEYED, voters=["n1"], witnesses=[], learners=[], disk_us=0, apply_us=0)
+    if name == "edits":
+        return replace(_shortened(setup), calls=(*differing_calls, "timer", "use", "use"))
+    if name == "refactorings":
+        setup = replace(_shortened(setup), learners=[])
+        if choice((False, False, True)):  # One node is enough to lose a value, and costs a third.
+            return replace(setup, voters=["n1"], witnesses=[])
+    return setup
+
+
+def _draw_settings(random: Random) -> dict[str, int]:
+    """Choose nodes' settings.  Tiny values make snapshots, truncation and flow control happen within a short run."""
+    choice = random.choice
+    return {
         "snapshot_entries": choice((10, 40, 10_000)),
         "keep_entries": choice((0, 5, 1_000)),
         "max_append_bytes": choice((200, 65_536)),
@@ -114,46 +196,19 @@ def draw(seed: int, name: str | None) -> Setup:
         "lease_ms": choice((0, 450)),
         "quiesce_after_ms": choice((0, 200)),
     }
-    if scenario.code is Code.RANDOM:
-        kind, settings["strict_outcomes"] = Kind.PLAIN, 1
-    elif scenario.code.is_generated:
-        kind = choice((Kind.REPLICATED, Kind.KEYED))
-    elif kind is Kind.STABLE:
-        scenario = scenario._replace(code=Code.HARMLESS, promise=Promise.HEALS)
-    elif kind is Kind.NO_SNAPSHOTS and scenario.code is Code.EDITED:
-        scenario = scenario._replace(promise=Promise.NOTHING)
-    elif replicas < scenario.replicas:
-        scenario = scenario._replace(promise=Promise.NAMES_CODE)
-    is_class = kind.is_class
-    features = () if is_class else choice(((), ("digest",))) + choice(((), ("batches",), ("time",)))
-    upgrades = choice(((), (UPGRADE,), (FAILING_UPGRADE, UPGRADE), (FAILING_UPGRADE, EDITS[0])))
-    differing = choice((("amount",), ("refusal",), ("order",), ("amount", "refusal", "order")))
-    has_checked_effects = is_class or "digest" in features  # Otherwise only a result can reveal a difference.
-    setup = Setup(
-        name=name,
-        scenario=scenario,
-        kind=kind,
-        features=features,
-        editions=editions,
-        upgrades=upgrades if is_class and scenario.code is Code.EDITED else (),
-        voters=[f"n{number + 1}" for number in range(replicas)] + witnesses,
-        witnesses=witnesses,
-        learners=choice(([], [], [], ["l1"])),
-        settings=settings,
-        calls=differing + ("timer",) * is_class + ("message",) * (kind is Kind.KEYED) + ("same",) * choice((1, 4, 20)),
-        shows=choice((("head",), ("outcome",), ("outcome", "nothing" if has_checked_effects else "head"))),
-        is_bursty=choice((False, True)),
-        disk_us=choice((0, 0, 1_000, 30_000)),
-        apply_us=choice((0, 0, 2_000, 40_000)),
-    )
-    if name == "twins":
-        return replace(setup, kind=Kind.KEYED, voters=["n1"], witnesses=[], learners=[], disk_us=0, apply_us=0)
-    if name == "edits":  # Slow disks and five voters would only make its runs long.
-        calls, disk_us, apply_us = (*differing, "timer", "use", "use"), setup.disk_us // 10, setup.apply_us // 10
-        return replace(setup, voters=setup.voters[:3], calls=calls, disk_us=disk_us, apply_us=apply_us)
-    if name == "refactorings":  # Its runs are kept short in the same way, and have no learner.
-        short = replace(setup, voters=setup.voters[:3], learners=[])
-        if choice((False, False, True)):  # One node is enough to lose a value, and costs a third.
-            short = replace(short, voters=["n1"], witnesses=[])
-        return replace(short, disk_us=setup.disk_us // 10, apply_us=setup.apply_us // 10)
-    return setup
+
+
+def _adapted(scenario: Scenario, kind: Kind, replicas: int) -> Scenario:
+    """Return the scenario with the edits and the promise that apply to this state machine and size of group."""
+    if kind is Kind.STABLE:  # Such a machine declares that no edit changes a result.
+        return scenario._replace(code=Code.HARMLESS, promise=Promise.HEALS)
+    if kind is Kind.NO_SNAPSHOTS and scenario.code is Code.EDITED:  # A replica that differs cannot copy a state.
+        return scenario._replace(promise=Promise.NOTHING)
+    if replicas < scenario.replicas:
+        return scenario._replace(promise=Promise.NAMES_CODE)
+    return scenario
+
+
+def _shortened(setup: Setup) -> Setup:
+    """Return a setup without slow disks and five voters, which would only make runs with generated edits long."""
+    return replace(setup, voters=setup.voters[:3], disk_us=setup.disk_us // 10, apply_us=setup.apply_us // 10)

@@ -1,4 +1,8 @@
-"""The time and the network of a deployment.  Its script runs outside the events, so it can wait for them."""
+"""What all parts of a simulated deployment share: virtual time, the network, the parameters and the code under test.
+
+Nodes and callers act in events, which run in the order of their virtual times.  The scenario's script is no event:
+it calls `wait`, which runs events until a condition holds.  So a script reads as plain sequential code.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +20,27 @@ from raftplug.testing.simulation.run import Run
 
 
 class Stage(Run):
-    """A run with the parameters of a deployment; see `Deployment` for the arguments."""
+    """A simulation run with the parameters of a deployment.  `Deployment` describes the arguments.
+
+    Attributes:
+        setup: the parameters that the seed has chosen.
+        editions: the versions of the application's code.
+        resources: removes temporary directories and imported modules at the end of the run.
+    """
 
     def __init__(self, seed: int, core: Any, scenario: str | None, keep_trace: bool) -> None:
         super().__init__(seed, core=core, faults=(), keep_trace=keep_trace)
-        self.setup = setup = draw(seed, scenario)
-        of_frames = [name for name in ("drop", "delay", "duplicate", "reorder") if self.random.random() < 0.4]
+        setup = draw(seed, scenario)
+        self.setup = setup
+        frame_faults = [name for name in ("drop", "delay", "duplicate", "reorder") if self.random.random() < 0.4]
         if setup.scenario.code.is_generated:
-            of_frames = [name for name in of_frames if name != "delay"]  # It would make the runs several times as long.
+            # Delays would make these runs several times as long.
+            frame_faults = [name for name in frame_faults if name != "delay"]
         settings = Settings(**setup.settings).validate()
         self.plan = replace(
-            self.plan, faults=frozenset(of_frames), settings=settings, ids=setup.voters + setup.learners
+            self.plan, faults=frozenset(frame_faults), settings=settings, ids=setup.voters + setup.learners
         )
-        self.report.chosen = (*setup.scenario.faults, *of_frames)
+        self.report.chosen = (*setup.scenario.faults, *frame_faults)
         self.resources = ExitStack()
         is_harmless = setup.scenario.code is Code.HARMLESS
         self.editions = Editions(setup.kind, setup.features, is_harmless, self, self.resources)
@@ -36,17 +48,29 @@ class Stage(Run):
         self.note(setup)
 
     def wait(self, limit_ms: int, condition: Callable[[], object] = bool) -> bool:
-        """Run events until the condition holds or the time is over; return whether it holds."""
+        """Run events until the condition holds or the time is over; return whether it holds.
+
+        The default condition never holds, so the whole time passes.
+        """
         end = self.now + limit_ms * MS
         while not condition():
-            if not self.queue or self.queue[0][0] > end:
+            if not self._has_event_by(end):
                 self.now = end
                 return False
             self.step()
         return True
 
+    def _has_event_by(self, time: int) -> bool:
+        if not self.queue:
+            return False
+        next_time: int = self.queue[0][0]
+        return next_time <= time
+
     def poll(self, limit_ms: int, attempt: Callable[[], object], pause_ms: int = 50) -> bool:
-        """As `wait`, for a condition that is costly or runs events itself."""
+        """Repeat an attempt, with pauses, until it succeeds or the time is over; return whether it has succeeded.
+
+        `wait` tests its condition after every event.  Use this for one that is costly, or that runs events itself.
+        """
         end = self.now + limit_ms * MS
         while not attempt():
             if self.now >= end:

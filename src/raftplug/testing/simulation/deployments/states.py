@@ -1,4 +1,8 @@
-"""The check of whole states: replicas at one index are equal.  It uses none of their checksums."""
+"""The check of whole states: replicas that have applied the same index must hold equal objects.
+
+Answers show only a part of the state, and raftplug's own checksums are among the things under test.  So this check uses
+neither.  It reads every attribute and timer directly, inside a linearizable read, and compares the values.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,8 @@ State = dict[str, Any]
 
 
 def _flat(path: str, value: Any) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, list) and path != "rows":
+    """Yield the path and the text of each value inside a value, so that a difference can be named."""
+    if isinstance(value, list) and path != "rows":  # The long list of all writes is compared as one value.
         yield path, f"{len(value)} items"
         parts = [*enumerate(value)]
     elif is_dataclass(value.__class__):
@@ -24,32 +29,51 @@ def _flat(path: str, value: Any) -> Iterator[tuple[str, Any]]:
     else:
         yield path, repr(value)
         parts = []
-    for name, each in parts:
-        yield from _flat(f"{path}.{name}", each)
+    for name, part in parts:
+        yield from _flat(f"{path}.{name}", part)
 
 
 def _check_notices(attributes: dict[str, Any], timers: dict[int, Any]) -> None:
-    """Each notice of a `Draft` is set once, and its holder names no other timer."""
-    names = [*attributes["noticed"], *(each[2][0] for id, each in timers.items() if id and each[1] == "_notice")]
+    """Check the timers that a generated `__init__` sets, which edits insert, drop and reorder.
+
+    A *notice* is such a timer, with its name as the argument.  It must be set only once, however often the class is
+    edited.  A *holder* is an attribute with the id of the notice of the same number, and must name no other timer.
+    """
+    names = [*attributes["noticed"]]
+    for id, timer in timers.items():
+        if id:
+            method, arguments = timer[1:3]
+            if method == "_notice":
+                names.append(arguments[0])
     if len(names) > len({*names}):
         raise Violation(f"timers: one of {names} was set twice")
     for name, id in attributes.items():
-        if name.startswith("holder") and id in timers and timers[id][2] != (name.replace("holder", "notice"),):
-            raise Violation(f"timers: {name} has the id of {timers[id]}")
+        if name.startswith("holder") and id in timers:
+            arguments = timers[id][2]
+            if arguments != (name.replace("holder", "notice"),):
+                raise Violation(f"timers: {name} has the id of {timers[id]}")
 
 
 def state_of(machine: Any, key: str | None) -> State:
-    """Within a read: return the attributes of an object, its "timers", its "version", and what a read has "shown"."""
+    """Return an object's attributes, and also its "timers", its "version", and what its method `shown` returns.
+
+    Call it within a read.  `key` is None for a single instance.
+    """
     machine = driven(machine)
+    # For a keyed machine, the query also makes this object the one that `machine.state` holds.
     shown = machine.query(["shown"] if key is None else {"key": key, "call": ["shown"]})
     state = machine.state
-    _check_notices(vars(state.subject), state.timers.table)
-    found = {path: value for name, each in vars(state.subject).items() for path, value in _flat(name, each)}
+    attributes = vars(state.subject)
+    _check_notices(attributes, state.timers.table)
+    found = {path: text for name, value in attributes.items() for path, text in _flat(name, value)}
     return found | {"timers": sorted(state.timers.pending()), "version": state.version, "shown": shown}
 
 
 def states_of(machine: Any, is_keyed: bool, sessions: Any) -> dict[str | None, State]:
-    """Within a read: return the state of each object, and the results that retries would get, without error texts."""
+    """Return the state of each object by its key, and under "sessions" the results that retries would get.
+
+    Call it within a read.  The texts of errors are left out, since they may differ between editions of the code.
+    """
     keys = driven(machine).query({KEYS: ["", "", MOST_KEYS]}) if is_keyed else [None]
     results = {
         f"result {sequence} of session {session}": data if code == OK else "an exception"
@@ -60,17 +84,25 @@ def states_of(machine: Any, is_keyed: bool, sessions: Any) -> dict[str | None, S
 
 
 def require_equal(what: str, one: State, other: State, is_same_code: bool = True) -> None:
-    """Raise a Violation that names the first difference.  Unequal code may see other attributes and fields."""
-    for path in sorted({*one, *other} if is_same_code else (one.keys() & other) - {"shown"}):
+    """Raise a Violation that names the first difference between two states."""
+    paths = one.keys() | other.keys()
+    if not is_same_code:
+        # Different code may have other attributes and fields, and its method `shown` reads other ones.
+        paths = (one.keys() & other.keys()) - {"shown"}
+    for path in sorted(paths):
         if one.get(path) != other.get(path):
             raise Violation(f"{what} differ in {path}: {one.get(path)!s:.300} and {other.get(path)!s:.300}")
 
 
 class States:
-    """The states that linearizable reads have met.  So a replica is exempt while it differs and answers nothing."""
+    """Remembers the states that replicas had at each index, and compares each new one with them.
+
+    Only linearizable reads supply states.  So a replica may differ while it answers nothing, as it does until it has
+    copied another's state.
+    """
 
     def __init__(self) -> None:
-        self._seen: dict[int, list[tuple[str, str, dict[str | None, State]]]] = {}
+        self._seen: dict[int, list[tuple[str, str, dict[str | None, State]]]] = {}  # By index: id, edition, objects.
 
     def add(self, id: str, edition: str, index: int, objects: dict[str | None, State]) -> None:
         """Compare a replica's objects with all others at that index."""

@@ -1,4 +1,11 @@
-"""The check of keyed objects: each equals a single instance that gets the same calls and edits at the same times."""
+"""The scenario "twins": a keyed object must equal a single instance that gets the same calls and edits.
+
+A single instance of a `Replicated` class is in memory, and meets each edit of its class at once.  A keyed object lies
+on disk, and may meet several edits only when it is next loaded.  All replicas would make the same mistake in that, so
+comparing replicas cannot find it.  Here each key has a *twin*: a group of its own, with a single instance.
+
+An *edition* is one version of the class's source.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +32,19 @@ class Twins:
     """Runs a group of keyed objects, and a group for each key.  Each group has one member."""
 
     def __init__(self, stage: Stage, keyed: Host) -> None:
-        self._stage, self._keyed, self._editions, self._choice = stage, keyed, stage.editions, stage.random.choice
-        self._singles: dict[str, Host] = {}
+        self._stage = stage
+        self._keyed = keyed
+        self._editions = stage.editions
+        self._choice = stage.random.choice
+        self._singles: dict[str, Host] = {}  # The twin of each key.
         self._earliest: dict[tuple[str, str], float] = {}  # By key and timer: when it may be due, µs.
         self._before = keyed.edition  # The edition to which a rollback returns.
 
     def play(self) -> None:
-        """Play all steps, and compare some objects before each: a read loads an object into the cache."""
+        """Play all steps, each of which calls, deletes or deploys.
+
+        Only some objects are compared before each step: a read loads an object, and some must miss several edits.
+        """
         stage = self._stage
         self._keyed.start()
         self._use()  # Without an object, no migration could fail.
@@ -41,10 +54,12 @@ class Twins:
                 if self._choice((False, True)) or step == _STEPS - 1:
                     self._compare(key)
             for _ in range(self._choice((1, 1, 2))):
-                self._choice([self._use, self._deploy] * 4 + [self._delete])()
+                action = self._choice([self._use, self._deploy] * 4 + [self._delete])
+                action()
             stage.wait((end - stage.now) // MS)
 
     def _result(self, host: Host, future: Future) -> Any:
+        """Wait for the result of a call, which must succeed."""
         self._stage.wait(TIMEOUT_MS, future.done)
         if not future.done() or future.exception(0) is not None:
             raise Violation(f"liveness: {host.id} does not answer: {future.done() and future.exception(0)}")
@@ -53,10 +68,14 @@ class Twins:
 
     def _write(self, host: Host, key: str, *call: Any) -> None:
         self._stage.note(host.id, key, *call)
-        self._result(host, host.ask("write", {"key": key, "call": [*call]} if host is self._keyed else [*call]))
+        request = {"key": key, "call": [*call]} if host is self._keyed else [*call]
+        self._result(host, host.ask("write", request))
 
     def _use(self) -> None:
-        stage, key, edition = self._stage, self._choice("abc"), self._keyed.edition
+        """Make the same write to a keyed object and to its twin.  The first write to a key creates both."""
+        stage = self._stage
+        key = self._choice("abc")
+        edition = self._keyed.edition
         if key not in self._singles:
             if self._editions[edition].is_failing:
                 return  # A new group would begin at the version that the keyed one cannot reach.
@@ -69,43 +88,66 @@ class Twins:
             self._write(host, key, "use", number)
 
     def _delete(self) -> None:
-        if len(self._singles) > 1:
-            self._singles.pop(key := self._choice([*self._singles])).kill()
-            self._earliest = {place: due for place, due in self._earliest.items() if place[0] != key}
-            self._stage.note("deletes", key)
-            self._result(self._keyed, self._keyed.ask("write", {DELETE: key}))
+        """Delete a keyed object and its twin, unless it is the last one."""
+        if len(self._singles) <= 1:
+            return
+        key = self._choice([*self._singles])
+        self._singles.pop(key).kill()
+        self._earliest = {(owner, timer): due for (owner, timer), due in self._earliest.items() if owner != key}
+        self._stage.note("deletes", key)
+        self._result(self._keyed, self._keyed.ask("write", {DELETE: key}))
 
     def _note_timers(self, key: str, edition: str) -> None:
+        """Record how soon the timers of an edition's `__init__` may run, if an object gets that edition now."""
         for name, delay in self._editions[edition].delays().items():
             due = self._stage.now + delay * 1_000 * MS
             self._earliest[key, name] = min(due, self._earliest.get((key, name), due))
 
     def _deploy(self) -> None:
-        editions, present = self._editions, self._keyed.edition
-        draft, before = editions[present], editions[self._before]
-        may_return = present != self._before and (draft.is_failing or draft.version == before.version)
-        way = self._choice(["correction", *["rollback"] * may_return, *["rollout"] * 3 * (not draft.is_failing)])
+        """Restart all groups with an edit, a correction of the last edit, or the edition before it."""
+        way = self._choice(self._allowed_deployments())
+        present = self._keyed.edition
         if way == "rollout":
-            self._before, edition = present, editions.edit(present)
+            self._before = present
+            edition = self._editions.edit(present)
+        elif way == "rollback":
+            edition = self._before
         else:
-            edition = self._before if way == "rollback" else editions.correct(present)
+            edition = self._editions.correct(present)
         self._stage.fault(way, edition)
         for key in self._singles:
             self._note_timers(key, edition)
         for host in (*self._singles.values(), self._keyed):
-            self._write(host, "other", "idle")  # It logs the time, which pauses from the last entry on.
+            # A group's clock pauses from its last entry until it restarts.  These writes keep the clocks together.
+            self._write(host, "other", "idle")
             host.stop()
             host.start(edition)
             self._write(host, "other", "idle")
 
+    def _allowed_deployments(self) -> list[str]:
+        """Return the ways to go on from the present edition, each as often as it should be chosen."""
+        present = self._keyed.edition
+        draft = self._editions[present]
+        ways = ["correction"]
+        # Once a higher version has taken effect, the earlier code cannot return.
+        is_reversible = draft.is_failing or draft.version == self._editions[self._before].version
+        if present != self._before and is_reversible:
+            ways.append("rollback")
+        if not draft.is_failing:  # A failing migration must be corrected or taken back first.
+            ways += ["rollout"] * 3
+        return ways
+
     def _compare(self, key: str) -> None:
-        single, keyed = self._state(self._singles[key], key), self._state(self._keyed, key)
+        single = self._state(self._singles[key], key)
+        keyed = self._state(self._keyed, key)
         require_equal(f"twins: the single instance and the keyed object {key}", single, keyed)
 
     def _state(self, host: Host, key: str) -> State:
+        """Read the state of an object, and check that none of its timers has run early."""
         read = partial(state_of, key=key if host is self._keyed else None)
         state: State = self._result(host, host.ask(LINEARIZABLE, read))
         for (owner, name), earliest in self._earliest.items():
             if owner == key and repr(name) in state.values() and self._stage.now < earliest:
                 raise Violation(f"early timer: {name} of {key} has run on {host.id}")
-        return state | {"timers": sorted(each[1:] for each in state["timers"])}
+        # A timer's first field, its due time, depends on the group's clock.
+        return state | {"timers": sorted(timer[1:] for timer in state["timers"])}
