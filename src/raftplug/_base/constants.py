@@ -229,3 +229,6 @@ class ProgressState(IntEnum):
 
 
 PROBE, REPLICATE, INSTALL = map(int, ProgressState)
+
+STUCK_TIMEOUTS: Final = 8
+"""Election timeouts without progress after which a replica's disk or state machine counts as stuck."""

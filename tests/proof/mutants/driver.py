@@ -224,7 +224,7 @@ MUTANTS = (
         "what a removed directory said tells by which one its member is known",
         "replica/members/directory_ids.py",
         "DirectoryIds._is_known",
-        "(answer.term != raft.term or raft.is_early(answer, source))",
+        "answer.term != raft.term or raft.is_early(answer, source)",
         "answer.term != raft.term",
         tests=(
             "tests/proof/test_known_bugs.py::test_what_a_removed_directory_said_tells_nothing_of_the_one_that_takes_its_id[python]",

@@ -9,14 +9,11 @@ This serves the status only.  No vote, commit or read depends on it.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from raftplug._base.constants import INSTALL, LEADER
+from raftplug._base.constants import INSTALL, LEADER, STUCK_TIMEOUTS
 from raftplug._base.ids import Id
 from raftplug.replica.environment import Context
-
-_PATIENCE: Final = 8
-"""Election timeouts for which a member may lag: as long as a leader's disk may hang, so a moment changes nothing."""
 
 
 class _Awaited(NamedTuple):
@@ -38,7 +35,8 @@ class Acknowledgements:
 
     def __init__(self, context: Context) -> None:
         self._raft = context.raft
-        self._patience_us = 1000 * _PATIENCE * context.settings.election_timeout_ms
+        # A member may lag for as long as a leader's disk may hang, so that a slow moment does not change the status.
+        self._allowed_lag_us = 1000 * STUCK_TIMEOUTS * context.settings.election_timeout_ms
         self._term = 0
         self._awaited: dict[Id, _Awaited] = {}
 
@@ -47,6 +45,7 @@ class Acknowledgements:
         raft = self._raft
         if raft.role != LEADER:
             return
+        # What was owed in an earlier term says nothing: Raft has reset each member's progress since.
         before = self._awaited if raft.term == self._term else {}
         self._term = raft.term
         self._awaited = {}
@@ -56,7 +55,7 @@ class Acknowledgements:
                 self._awaited[id] = awaited
             elif progress.match < raft.commit:
                 was_late = awaited is not None and now > awaited.due
-                self._awaited[id] = _Awaited(raft.commit, now + self._patience_us, was_late)
+                self._awaited[id] = _Awaited(raft.commit, now + self._allowed_lag_us, was_late)
 
     def overdue(self) -> list[Id]:
         """Return the members that a commit could not count on; none unless this replica leads."""
@@ -66,7 +65,7 @@ class Acknowledgements:
         raft = self._raft
         progress = raft.progress[id]
         if progress.lost:
-            return True
+            return True  # It has lost entries that it had acknowledged.
         if progress.match >= raft.commit:
             return False
         if progress.state == INSTALL:

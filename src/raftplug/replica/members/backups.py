@@ -1,4 +1,8 @@
-"""The age of a group's last backup.  Its time is in the group's description, so every replica knows and keeps it."""
+"""Records when a group was last backed up, and reports a backup that is too old.
+
+The time is kept in the group's *description*, the facts that are logged together with its members.  So every replica
+knows it, and it outlasts restarts and changes of leader.  All of this is off unless `max_backup_age_ms` is set.
+"""
 
 from __future__ import annotations
 
@@ -9,43 +13,49 @@ from raftplug.problems import Problem
 from raftplug.replica.environment import Context
 from raftplug.wire.description import Description, description_of
 
+_HOUR_MS: Final = 3_600_000
 _STEP_MS: Final = 60_000  # Times are rounded, so that thousands of groups still share a few descriptions.
 
 
 class Backups:
-    """The loop's thread calls all of it.
-
-    Args:
-        context: see `Context`.
-    """
+    """Reads and updates the time of one group's last backup.  Only the loop's thread calls it."""
 
     def __init__(self, context: Context) -> None:
-        self._raft, self._limit_ms = context.raft, context.settings.max_backup_age_ms
-        self._clock, self._wall_us = context.environment.clock, context.environment.wall_us
+        self._raft = context.raft
+        self._limit_ms = context.settings.max_backup_age_ms
+        self._clock = context.environment.clock
+        self._wall_us = context.environment.wall_us
         self._started_us = self._clock() if self._limit_ms else 0
 
     def last_ms(self) -> int:
-        """The Unix time of the last recorded backup; 0 if there is none."""
+        """Return the Unix time of the last recorded backup, or 0 if there is none."""
         return description_of(self._raft.configuration).backup_ms
 
     def record(self) -> Description:
-        """The description with a backup that has ended now.
+        """Return the description to log for a backup that has ended now.
 
         Raises:
             InvalidArgument: this node does not watch backups.
         """
         if not self._limit_ms:
             raise InvalidArgument("backups are not recorded without max_backup_age_ms")
-        now_ms, step = self._wall_us() // 1000, min(_STEP_MS, self._limit_ms // 100 + 1)
-        return description_of(self._raft.configuration)._replace(backup_ms=now_ms - now_ms % step)
+        now_ms = self._wall_us() // 1000
+        step_ms = min(_STEP_MS, self._limit_ms // 100 + 1)  # Rounding must not use up a short limit.
+        return description_of(self._raft.configuration)._replace(backup_ms=now_ms - now_ms % step_ms)
 
     def problem(self) -> Problem | None:
-        """Before the first backup, the age counts from the start of this process."""
+        """Return the problem to report if the last backup is too old."""
         if not self._limit_ms or not self._raft.configuration.voters:
             return None
         last_ms = self.last_ms()
-        age_ms = self._wall_us() // 1000 - last_ms if last_ms else (self._clock() - self._started_us) // 1000
-        if age_ms <= self._limit_ms:
-            return None
-        age = f"{age_ms // 3_600_000} h" if age_ms >= 7_200_000 else f"{age_ms // 1000} s"
-        return Problem("backup_old", f"the last backup is {age} old" if last_ms else f"no backup was made in {age}")
+        if last_ms:
+            age_ms = self._wall_us() // 1000 - last_ms
+            text = f"the last backup is {_duration(age_ms)} old"
+        else:  # A new cluster gets the time from the start of this process to make its first one.
+            age_ms = (self._clock() - self._started_us) // 1000
+            text = f"no backup was made in {_duration(age_ms)}"
+        return Problem("backup_old", text) if age_ms > self._limit_ms else None
+
+
+def _duration(ms: int) -> str:
+    return f"{ms // _HOUR_MS} h" if ms >= 2 * _HOUR_MS else f"{ms // 1000} s"

@@ -1,12 +1,13 @@
-"""The cluster's id, and the frames that a node accepts before it knows the id.
+"""Decides whether a frame belongs to this cluster, also before the cluster has an id.
 
-The first members of a cluster know each other by names only: its group, and the ids of the first voters.  Two clusters
-may have equal names, on two Redis servers or one after the other.  So the first leader's entry that names their data
-directories fixes the *cluster id*, a digest of the names and of those directories.  A node that has seen this entry
-committed sends every frame with the id, and refuses every frame with another one.
+The initial members know each other by *names* only: a digest of the groups, and of the ids of the first voters.  Two
+clusters may have equal names, on two Redis servers or one after the other.  So the first leader logs the members' data
+directories, and that entry fixes the *cluster id*, a digest of the names and of those directories.  A node that has
+seen this entry committed sends every frame with the id, and refuses every frame with another one.
 
-A node that does not know the id yet (a first member, or a node that joins) believes a process only if that process
-names this one's random nonce, in a *greeting*.  A frame that was recorded earlier names no such nonce.
+A node that does not know the id yet (an initial member, or a node that joins) has no such protection against frames
+that an earlier cluster has left in Redis.  So it believes a process only once that has sent a *greeting*, which quotes
+the random nonce of this process.  No earlier frame can contain that nonce.
 """
 
 from __future__ import annotations
@@ -18,19 +19,20 @@ from raftplug._base.constants import GREETING
 from raftplug._base.ids import NO_CLUSTER, Id, cluster_id_of, is_client
 from raftplug.wire.frames import Frame
 
+# The results of `ClusterIdentity.judge`.
 BELIEVED: Final = 0
-UNKNOWN: Final = 1  # Not believed: the sender has to learn of this process, or one of the two of the cluster's id.
-FOREIGN: Final = 2
+UNKNOWN: Final = 1  # Not believed yet: the sender must greet this process, or one of the two must learn the cluster id.
+FOREIGN: Final = 2  # Of another cluster.
 
 
 class ClusterIdentity:
-    """A node's knowledge of its cluster's id.
+    """What one node knows of its cluster's id, and, until it knows that, of the ids that the other nodes use.
 
     Args:
-        names: digest of the first members' names, to which messages are addressed; 16 bytes.
+        names: the digest that stands in for the cluster id in frames until that is known; 16 bytes.
         id: the cluster's id, 16 bytes; zeros while it is unknown.
-        group: the group whose leader fixes it.
-        nonce: of this process.
+        group: the group whose leader fixes the id.
+        nonce: the random number that identifies this process.
     """
 
     def __init__(self, names: bytes, id: bytes, group: str, nonce: int) -> None:
@@ -38,57 +40,62 @@ class ClusterIdentity:
         self.group = group
         self.id: bytes | None = id if id != NO_CLUSTER else None
         self._greeting = greeting(nonce)
-        self._greeted: dict[Id, int] = {}  # The nonces of the processes that have named this process's nonce.
-        self._spoken: dict[Id, bytes] = {}  # The cluster id of each one's last frame.
-        self._replaced = b""  # The earlier ids of the cluster, as far as records have named them.
+        self._greeted: dict[Id, int] = {}  # For each node, the nonce of its process that has greeted this one.
+        self._last_ids: dict[Id, bytes] = {}  # For each believed node, the cluster id in its last frame.
+        self._replaced = b""  # The ids that the cluster had before recoveries, concatenated, as far as they are known.
 
     def fix(self, directories: Mapping[Id, bytes]) -> bytes:
-        """The id that a leader fixes by naming the first members' directories."""
+        """Return the id that the cluster gets if its leader logs these data directories of the initial members."""
         return cluster_id_of(self.names, directories)
 
     def judge(self, frame: Frame) -> int:
-        """Whether a frame is of this cluster: BELIEVED, UNKNOWN or FOREIGN."""
+        """Return whether a frame is of this cluster: BELIEVED, UNKNOWN or FOREIGN."""
         if self.id is not None:
             if frame.cluster_id == self.id:
                 return BELIEVED
             return UNKNOWN if frame.cluster_id == self.names else FOREIGN
         if is_client(frame.source):
+            # Clients do not greet.  That is safe, since nothing is acknowledged before the cluster has an id.
             return BELIEVED if frame.cluster_id == self.names else UNKNOWN
         if any(item.kind == GREETING and item.body == self._greeting for item in frame.items):
             self._greeted[frame.source] = frame.nonce
         if self._greeted.get(frame.source) != frame.nonce:
-            self._spoken.pop(frame.source, None)  # By the names, so that it greets: it may know the id.
+            # The node may have restarted.  Address it by the names again: it answers only those with a greeting.
+            self._last_ids.pop(frame.source, None)
             return UNKNOWN
-        self._spoken[frame.source] = frame.cluster_id
+        self._last_ids[frame.source] = frame.cluster_id
         return BELIEVED
 
     def id_for(self, target: Id) -> bytes:
-        """The cluster id for a frame to `target`, which may know the id before this node does."""
-        return self.id or self._spoken.get(target, self.names)
+        """Return the cluster id for a frame to `target`.  A node that knows the id already believes no other."""
+        return self.id or self._last_ids.get(target, self.names)
 
     def has_heard(self, source: Id) -> bool:
-        """While the id is unknown: whether the last frame of `source` was believed."""
-        return source in self._spoken
+        """Return whether the last frame of `source` was believed.  This is tracked only while the id is unknown."""
+        return source in self._last_ids
 
     def founded(self) -> list[Id]:
-        """While the id is unknown: the nodes whose last believed frame had a cluster id."""
-        return [source for source, id in self._spoken.items() if id != self.names]
+        """Return the believed nodes that use a cluster id.  This is tracked only while the own id is unknown."""
+        return [source for source, id in self._last_ids.items() if id != self.names]
 
     def forget(self, source: Id, replaced: bytes) -> None:
-        """Address `source` by the names again if it was recovered since its last frame: it refuses its earlier ids."""
+        """Take note of the earlier cluster ids that the discovery record of `source` lists as `replaced`.
+
+        If its last frame had one of them, it was recovered since, and refuses that id.  Address it by the names again.
+        """
         self._replaced = max(self._replaced, replaced, key=len)
-        if source in self._spoken and self._spoken[source] in replaced:
-            del self._spoken[source]
+        if source in self._last_ids and self._last_ids[source] in replaced:
+            del self._last_ids[source]
 
     def is_replaced(self, id: bytes) -> bool:
-        """While the id is unknown: whether a record has said that a recovery replaced the cluster with this id."""
+        """Return whether a record says that a recovery has replaced the cluster `id`; False once ours is known."""
         return self.id is None and id in self._replaced
 
     def may_be(self, id: bytes, source: Id) -> bool:
-        """Whether the last frame of `source` had this cluster id, or none yet; False if no frame of it was believed."""
-        return self._spoken.get(source) in (id, self.names)
+        """Return whether the last frame of `source` was believed, and had either this cluster id or none yet."""
+        return self._last_ids.get(source) in (id, self.names)
 
 
 def greeting(nonce: int) -> bytes:
-    """The body of a GREETING for the process with that nonce."""
+    """Return the body of a GREETING for the process with that nonce."""
     return nonce.to_bytes(8, "little")

@@ -1,7 +1,12 @@
-"""By which data directory the group knows each member, and which id the cluster has.
+"""Ties each member of a group to its data directory, so that a lost disk cannot break Raft's guarantees.
 
-Another directory may lack what the first one acknowledged, so its answers are not counted.  The leader writes the ids
-of the directories into the configuration, once it has heard them; the first time, that fixes the cluster's id.
+Raft assumes that a member never forgets a vote or an acknowledged entry.  A node that returns with the same id on an
+empty or different directory has forgotten both.  So each directory has a random id, which its frames carry, and the
+leader *pins* these ids by logging them in the configuration.  From then on, answers from another directory do not
+count, and the process that sends them is told to stop (DISPLACED).  `replacement` admits a new directory safely.
+
+The first such entry also fixes the cluster's id: see `cluster_identity`.  The same entries keep the group's
+*description* up to date, the facts that are logged beside its members, such as the name of its state machine.
 """
 
 from __future__ import annotations
@@ -23,27 +28,28 @@ _logger = logging.getLogger("raftplug")
 
 
 class DirectoryIds:
-    """The data directories of a group's members.  The loop's thread calls all of it.
+    """Checks and logs the data directories of one group's members.  Only the loop's thread calls it.
 
     Args:
-        context: see `Context`.
-        joined: whether this member joined a group that had a log.
+        context: what the parts of a replica share.
+        joined: whether this member joined a group that had a log, and so is no initial member.
 
     Attributes:
-        heard: the directories of the members that answered in this term.
+        heard: the directories of the members that have answered in this term while they had no pinned one.
         lost: the members that lost entries in this term, and the last index that each had acknowledged.
     """
 
     def __init__(self, context: Context, joined: bool) -> None:
-        self._pinned: Configuration | None = None  # It lacks no directory that was heard, and no description.
+        self._complete: Configuration | None = None  # The last one in which `pin` has found nothing missing.
         self.heard: dict[Id, bytes] = {}
         self.lost: dict[Id, int] = {}
         self._group = context.group
         self._raft = context.raft
-        self._patience_us = 500 * context.settings.election_timeout_ms
+        self._bootstrap_wait_us = 500 * context.settings.election_timeout_ms
         self._directory_id = context.node.directory_id
         self._cluster_identity = context.node.cluster_identity
-        self._describe, self._groups = context.node.describe, context.node.groups
+        self._describe = context.node.describe
+        self._groups = context.node.groups
         self.joined = joined
         self._touch = context.touch
         self._send = context.send
@@ -52,61 +58,59 @@ class DirectoryIds:
     # -- answers -----------------------------------------------------------------------------------------------------
 
     def counts(self, answer: Message, source: Id, nonce: int, directory_id: bytes) -> bool:
-        """Whether an answer is of the directory by which the group knows its sender.
+        """Return whether an answer comes from the directory by which the group knows its sender.
 
-        If it is not, the leader has the process that sent it stop.
+        If it does not, the leader tells the process that sent it to stop.
 
         Raises:
-            MalformedMessage: it is not, and grants or accepts something.
+            MalformedMessage: it does not, and grants a vote or accepts entries.
         """
         if self._is_known(answer, source, directory_id):
             return True
         if self._groups is not None and self._groups.is_removed(self._group):
-            return False  # It runs briefly after a restart, with the members that it had at its removal.
-        raft, configuration = self._raft, self._raft.configuration
-        if raft.role == LEADER and source in configuration.directory_ids and raft.commit >= raft.configuration_index:
+            return False  # A removed group runs briefly after a restart, and its idea of the members is stale.
+        raft = self._raft
+        is_committed = raft.commit >= raft.configuration_index  # No process is stopped for what may be rolled back.
+        if raft.role == LEADER and source in raft.configuration.directory_ids and is_committed:
             self._send(source, DISPLACED, incarnation(directory_id, nonce))
         if answer.flag:
             raise MalformedMessage(f"an answer of {source!r} with another data directory than the group knows")
         return False
 
     def _is_known(self, answer: Message, source: Id, directory_id: bytes) -> bool:
-        """Whether `directory_id` is the one by which the group knows the member, or else the one that answered first.
-
-        An answer of another term, or to a message from before the member was added, is not counted by the rules, and
-        may be of a directory that the member had before; nor is an answer of a process that is no member.
-        """
-        raft, configuration = self._raft, self._raft.configuration
-        known = configuration.directory_ids.get(source)
-        if known is None and (answer.term != raft.term or raft.is_early(answer, source)):
+        """Return whether `directory_id` is the member's pinned directory, or else the first that has answered."""
+        raft = self._raft
+        pinned = raft.configuration.directory_ids.get(source)
+        if pinned is not None:
+            return bool(directory_id == pinned)
+        # An answer of another term, or to a message from before the member was added, may come from a directory that
+        # the member had before, so it must not be remembered.  It may pass, because Raft does not count it.
+        if answer.term != raft.term or raft.is_early(answer, source):
             return True
-        if known is None and source not in configuration.members():
+        if source not in raft.configuration.members():
             return True
-        if known is None:
-            self._pinned = None
-            self._touch()
-            known = self.heard.setdefault(source, directory_id)
-        return directory_id == known
+        self._complete = None
+        self._touch()
+        return directory_id == self.heard.setdefault(source, directory_id)
 
     def notice_loss(self, source: Id, nonce: int, directory_id: bytes) -> None:
-        """As the leader, report a member that lost entries which it had acknowledged, and have its node stop.
-
-        A member that was removed and added again with a new directory has lost nothing.
-        """
+        """As the leader, report a member that has lost entries which it had acknowledged, and tell its node to stop."""
         progress = self._raft.progress.get(source)
-        if progress is None or not progress.lost or self._raft.configuration.directory_ids.get(source) != directory_id:
+        if progress is None or not progress.lost:
             return
+        if self._raft.configuration.directory_ids.get(source) != directory_id:
+            return  # A member that was removed and added again with a new directory has lost nothing.
         self._send(source, DISPLACED, incarnation(directory_id, nonce))
         if source not in self.lost:
             self.lost[source] = progress.lost
-            _logger.error("group %s: %s", self._group, self._loss(source))
+            _logger.error("group %s: %s", self._group, self._describe_loss(source))
             self._on_event("raftplug_lost_entries", replica=source, acknowledged=progress.lost)
 
     def problems(self) -> list[str]:
-        """The losses, in words."""
-        return [self._loss(member) for member in self.lost]
+        """Return a text for each member that has lost entries."""
+        return [self._describe_loss(member) for member in self.lost]
 
-    def _loss(self, member: Id) -> str:
+    def _describe_loss(self, member: Id) -> str:
         return (
             f"{member} has lost entries that it had acknowledged, up to {self.lost[member]}: its disk is damaged or "
             f"older. Run `raftplug members replace {member} {member}`, and while it waits, start that node with "
@@ -120,8 +124,8 @@ class DirectoryIds:
         self.reconsider()
 
     def reconsider(self) -> None:
-        """Have the next `pin` look at the description again."""
-        self._pinned = None
+        """Have the next `pin` check again whether the description is up to date."""
+        self._complete = None
 
     def change(self, before: Configuration, now: Configuration) -> None:
         """Forget the members that came or left: one that comes back may have a new directory."""
@@ -132,85 +136,107 @@ class DirectoryIds:
     # -- the leader's entry --------------------------------------------------------------------------------------------
 
     def pin(self, elected_us: int) -> bool:
-        """As the leader, append a configuration with the directories that were heard and the description, if needed.
-
-        The first time this fixes the cluster's id, by as many first members as answer within half an election timeout.
+        """As the leader, log a configuration if the present one lacks a directory, the description or the cluster id.
 
         Args:
             elected_us: when this replica was elected, µs.
 
-        Returns: whether it was appended now.
+        Returns: whether an entry was appended.
         """
-        raft, now, cluster_identity = self._raft, self._raft.configuration, self._cluster_identity
+        raft = self._raft
         if self._directory_id is None or raft.role != LEADER:
             return False
-        fixes = not now.cluster_id and cluster_identity is not None and self._group == cluster_identity.group
-        lacks_none = not fixes and raft.id in now.directory_ids and self.heard.keys() <= now.directory_ids.keys()
-        if lacks_none and self._pinned is now:
+        current = raft.configuration
+        identity = self._cluster_identity
+        must_fix_id = not current.cluster_id and identity is not None and self._group == identity.group
+        has_all_ids = (
+            not must_fix_id and raft.id in current.directory_ids and self.heard.keys() <= current.directory_ids.keys()
+        )
+        if has_all_ids and self._complete is current:
+            return False  # The usual case.
+        if raft.commit < raft.configuration_index or current.outgoing:
+            return False  # Raft allows one change at a time.
+        is_described = self._describe(self._group, current) == description_of(current)
+        if has_all_ids and is_described:
+            self._complete = current
             return False
-        if raft.commit < raft.configuration_index or now.outgoing:
-            return False  # It waits until no other change is under way.
-        is_described = self._describe(self._group, now) == description_of(now)
-        if lacks_none and is_described:
-            self._pinned = now
-            return False
-        members, cluster_id = now.members(), now.cluster_id
-        known = {raft.id: self._directory_id, **self.heard, **now.directory_ids}
+
+        members = current.members()
+        known = {raft.id: self._directory_id, **self.heard, **current.directory_ids}  # What is pinned stays.
         directory_ids = {id: uuid for id, uuid in known.items() if id in members}
-        if cluster_identity is not None and cluster_identity.id is not None:
-            cluster_id = cluster_identity.id  # Of other groups, too: a node that joins only those learns it there.
-        elif cluster_identity is not None and fixes:
-            if raft.now < elected_us + self._patience_us and len(directory_ids) < len(members):
+        cluster_id = current.cluster_id
+        if identity is not None and identity.id is not None:
+            cluster_id = identity.id  # Every group logs it: a node that joins only this group learns it here.
+        elif identity is not None and must_fix_id:
+            # Give all initial members a moment to answer: one whose directory is not pinned is not protected.
+            if raft.now < elected_us + self._bootstrap_wait_us and len(directory_ids) < len(members):
                 return False
-            cluster_id = cluster_identity.fix(directory_ids)
-        if not fixes and is_described and len(directory_ids) == len(now.directory_ids):
+            cluster_id = identity.fix(directory_ids)
+        has_new_directory = len(directory_ids) != len(current.directory_ids)
+        if not must_fix_id and is_described and not has_new_directory:
             return False
-        target = type(now)(
-            *(now.voters, (), now.learners, now.joining, directory_ids, now.witnesses),
-            *(cluster_id, now.departed, now.description),
+        return self._append(directory_ids, cluster_id, is_described)
+
+    def _append(self, directory_ids: dict[Id, bytes], cluster_id: bytes, is_described: bool) -> bool:
+        """Append a configuration with the present members and these ids.  Return whether Raft has taken it."""
+        raft = self._raft
+        current = raft.configuration
+        target = type(current)(
+            current.voters,
+            learners=current.learners,
+            joining=current.joining,
+            directory_ids=directory_ids,
+            witnesses=current.witnesses,
+            cluster_id=cluster_id,
+            departed=current.departed,
+            description=current.description,
         )
         if not is_described:
             target = with_description(target, self._describe(self._group, target))
-        with contextlib.suppress(ChangeRefused, NotLeader):  # Not before an entry of this term is committed.
+        with contextlib.suppress(ChangeRefused, NotLeader):  # Raft refuses until an entry of this term is committed.
             raft.change(target)
             raft.unquiesce()
             return True
         return False
 
     def is_settled(self) -> bool:
-        """Whether the cluster has an id, and a leader has no directory to write into the configuration."""
+        """Return whether the cluster has an id, and this replica has nothing left to pin."""
         if self.awaits_cluster_id():
             return False
-        return self._raft.role != LEADER or self._directory_id is None or self._pinned is self._raft.configuration
+        return self._raft.role != LEADER or self._directory_id is None or self._complete is self._raft.configuration
 
     def deadline(self, elected_us: int) -> int:
-        """When a leader fixes the cluster's id without the first members that have not answered: µs."""
-        at = elected_us + self._patience_us
-        return at if self.awaits_cluster_id() and self._raft.role == LEADER and at > self._raft.now else NEVER
+        """Return when a leader stops waiting for silent initial members and fixes the cluster's id, in µs."""
+        due = elected_us + self._bootstrap_wait_us
+        if self.awaits_cluster_id() and self._raft.role == LEADER and due > self._raft.now:
+            return due
+        return NEVER
 
     # -- the cluster's id ----------------------------------------------------------------------------------------------
 
     def awaits_cluster_id(self) -> bool:
-        """Whether this node knows no id of the cluster yet: until then nothing is acknowledged."""
+        """Return whether this node does not know the cluster's id yet.  Until then, no write is acknowledged."""
         return self._cluster_identity is not None and self._cluster_identity.id is None
 
     def learn_cluster_id(self) -> None:
-        """Take the cluster's id once the entry that fixes it is committed.
-
-        The log that a joining node reads may hold the id from before a recovery: the leader's frames carry another one.
-        """
-        cluster_identity, leader = self._cluster_identity, self._raft.leader
+        """Adopt the cluster's id once the entry that fixes it is committed."""
+        cluster_identity = self._cluster_identity
+        leader = self._raft.leader
         if cluster_identity is None or cluster_identity.id is not None or leader is None:
             return
         found = self._raft.configuration_at(self._raft.commit).cluster_id
+        # The log that a joining node receives may hold the id from before a recovery.  The leader's frames then carry
+        # another one, and a later entry will have it.
         if found and (leader == self._raft.id or cluster_identity.may_be(found, leader)):
             cluster_identity.id = found
 
     def check_founder(self) -> None:
-        """See whether the cluster was bootstrapped with another directory of this member.
+        """Stop a node that takes itself for an initial member, if the cluster knows it by another directory.
+
+        That happens when a node has lost its disk, and starts with `bootstrap` again.
 
         Raises:
-            WrongDirectory: it was; nothing of that cluster was acknowledged or written here.
+            WrongDirectory: this is such a node.  It has acknowledged and written nothing of that cluster.
         """
         raft = self._raft
         if not self.joined and raft.configuration.cluster_id and raft.is_displaced():

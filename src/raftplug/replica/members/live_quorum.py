@@ -1,12 +1,13 @@
 """The leader's check that a change of the voters leaves a quorum that can commit.
 
-A member counts if it answers after the check began, and has the entries that were committed then.  The request waits
-meanwhile.
+Raft itself accepts any change.  But an operator who removes a healthy voter while another is down stops the group,
+which can then not commit the change that would repair it.  So the request waits while the leader *probes* the members.
+A member counts as working if it answers after the probe began, and has the entries that were committed then.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftplug._base.ids import Id, listed
 from raftplug.errors import InvalidArgument
@@ -16,48 +17,68 @@ from raftplug.replica.members.liveness import Liveness
 if TYPE_CHECKING:
     from raftplug.core import Configuration
 
-_SILENT_TIMEOUTS: Final = 2
-_BEHIND_TIMEOUTS: Final = 10
+_SILENT_TIMEOUTS: Final = 2  # Election timeouts to wait for members that do not answer.
+_BEHIND_TIMEOUTS: Final = 10  # The wait for members that answer, and may yet catch up.
+
+
+class _Refusal(NamedTuple):
+    """A refusal that is repeated until a time, in µs."""
+
+    until: int
+    text: str
 
 
 class LiveQuorum:
-    """The loop's thread calls it, on the leader."""
+    """Confirms or refuses changes of the voters.  Only the loop's thread calls it, on the leader."""
 
     def __init__(self, context: Context, liveness: Liveness) -> None:
-        self._raft, self._liveness, self._timeout_us = context.raft, liveness, liveness.timeout_us
-        self._refused: dict[Configuration, tuple[int, str]] = {}  # Until when, and why.
+        self._raft = context.raft
+        self._liveness = liveness
+        self._timeout_us = liveness.timeout_us
+        self._refusals: dict[Configuration, _Refusal] = {}
 
     def is_confirmed(self, target: Configuration) -> bool:
-        """Whether the members that work are a quorum now and in `target`; False while that is not known.
+        """Return True if the working members are a quorum both now and in `target`, and False while that is unknown.
 
         Raises:
             InvalidArgument: they are not.
         """
         raft = self._raft
         if target.voters == raft.configuration.voters:
-            return True  # A new voter is promoted only once it has caught up, so it adds to the live ones.
-        # A caller repeats a request that waits.  Its copies must not succeed after it was told of the refusal.
-        self._refused = {each: verdict for each, verdict in self._refused.items() if raft.now < verdict[0]}
-        if target in self._refused:
-            raise InvalidArgument(self._refused[target][1])
+            return True  # A new voter is promoted only once it has caught up, so it adds to the working ones.
+        # A caller repeats a request that waits.  Those copies must not succeed after it was told of a refusal.
+        self._refusals = {change: refusal for change, refusal in self._refusals.items() if raft.now < refusal.until}
+        if target in self._refusals:
+            raise InvalidArgument(self._refusals[target].text)
+
         probe = self._liveness.probe(None)
         answering = self._liveness.answering(max(probe.began, raft.now - self._timeout_us))
         working = {id for id in answering if id == raft.id or raft.progress[id].match >= probe.commit}
-        works, is_behind = self._suffice(working, target), self._suffice(answering, target)
-        if not works and probe.lasted < (_BEHIND_TIMEOUTS if is_behind else _SILENT_TIMEOUTS) * self._timeout_us:
-            return False
-        self._liveness.end(None)
-        if works:
+        if self._are_enough(working, target):
+            self._liveness.end(None)
             return True
-        lacking = [str(id) for id in target.voters if id not in (working if is_behind else answering)]
-        state = "is too far behind" if is_behind else "does not answer"
-        text = (
-            f"refused, because the voters {listed(map(str, target.voters))} would have no working quorum: "
-            f"{listed(lacking) or 'a present voter'} {state}. Repair or remove that member first, or give force=True"
-        )
-        self._refused[target] = raft.now + self._timeout_us, text
+        is_only_behind = self._are_enough(answering, target)
+        timeouts = _BEHIND_TIMEOUTS if is_only_behind else _SILENT_TIMEOUTS
+        if probe.lasted < timeouts * self._timeout_us:
+            return False
+
+        self._liveness.end(None)
+        if is_only_behind:
+            text = _refusal_text(target, working, "is too far behind")
+        else:
+            text = _refusal_text(target, answering, "does not answer")
+        self._refusals[target] = _Refusal(raft.now + self._timeout_us, text)
         raise InvalidArgument(text)
 
-    def _suffice(self, members: set[Id], target: Configuration) -> bool:
+    def _are_enough(self, members: set[Id], target: Configuration) -> bool:
+        """Return whether `members` can commit the change, which takes both quorums, and can elect a leader after it."""
         has_leader = any(target.may_lead(id) for id in members)
         return has_leader and bool(target.has_quorum(members) and self._raft.configuration.has_quorum(members))
+
+
+def _refusal_text(target: Configuration, healthy: set[Id], fault: str) -> str:
+    faulty = [str(id) for id in target.voters if id not in healthy]
+    return (
+        f"refused, because the voters {listed(map(str, target.voters))} would have no working quorum: "
+        f"{listed(faulty) or 'a present voter'} {fault}. Repair or remove that member first, or give force=True"
+    )

@@ -1,4 +1,9 @@
-"""Which members answer while a request of administration waits."""
+"""Lets a leader find out which members answer, while a request to change the members waits.
+
+An old answer proves nothing, and an idle group sends no heartbeats.  So the request begins a *probe*, which wakes the
+group, and only later answers count.  Nothing runs in the background: the request is repeated, and each repetition
+continues the probe.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,14 @@ from raftplug.replica.environment import Context
 
 
 class Probe(NamedTuple):
-    """When a probe began and was last asked for, and how long it has lasted, µs; the commit index at its start."""
+    """An observation that lasts over the repetitions of one request.  Times are µs.
+
+    Attributes:
+        began: when the first request came.
+        asked: when the last one came.
+        lasted: for how long it has observed, without long gaps between requests.
+        commit: the commit index when it began.
+    """
 
     began: int
     asked: int
@@ -18,43 +30,58 @@ class Probe(NamedTuple):
 
 
 class Probes:
-    """Times repeated requests, by id.  At most `timeout_us` counts between two, so that a pause proves nothing."""
+    """Measures for how long the request about each id has been repeated.
+
+    At most `timeout_us` counts between two repetitions.  Otherwise a pause of this process would pass for a long
+    silence of the member.
+    """
 
     def __init__(self, timeout_us: int) -> None:
         self.timeout_us = timeout_us
         self._probes: dict[Id | None, Probe] = {}
 
     def observe(self, id: Id | None, now: int, commit: int = 0) -> Probe:
-        """Begin or continue a probe."""
-        began, asked, lasted, commit = self._probes.get(id, (now, now, 0, commit))
-        probe = self._probes[id] = Probe(began, now, lasted + min(now - asked, self.timeout_us), commit)
+        """Begin or continue the probe of `id`."""
+        probe = self._probes.get(id)
+        if probe is None:
+            probe = Probe(began=now, asked=now, lasted=0, commit=commit)
+        else:
+            probe = probe._replace(asked=now, lasted=probe.lasted + min(now - probe.asked, self.timeout_us))
+        self._probes[id] = probe
         return probe
 
     def end(self, id: Id | None) -> None:
-        """The next request begins a new probe."""
+        """End the probe of `id`, so that the next request begins a new one."""
         self._probes.pop(id, None)
 
 
 class Liveness(Probes):
-    """A leader's probes of one member, or with None of all.  They end with its term, and when the requests cease."""
+    """A leader's probes.  Each is of one member, or, under the id None, of all members."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(1000 * context.settings.election_timeout_ms)
-        self._raft, self._directory_of, self._term = context.raft, context.node.directory_of, 0
+        self._raft = context.raft
+        self._directory_of = context.node.directory_of
+        self._term = 0
 
     def probe(self, id: Id | None) -> Probe:
-        """Begin or continue a probe, and have the members answer."""
+        """Begin or continue a probe, and wake the group so that the members answer."""
         raft = self._raft
-        recent = raft.now - 2 * self.timeout_us if raft.term == self._term else raft.now
-        self._term, self._probes = raft.term, {id: each for id, each in self._probes.items() if each.asked > recent}
+        # Probes end with the term, and when their requests cease.  A later request must not inherit their verdict.
+        stale_until = raft.now - 2 * self.timeout_us if raft.term == self._term else raft.now
+        self._term = raft.term
+        self._probes = {member: probe for member, probe in self._probes.items() if probe.asked > stale_until}
         raft.unquiesce()
         return self.observe(id, raft.now, raft.commit)
 
     def answering(self, since: int) -> set[Id]:
-        """The leader, and the members that have answered after that time with their own data."""
+        """Return the leader, and the members that have answered after `since` and still have their data."""
         raft = self._raft
-        return {raft.id, *(id for id, each in raft.progress.items() if each.contact > since and self._is_known(id))}
+        followers = (id for id, progress in raft.progress.items() if progress.contact > since and self._is_known(id))
+        return {raft.id, *followers}
 
     def _is_known(self, id: Id) -> bool:
+        """Return whether the node runs on the directory by which the group knows it, and has lost no entries."""
         heard = self._directory_of(id)
-        return self._raft.configuration.directory_ids.get(id, heard) == heard and not self._raft.progress[id].lost
+        expected = self._raft.configuration.directory_ids.get(id, heard)
+        return heard == expected and not self._raft.progress[id].lost

@@ -1,9 +1,19 @@
-"""The members of a group: a planned change, the callers that wait for it, and whether this member is a witness."""
+"""Carries out requests to change a group's members, and finds out whether this member is a witness.
+
+`plan` turns a request into the configuration that it aims at.  The leader checks that this leaves a working quorum
+(see `live_quorum`), and hands it to Raft, which goes through the joint phase (Ongaro 2014 §4.3).  The caller is
+answered once the final configuration is committed.  Each request names the index of the configuration that its caller
+has seen, so a delayed or recorded copy of it cannot undo a later change.
+
+A *witness* votes and stores the log, but has no state machine.  A node that joins learns from the log whether it is
+one, and applies nothing before it knows.  The answer is fixed for the life of its data directory, because a witness
+has no state from which it could go on as an ordinary member.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Container, Iterable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftplug._base.constants import MALFORMED, MOVED, OK, REFUSED_NOT_LEADER, UNKNOWN
 from raftplug._base.ids import Id, as_known, is_client
@@ -27,37 +37,66 @@ if TYPE_CHECKING:
     from raftplug.core import Configuration
 
 _MOST_WAITING: Final = 10_000
-_IN_PLACE: Final = "{!r} cannot become a witness, nor cease to be one: remove it, then add it with a new data directory"
+
+
+class _ProbingChange(NamedTuple):
+    """A request that waits until `LiveQuorum` has decided, and the index of the configuration that it is meant for."""
+
+    caller: RemoteCaller
+    request: requests.Change
+    seen_index: int
 
 
 def plan(now: Configuration, action: Action, members: Sequence[Id]) -> Configuration:
-    """The configuration that a change leads to, without the joint phase.  A new voter is a learner first.
+    """Return the configuration that results from applying `action` to `members`, without the joint phase.
+
+    A new voter is first a learner that is marked as `joining`.  Raft promotes it once it has caught up, so that it does
+    not hold up commits before (Ongaro 2014 §4.2.1).
 
     Raises:
         InvalidArgument: the action does not fit a member, or no voter would be left that may lead.
     """
-    voters, learners, joining, witnesses = map(set, (now.voters, now.learners, now.joining, now.witnesses))
+    voters = set(now.voters)
+    learners = set(now.learners)
+    joining = set(now.joining)
+    witnesses = set(now.witnesses)
     departed = dict(now.departed)
-    for member in (as_known(each, now.members()) for each in members):
+    for given in members:
+        member = as_known(given, now.members())
         is_member = member in now.members()
-        if action in (Action.REMOVE, Action.VACATE):
+        if action in (Action.REMOVE, Action.VACATE):  # VACATE makes way for a new directory: see `replacement`.
             departed[str(member)] = REMOVED if action == Action.REMOVE else role_of(now, member)
-            voters, learners, joining = voters - {member}, learners - {member}, joining - {member}
+            voters.discard(member)
+            learners.discard(member)
+            joining.discard(member)
         elif is_member and (member in now.witnesses) != (action == Action.WITNESS):
-            raise InvalidArgument(_IN_PLACE.format(member))
+            raise InvalidArgument(
+                f"{member!r} cannot become a witness, nor cease to be one: "
+                "remove it, then add it with a new data directory"
+            )
         elif (action == Action.LEARN and member in voters) or (action == Action.DEMOTE and not is_member):
-            raise InvalidArgument(f"{member!r} is {'a voter: demote it' if is_member else 'no member'}")
-        elif action in (Action.LEARN, Action.DEMOTE):  # A learner that waits for its promotion stays a learner.
-            voters, learners, joining = voters - {member}, learners | {member}, joining - {member}
+            fault = "a voter: demote it" if is_member else "no member"
+            raise InvalidArgument(f"{member!r} is {fault}")
+        elif action in (Action.LEARN, Action.DEMOTE):
+            voters.discard(member)
+            learners.add(member)
+            joining.discard(member)  # A learner that waits for its promotion stays a learner.
         elif member not in voters:
             if action == Action.PROMOTE and member not in learners:
                 raise InvalidArgument(f"{member!r} is not a learner: add it first")
-            learners, joining = learners | {member}, joining | {member}
+            learners.add(member)
+            joining.add(member)
             if action == Action.WITNESS:
                 witnesses.add(member)
     target = type(now)(
-        *([*voters], (), [*learners], [*joining], now.directory_ids, [*witnesses]),
-        *(now.cluster_id, departed, now.description),
+        [*voters],
+        learners=[*learners],
+        joining=[*joining],
+        directory_ids=now.directory_ids,
+        witnesses=[*witnesses],
+        cluster_id=now.cluster_id,
+        departed=departed,
+        description=now.description,
     )
     if not any(target.may_lead(voter) for voter in voters):
         raise InvalidArgument("cannot remove the last voter that is eligible to lead")
@@ -65,21 +104,25 @@ def plan(now: Configuration, action: Action, members: Sequence[Id]) -> Configura
 
 
 def describe(configuration: Configuration) -> Members:
-    """The members of a configuration."""
+    """Return the members of a configuration, by role."""
     return Members(*(list(getattr(configuration, role)) for role in Members._fields))
 
 
+def _reply_with_members(caller: RemoteCaller, configuration: Configuration, index: int) -> None:
+    caller.reply(OK, [*describe(configuration), index])
+
+
 class Membership:
-    """This member's kind, and the changes of the members that are under way.  The loop's thread calls all of it.
+    """Answers one replica's requests about the members, and tracks its own role.  Only the loop's thread calls it.
 
     Args:
-        context: see `Context`.
+        context: what the parts of a replica share.
         differing: the members whose state is known to be wrong.
 
     Attributes:
         acknowledgements: which members keep up with this leader.
         backups: the group's record of its last backup.
-        waiting: the index of the first entry of each change, and its caller.
+        waiting: for each change that is logged and not complete, the index of its first entry, and its caller.
     """
 
     def __init__(self, context: Context, differing: Container[Id]) -> None:
@@ -92,9 +135,10 @@ class Membership:
         self._raft = context.raft
         self._cluster_identity = context.node.cluster_identity
         liveness = Liveness(context)
-        self._replacement, self._live_quorum = Replacement(context, liveness), LiveQuorum(context, liveness)
+        self._replacement = Replacement(context, liveness)
+        self._live_quorum = LiveQuorum(context, liveness)
         self._after_heartbeat = context.node.after_heartbeat
-        self._held: list[tuple[RemoteCaller, requests.Change, int]] = []  # Until `_live_quorum` has decided.
+        self._probing: list[_ProbingChange] = []
         self._groups = context.node.groups
 
     def members(self) -> Members:
@@ -102,115 +146,150 @@ class Membership:
         return describe(self._raft.configuration)
 
     def receive(self, caller: RemoteCaller, operation: Administer) -> None:
-        """Answer a request of `raftplug.wire.administration`; a change once it is over.
+        """Answer a request of `raftplug.wire.administration`.  A change is answered later, once it is complete.
 
         Raises:
             InvalidArgument, ChangeRefused, NotLeader, Overloaded: nothing was changed.
         """
-        now, index = self._raft.configuration, operation.configuration_index
-        match request := requests.decode(operation.verb, operation.arguments):
+        now = self._raft.configuration
+        index = operation.configuration_index
+        request = requests.decode(operation.verb, operation.arguments)
+        match request:
             case requests.Change():
-                self._change(caller, request, index)
+                self._receive_change(caller, request, index)
             case requests.Join(directory_id):
                 self._join(caller, directory_id)
             case requests.Renew(id):
                 self._renew(caller, id, index)
             case requests.RecordBackup():
-                self._describe(caller, self.backups.record(), index)
+                self._change_description(caller, self.backups.record(), index)
             case requests.ChangeGroup(name, remove, force):
                 if self._groups is None:
                     raise InvalidArgument("this cluster has only one group")
-                self._describe(caller, self._groups.change(self._group, now, name, remove, force), index)
+                description = self._groups.change(self._group, now, name, remove, force)
+                self._change_description(caller, description, index)
             case requests.ListGroups() if self._groups is not None:
                 caller.reply(OK, self._groups.rows(now))
-            case requests.ListMembers(known) if ids := {*map(str, known)} - {*now.departed, *map(str, now.members())}:
-                raise InvalidArgument(f"{min(ids)} is not a member of group {self._group}")
-            case _ if now.outgoing:  # Only a list shows a change that is under way.
-                caller.reply(OK, [*describe(now), self._raft.configuration_index])
+            case requests.ListMembers(known):
+                self._check_known(known)
+                self._list_members(caller, index)
             case _:
-                self._reach(caller, now, index)
+                self._list_members(caller, index)
 
-    def _change(self, caller: RemoteCaller, request: requests.Change, index: int) -> None:
-        raft, now, force = self._raft, self._raft.configuration, request.force
+    def _check_known(self, ids: Iterable[Id]) -> None:
+        """Raise InvalidArgument if one of `ids` is neither a present member nor a former one."""
+        now = self._raft.configuration
+        unknown = {*map(str, ids)} - {*now.departed, *map(str, now.members())}
+        if unknown:
+            raise InvalidArgument(f"{min(unknown)} is not a member of group {self._group}")
+
+    def _list_members(self, caller: RemoteCaller, index: int) -> None:
+        now = self._raft.configuration
+        if now.outgoing:  # A list shows the joint phase at once; only changes wait for its end.
+            _reply_with_members(caller, now, self._raft.configuration_index)
+        else:
+            self._reach(caller, now, index)
+
+    def _receive_change(self, caller: RemoteCaller, request: requests.Change, index: int) -> None:
+        """Check a change, and begin it.  While it is unknown who answers, check it again with each heartbeat."""
+        raft = self._raft
+        now = raft.configuration
         target = plan(now, request.action, request.ids)
-        if not force and all(id in self._differing or id in target.witnesses for id in target.members()):
+        if not request.force and all(id in self._differing or id in target.witnesses for id in target.members()):
             raise ChangeRefused("no remaining member has the right state: try again once one has copied it")
-        is_probed = not (force or now.outgoing) and index == raft.configuration_index
-        if self._after_heartbeat and is_probed and self._has_room() and not self._live_quorum.is_confirmed(target):
-            self._held.append((caller, request, index))
-            self._after_heartbeat(self._group, self._try_again)
+        # A probe is of no use to a request that `_reach` would turn down or queue anyway.
+        could_begin = not now.outgoing and index == raft.configuration_index and self._has_room()
+        if self._after_heartbeat and not request.force and could_begin and not self._live_quorum.is_confirmed(target):
+            self._probing.append(_ProbingChange(caller, request, index))
+            self._after_heartbeat(self._group, self._retry_probing)
         else:
             self._reach(caller, target, index, request.dry_run)
 
     def _has_room(self) -> bool:
-        return len(self.waiting) + len(self._held) < _MOST_WAITING
+        return len(self.waiting) + len(self._probing) < _MOST_WAITING
 
     def _reach(self, caller: RemoteCaller, target: Configuration, index: int, dry_run: bool = False) -> None:
-        """Answer once `target` is committed.  A recorded request has an old `index`, and changes nothing."""
-        raft, now = self._raft, self._raft.configuration
+        """Change to `target` if necessary, and answer once it is committed.
+
+        `index` is that of the configuration which the caller has seen.
+        """
+        raft = self._raft
+        now = raft.configuration
         if not self._has_room():
             raise Overloaded("too many membership changes are queued: try again later")
         if target != now and index != raft.configuration_index:
             caller.reply(MOVED, "the membership has changed since the request was made: check it, and try again")
         elif dry_run:
-            caller.reply(OK, [*describe(target), raft.configuration_index])
+            _reply_with_members(caller, target, raft.configuration_index)
         elif target != now:
-            self.waiting.append((self._begin(target, {}), caller))
-        elif raft.commit < raft.configuration_index:  # It may be rolled back yet.
+            first_index = self._begin(target, {})
+            self.waiting.append((first_index, caller))
+        elif raft.commit < raft.configuration_index:  # The target is logged, but may yet be rolled back.
             self.waiting.append((raft.configuration_index, caller))
         else:
-            caller.reply(OK, [*describe(now), raft.configuration_index])
+            _reply_with_members(caller, now, raft.configuration_index)
 
-    def _try_again(self) -> None:
-        held, self._held = self._held, []
-        for request in held:
+    def _retry_probing(self) -> None:
+        """Check the changes again that wait for a probe.  No caller is on the stack, so errors become replies here."""
+        changes = self._probing
+        self._probing = []
+        for caller, request, index in changes:
             try:
-                self._change(*request)
+                self._receive_change(caller, request, index)
             except NotLeader:
-                request[0].reply(REFUSED_NOT_LEADER, self._raft.leader)
+                caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
             except (ChangeRefused, Overloaded) as error:
-                request[0].reply(MOVED, str(error))
+                caller.reply(MOVED, str(error))
             except InvalidArgument as error:
-                request[0].reply(MALFORMED, str(error))
+                caller.reply(MALFORMED, str(error))
 
-    def _describe(self, caller: RemoteCaller, wanted: Description, index: int) -> None:
+    def _change_description(self, caller: RemoteCaller, wanted: Description, index: int) -> None:
+        """Log another description, which is part of the configuration, and answer once it is committed."""
         now = self._raft.configuration
-        self._reach(
-            caller, now.leave_joint() if wanted == description_of(now) else with_description(now, wanted), index
-        )
+        target = now.leave_joint() if wanted == description_of(now) else with_description(now, wanted)
+        self._reach(caller, target, index)
 
     def _begin(self, target: Configuration, directory_ids: dict[Id, bytes]) -> int:
-        """Begin the change to `target` with these further directories; returns the index of its first entry."""
+        """Begin the change to `target`, with these further data directories.  Return the index of its first entry."""
         cluster_id = target.cluster_id
         if self._cluster_identity is not None:  # A node that joins learns the id from the entry that names it.
             cluster_id = self._cluster_identity.id or b""
         target = type(target)(
-            *(target.voters, (), target.learners, target.joining),
-            target.directory_ids | directory_ids,
-            *(target.witnesses, cluster_id, target.departed, target.description),
+            target.voters,
+            learners=target.learners,
+            joining=target.joining,
+            directory_ids=target.directory_ids | directory_ids,
+            witnesses=target.witnesses,
+            cluster_id=cluster_id,
+            departed=target.departed,
+            description=target.description,
         )
         return self._raft.change(target)
 
     def _join(self, caller: RemoteCaller, directory_id: bytes) -> None:
+        """Take the next step for a node that asks to be admitted.  It repeats the request until it is."""
         if is_client(caller.source):
             raise InvalidArgument(requests.ONLY_NODES)
-        state, reason, change = self._replacement.join(caller.source, directory_id)
-        if change is not None:
-            self._begin(plan(self._raft.configuration, change.action, change.ids), {caller.source: directory_id})
-        caller.reply(OK, [state.value, reason])
+        step = self._replacement.join(caller.source, directory_id)
+        if step.change is not None:
+            target = plan(self._raft.configuration, step.change.action, step.change.ids)
+            self._begin(target, {caller.source: directory_id})
+        caller.reply(OK, [step.state.value, step.reason])
 
     def _renew(self, caller: RemoteCaller, id: Id, index: int) -> None:
-        raft, now = self._raft, self._raft.configuration
+        """Take the next step for an operator who opens a member's id to a new data directory."""
+        raft = self._raft
+        now = raft.configuration
         step = self._replacement.renew(as_known(id, now.members()))
         if step.state == requests.JoinState.ADMITTED:
-            caller.reply(OK, [*describe(now), raft.configuration_index])
+            _reply_with_members(caller, now, raft.configuration_index)
             return
         if step.change is not None and index == raft.configuration_index:
             self._begin(plan(now, step.change.action, step.change.ids), {})
         caller.reply(MOVED, step.reason)  # The client asks again.
 
     def apply(self, index: int) -> None:
-        """Take a configuration that was committed at `index`: if it is not joint, a change is over.
+        """Take the configuration that was committed at `index`, and answer the callers whose change it completes.
 
         Raises:
             WrongDirectory: see `check_witness`.
@@ -218,21 +297,22 @@ class Membership:
         configuration = self._raft.configuration_at(index)
         self.learn_whether_witness()  # Not from this entry, which may be older than the directory.
         if configuration.outgoing:
-            return
-        waiting, self.waiting = self.waiting, []
+            return  # A joint configuration is only the first half of a change.
+        waiting = self.waiting
+        self.waiting = []
         for first, caller in waiting:
             if first <= index:
-                caller.reply(OK, [*describe(configuration), index])
-            else:  # An earlier change is over: the state machine may be behind what is committed.
+                _reply_with_members(caller, configuration, index)
+            else:  # This entry ends an earlier change: the state machine may be behind what is committed.
                 self.waiting.append((first, caller))
 
     def step_down(self) -> None:
-        """This replica does not lead any more: the outcome of changes is unknown to it."""
+        """Answer all waiting callers, since this replica no longer leads.  A logged change may or may not survive."""
         for _, caller in self.waiting:
             caller.reply(UNKNOWN, "the leader stepped down before the change was complete")
         self.waiting.clear()
-        while self._held:
-            self._held.pop()[0].reply(REFUSED_NOT_LEADER, self._raft.leader)
+        while self._probing:
+            self._probing.pop().caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
     def learn_whether_witness(self) -> None:
         """Learn from the committed configuration whether this member is a witness.
@@ -243,10 +323,10 @@ class Membership:
         self.check_witness(self._raft.configuration_at(self._raft.applicable()))
 
     def check_witness(self, configuration: Configuration) -> None:
-        """Learn from a committed configuration whether this member is a witness; that never changes.
+        """Learn from a committed configuration whether this member is a witness, and check that this has not changed.
 
         Raises:
-            WrongDirectory: it was the opposite with this data directory.
+            WrongDirectory: it had the opposite role with this data directory.
         """
         id = self._raft.id
         if id not in configuration.members() or not self._means_this_directory(configuration):
@@ -261,18 +341,24 @@ class Membership:
         self.become(found)
 
     def _means_this_directory(self, configuration: Configuration) -> bool:
-        """Until the log names a directory that has joined, its id may be that of a former member."""
+        """Return whether this node's id in `configuration` stands for this directory, and not for a predecessor.
+
+        A node that joins receives old configurations too, in which a former member may have had its id in another role.
+        """
         raft = self._raft
         if not raft.joined or raft.directory_id is None:
             return True
         named = configuration.directory_ids.get(raft.id)
-        return self._standing.is_witness is not None if named is None else bool(named == raft.directory_id)
+        if named is not None:
+            return bool(named == raft.directory_id)
+        # Once the role is known, the log has named this directory, and so is past its predecessors.
+        return self._standing.is_witness is not None
 
     def become(self, is_witness: bool) -> None:
-        """This member is known to be a witness, or none."""
+        """Record whether this member is a witness, which ends its wait to learn its role."""
         self._standing.change(Status.WITNESS, is_witness, lambda: no_state(self._raft.id))
         self._standing.change(Status.JOINING, False)
 
     def forget_role(self) -> None:
-        """This directory has no entries, and gives up its bootstrap configuration to join the group."""
+        """Wait to learn the role again: this empty directory gives up its bootstrap configuration, and joins."""
         self._standing.change(Status.JOINING, True)
