@@ -1,4 +1,24 @@
-"""Whether a node restarts, founds a cluster, joins one, waits or is refused: the tables of docs/membership.md."""
+"""Decides whether a node restarts, bootstraps a cluster, joins one, waits or is refused.
+
+The danger is that two clusters serve one group, or that two processes act as one member.  Raft prevents neither, and
+ordinary mishaps cause both: a lost volume, a copied directory, a wrong prefix, old nodes that return after a restore.
+`decide` is a pure function, which a node calls before it starts, and again whenever it has read the other nodes'
+discovery records.  docs/membership.md and docs/rival-clusters.md have its results as tables.
+
+It first distinguishes how much the node has:
+
+* no data directory yet: `_decide_new`;
+* a directory that knows its cluster's id: `_decide_member`;
+* a directory without one, which is empty, or was restored and has had no election: `_decide_without_cluster_id`.
+
+An existing directory must also pass `_check_start` when it starts.  A `_check_…` function returns None if it has no
+objection.
+
+A cluster's *address* (`names`) is a digest of its first groups and first voters.  Its *id* is fixed by its first
+leader, so a record with an id proves a bootstrapped cluster.  A *twin* is another process with this node's id.  A
+record outlives a killed process, so a conflict usually counts only once the record is seen to be renewed.  Until that
+is known, the verdict is `_WATCH`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +44,7 @@ _COPY: Final = (
 )
 _FORK: Final = "this data directory has worked under another prefix while its cluster went on here, so one is a copy"
 _BARRED: Final = "this data directory has given way to another cluster under this prefix, and stays refused"
+# If this node's cluster prevails on one of these grounds, a twin in the other cluster must give way.
 _DISPLACES_TWIN: Final = (Ground.ORDER, Ground.NAME, Ground.SUCCESSION, Ground.ORIGINAL)
 _RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped"
 
@@ -44,194 +65,153 @@ _KEEP: Final = (
 
 
 def decide(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
-    """What a node does, at its start or while it runs."""
+    """Return what a node does, at its start or while it runs."""
     observed = _without_own_past(disk, observed)
-    founded = [node for node in observed.nodes if node.cluster_id]
+    bootstrapped = [node for node in observed.nodes if node.cluster_id]
     if disk.stage is Stage.NEW:
-        return _new(declared, observed, founded)
-    if disk.place is not None and (verdict := _start(disk, declared, observed)):
+        return _decide_new(declared, observed, bootstrapped)
+    if disk.is_starting and (verdict := _check_start(disk, declared, observed)):
         return verdict
     if disk.own.cluster_id:
-        return _member(disk, declared, observed)
-    here = [node for node in founded if node.names == disk.own.names]
-    rivals = [node for node in founded if node not in here]
-    if disk.stage is Stage.BLANK and disk.place is None:
-        verdict = _blank(disk, declared, observed, founded, here)
-    elif any(node.id != declared.id for node in here):
-        verdict = None
-    elif disk.stage is Stage.USED:
-        verdict = _restored(disk, declared, observed, rivals)
-    elif not (declared.join or declared.auto_join):
-        verdict = _if_running(observed, rivals, _served(declared, observed.having(Life.RUNNING, rivals), disk.stage))
-    else:
-        verdict = None
-    return verdict or (_founder(disk, declared, observed, here) if disk.founders else Restart())
+        return _decide_member(disk, declared, observed)
+    return _decide_without_cluster_id(disk, declared, observed, bootstrapped)
 
 
 def _without_own_past(disk: Disk, observed: Observed) -> Observed:
-    """A directory's own earlier record is no rival, also if it names the cluster from before a recovery."""
+    """Leave out the records of this directory's earlier processes.
+
+    They would pass for twins, or after a recovery, which changes the cluster's id, for rivals.
+    """
     nodes = {node: life for node, life in observed.nodes.items() if node.nonce not in disk.past}
     return replace(observed, nodes=nodes)
 
 
-def _start(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
-    """The checks of an existing directory that are made only at its start."""
-    if verdict := _copy(disk, declared, observed):
-        return verdict
-    if disk.stage is not Stage.USED:
-        return None
-    fellows = [node for node in observed.nodes if node.cluster_id and node.names == disk.own.names]
-    fellows = [node for node in fellows if disk.own.cluster_id in (b"", node.cluster_id)]
-    if disk.away and (verdict := _fork(disk.away, declared, observed, fellows)):
-        return verdict
-    if declared.take_over:
-        return Restart(has_rivals=True)  # Even if none is seen: a refused start may have withdrawn a rival's record.
-    return _newcomer(disk, declared, observed, fellows)
+# -- a new data directory ----------------------------------------------------------------------------------------------
 
 
-def _new(declared: Declared, observed: Observed, founded: Side) -> Verdict:
-    verdict = _found(declared, observed, founded) or _find(declared, observed, founded)
+def _decide_new(declared: Declared, observed: Observed, bootstrapped: Side) -> Verdict:
+    """Choose the cluster of a node that has no data, and check that it fits in there."""
+    verdict = _try_bootstrap(declared, observed, bootstrapped) or _find_cluster(declared, observed, bootstrapped)
     if not isinstance(verdict, Found | Join):
         return verdict
     there = [node for node in observed.nodes if node.names == verdict.names]
-    members, twins = [node for node in there if node.cluster_id], [node for node in there if node.id == declared.id]
-    misnamed = _if_running(observed, members, _misnamed(declared, members))
-    return misnamed or _if_running(observed, twins, Refuse(ID_IN_USE.format(declared.id))) or verdict
+    members = [node for node in there if node.cluster_id]
+    twins = [node for node in there if node.id == declared.id]
+    return (
+        _refuse_if_running(observed, members, _check_name(declared, members))
+        or _refuse_if_running(observed, twins, Refuse(ID_IN_USE.format(declared.id)))
+        or verdict
+    )
 
 
-def _found(declared: Declared, observed: Observed, founded: Side) -> Verdict | None:
-    """The verdict on a new directory of a first voter; None if it joins instead."""
-    id, peers = declared.id, declared.peers
+def _try_bootstrap(declared: Declared, observed: Observed, bootstrapped: Side) -> Verdict | None:
+    """Return the verdict on the new directory of an initial member, or None if the node should join a cluster."""
+    id = declared.id
+    peers = declared.peers
     if not declared.bootstrap or id not in peers:
         return None
     names = names_digest(",".join(sorted(declared.groups)), peers)
-    # A cluster at the same address is left to `_founder`, unless this node could elect itself.
-    rivals = [node for node in founded if node.names != names or (len(peers) == 1 and node.id != id)]
-    if running := observed.having(Life.RUNNING, rivals):
-        members = [node for node in founded if node.names == running[0].names]
-        return None if declared.auto_join else _misnamed(declared, members) or _served(declared, running, Stage.NEW)
+    # A cluster at the same address is left to `_decide_initial_member`, which keeps the running node from an election.
+    # That comes too late for a sole voter, which elects itself at once.
+    is_sole_voter = len(peers) == 1
+    rivals = [node for node in bootstrapped if node.names != names or (is_sole_voter and node.id != id)]
+    running = observed.having(Life.RUNNING, rivals)
+    if running:
+        if declared.auto_join:
+            return None
+        members = [node for node in bootstrapped if node.names == running[0].names]
+        return _check_name(declared, members) or _already_served(declared, running, Stage.NEW)
     if observed.having(Life.UNKNOWN, rivals):
         return _WATCH
-    others, first = [node for node in rivals if node.id != id], declared.peers_digest()
-    silent = [node for node in others if node.names == names or node.id in peers or node.claim.peers == first]
-    if silent and all(node in rivals or node.id == id for node in founded):
+    # All rivals are down.  One that looks like this node's own cluster may hold its data, so wait for it.
+    peers_digest = declared.peers_digest()
+    related = [
+        node
+        for node in rivals
+        if node.id != id and (node.names == names or node.id in peers or node.claim.peers == peers_digest)
+    ]
+    has_cluster_here = any(node not in rivals and node.id != id for node in bootstrapped)
+    if related and not has_cluster_here:
         return Wait(
-            f"{_what(declared)} exists already on {_ids(silent)}, which does not answer: "
+            f"{_groups_text(declared)} exists already on {_ids_text(related)}, which does not answer: "
             "start it; to found a new cluster, use another prefix=, or wait until its record has expired"
         )
     return Found(names)
 
 
-def _find(declared: Declared, observed: Observed, founded: Side) -> Verdict:
-    """Join the one cluster that serves the groups."""
-    nodes = founded or list(observed.nodes)
-    if len(found := {node.names for node in nodes}) > 1:
+def _find_cluster(declared: Declared, observed: Observed, bootstrapped: Side) -> Verdict:
+    """Join the one cluster that serves the node's groups.  Of several, only those that run count."""
+    nodes = bootstrapped or list(observed.nodes)
+    addresses = {node.names for node in nodes}
+    if len(addresses) > 1:
         if observed.having(Life.UNKNOWN, nodes):
             return _WATCH
-        found = {node.names for node in observed.having(Life.RUNNING, nodes)} or found
-    if len(found) > 1:
-        return Refuse(f"{_what(declared)} is served by two clusters: give one of them another prefix=", InvalidArgument)
-    if found or observed.missing is Life.UNKNOWN:
-        return Join(found.pop()) if found else _WATCH
-    text = observed.other_key or (
-        f"no node of {_what(declared)} was found to join: is one running, with this prefix= and group=?"
-    )
-    return Wait(text) if declared.auto_join and not observed.other_key else Refuse(text, Unavailable)
+        addresses = {node.names for node in observed.having(Life.RUNNING, nodes)} or addresses
+    groups = _groups_text(declared)
+    if len(addresses) > 1:
+        return Refuse(f"{groups} is served by two clusters: give one of them another prefix=", InvalidArgument)
+    if addresses:
+        return Join(addresses.pop())
+    if observed.missing is Life.UNKNOWN:
+        return _WATCH  # After Redis was flushed, running nodes take a while to announce themselves again.
+    if observed.other_key:
+        return Refuse(observed.other_key, Unavailable)  # Waiting does not cure a wrong key.
+    text = f"no node of {groups} was found to join: is one running, with this prefix= and group=?"
+    return Wait(text) if declared.auto_join else Refuse(text, Unavailable)
 
 
-def _copy(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
-    """Refuse a start beside another process with this id.  A restart in place waits for nothing."""
-    twins = [node for node in observed.nodes if (node.names, node.id) == (disk.own.names, disk.own.id)]
-    for theirs in _rivals(disk.own, observed) if disk.own.cluster_id else ():
-        # A recovered copy has this node's id.  If that rival must give way, it is no reason to refuse this node.
-        if declared.take_over or prevails([disk.own], theirs) in _DISPLACES_TWIN:
-            twins = [node for node in twins if node not in theirs]
+# -- the start of an existing data directory ---------------------------------------------------------------------------
+
+
+def _check_start(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
+    """Check that the directory is no copy of a running node's, and may run under this prefix."""
+    if verdict := _check_twins(disk, declared, observed):
+        return verdict
+    if disk.stage is not Stage.USED:
+        return None
+    here = [node for node in observed.nodes if node.cluster_id and node.names == disk.own.names]
+    # A directory that does not know its cluster's id yet belongs to whichever cluster has its address.
+    same_cluster = [node for node in here if disk.own.cluster_id in (b"", node.cluster_id)]
+    if disk.away and (verdict := _check_fork(disk.away, declared, observed, same_cluster)):
+        return verdict
+    if declared.take_over:
+        return Restart(has_rivals=True)  # Even if none is seen: a refused start may have withdrawn a rival's record.
+    return _check_arrival(disk, declared, observed, same_cluster)
+
+
+def _check_twins(disk: Disk, declared: Declared, observed: Observed) -> Verdict | None:
+    """Refuse a start beside another process with this id, since the two could vote twice in one election.
+
+    A plain restart waits for nothing: the record of its last process was left out already.
+    """
+    own = disk.own
+    twins = [node for node in observed.nodes if node.names == own.names and node.id == own.id]
+    if own.cluster_id:
+        for theirs in _rival_clusters(own, observed):
+            # A recovered copy has this node's id.  If that rival must give way, it is no reason to refuse this node.
+            if declared.take_over or prevails([own], theirs) in _DISPLACES_TWIN:
+                twins = [node for node in twins if node not in theirs]
     if disk.place is Place.MOVED_IN_USE and not twins and observed.missing is Life.UNKNOWN:
-        return _WATCH
-    is_home = disk.place is Place.SAME and disk.arrival is Arrival.HOME and not (twins and is_copy([disk.own], twins))
-    return _if_running(observed, twins, Refuse(_COPY.format(disk.own.id), lasts=not is_home))
+        return _WATCH  # This may be the copy of a running node, whose record has yet to appear.
+    # Only a directory that looks like the copy remembers the refusal.  The original must be able to start later.
+    is_in_place = disk.place is Place.SAME and disk.arrival is Arrival.HOME
+    is_original = is_in_place and not (twins and is_copy([own], twins))
+    return _refuse_if_running(observed, twins, Refuse(_COPY.format(own.id), lasts=not is_original))
 
 
-def _blank(disk: Disk, declared: Declared, observed: Observed, founded: Side, here: Side) -> Verdict | None:
-    """A running node without entries follows the cluster that appears."""
-    is_running = observed.having(Life.RUNNING, here or founded)
-    if (refusal := _misnamed(declared, here or founded)) and (is_running or here):
-        return refusal if is_running else Wait(refusal.reason, is_brief=True)
-    if is_running and not here:
-        return _new(declared, observed, founded) if disk.may_move else Wait(f"it exists already on {_ids(founded)}")
-    joins = declared.auto_join or declared.join  # An earlier start with `bootstrap` may have made the directory.
-    return Join(disk.own.names) if joins and disk.founders and observed.founded else None
-
-
-def _founder(disk: Disk, declared: Declared, observed: Observed, here: Side) -> Verdict:
-    """A first voter with an empty log cannot tell a first start from a lost volume."""
-    if ids := {*observed.founded, *(node.id for node in here)} - {declared.id}:
-        return Wait(f"its data directory is new, and the cluster exists already on {listed(map(str, ids))}")
-    if declared.auto_join and (absent := set(disk.founders) - {declared.id, *observed.heard}):
-        if unlike := [node for node in observed.nodes if node.id in absent and node.names != disk.own.names]:
-            return Wait(f"it waits for {_ids(unlike)}, which was started with other peers or groups, or from a backup")
-        return Wait(f"it waits for {listed(map(str, absent))}, which may hold the cluster's data")
-    return Found(disk.own.names)
-
-
-def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
-    """Compare the node's cluster with each other one."""
-    own, has_rivals = disk.own, False
-    unfounded = [node for node in observed.nodes if not node.cluster_id and is_copy([node], [own])]
-    waits = disk.place is not None and bool(observed.having(Life.UNKNOWN, unfounded))  # It may serve already.
-    fellows = [node for node in observed.nodes if node.cluster_id == own.cluster_id and node.id != own.id]
-    for theirs in _rivals(own, observed):
-        running, ground = observed.having(Life.RUNNING, theirs), prevails(theirs, [own, *fellows])
-        if ground and (running or _is_proven(disk, observed, theirs, ground)):
-            if declared.auto_join and disk.may_move and own.claim.is_empty and not _misnamed(declared, theirs):
-                return Join(theirs[0].names)
-            text = f"the cluster of {_ids(theirs)} claims {_what(declared)}: {ground}"
-            return _give_way(text, _remedy(own, theirs, ground), lasts=ground not in (Ground.DATA, Ground.GROWTH))
-        if observed.having(Life.SILENT, theirs) == theirs:
-            continue
-        ours = [own, *observed.having(Life.RUNNING, fellows)]
-        if not running and own.replaces and disk.place is not None and not declared.take_over:
-            waits = True  # Their next records may show that they went on, and clients would follow this node's.
-        elif prevails([own, *fellows], theirs) or (running and seniority(ours) < seniority(running)):
-            has_rivals = True
-        elif running and not observed.having(Life.UNKNOWN, fellows):
-            return _served(declared, running, disk.stage, is_copy([own], theirs), _remedy(own, theirs))
-        else:
-            waits = True
-    if is_replaced([own, *fellows], observed.recovered, observed.wall_ms):
-        return _give_way(_RECOVERED, f"Start that node. {_JOIN}")
-    return _WATCH if waits else Restart(has_rivals)
-
-
-def _rivals(own: NodeRecord, observed: Observed) -> list[Side]:
-    """The other clusters.  One that takes over counts before its first election, so that the two never both serve."""
-    sides: dict[bytes, list[NodeRecord]] = {}
-    for node in observed.nodes:
-        if node.cluster_id != own.cluster_id and (
-            node.cluster_id or (node.tenure.taken_ms and node.names != own.names)
-        ):
-            sides.setdefault(node.cluster_id or node.names, []).append(node)
-    return [sides[id] for id in sorted(sides)]
-
-
-def _is_proven(disk: Disk, observed: Observed, theirs: Side, ground: Ground) -> bool:
-    """Whether records suffice that were not seen renewed.  One that is not recent may be of another clock."""
-    if ground is Ground.DESCENT:
-        age_ms = observed.wall_ms - max(node.when_ms for node in theirs)
-        return age_ms > -SKEW_MS and (age_ms < SKEW_MS or not observed.having(Life.UNKNOWN, theirs))
-    return disk.place is not None and ground in (Ground.NAME, Ground.ORIGINAL) and is_outlived([disk.own], theirs)
-
-
-def _fork(away: Tenure, declared: Declared, observed: Observed, fellows: Side) -> Verdict | None:
+def _check_fork(away: Tenure, declared: Declared, observed: Observed, same_cluster: Side) -> Verdict | None:
     """Refuse a directory whose cluster has had a leader here and under another prefix at the same time.
 
     Two quorums of the same directories would share a node.  So unless a node has come back from there, the directories
-    were copied, and their logs have diverged.  After a mere slip, the nodes that stayed behind have had no leader.
+    were copied, and their logs have diverged.  After a mistyped prefix, the nodes that stayed here have had no leader.
+
+    `away` is the directory's run history under the other prefix.
     """
-    if any(node.tenure.arrived_ms > max(0, away.arrived_ms - SKEW_MS) for node in fellows):
+    left_ms = max(0, away.arrived_ms - SKEW_MS)
+    if any(node.tenure.arrived_ms > left_ms for node in same_cluster):
         return None
     elected_ms = min(away.resumed_ms, away.led_ms)
-    stayed = [node for node in fellows if node.id not in observed.stalled]
+    stayed = [node for node in same_cluster if node.id not in observed.stalled]
     led = [node for node in stayed if node.claim.is_led]
     # A node that is left behind believes in its leader for a few seconds, and its clock may differ.
     went_on = [node for node in stayed if node.tenure.led_ms > elected_ms + (0 if node in led else SKEW_MS)]
@@ -242,31 +222,174 @@ def _fork(away: Tenure, declared: Declared, observed: Observed, fellows: Side) -
     return None
 
 
-def _newcomer(disk: Disk, declared: Declared, observed: Observed, fellows: Side) -> Verdict | None:
-    """Refuse a used directory that comes to a prefix that is not free, or was refused here."""
-    others = [node for node in observed.nodes if node.cluster_id and node not in fellows]
-    if disk.arrival is Arrival.MOVED and others and (disk.is_barred or not fellows):
-        text = f"a running or killed cluster, with node {_ids(others)}, already serves {_what(declared)}"
+def _check_arrival(disk: Disk, declared: Declared, observed: Observed, same_cluster: Side) -> Verdict | None:
+    """Refuse a used directory that comes to a prefix that is not free, or that was refused here before."""
+    others = [node for node in observed.nodes if node.cluster_id and node not in same_cluster]
+    # This is most likely a wrong prefix, which must not displace the cluster here even while that is down.
+    if disk.arrival is Arrival.MOVED and others and (disk.is_barred or not same_cluster):
+        text = f"a running or killed cluster, with node {_ids_text(others)}, already serves {_groups_text(declared)}"
         return _give_way(f"this data directory last ran under another prefix or Redis, and here {text}", _GO_BACK)
-    led = [node for node in fellows if node.claim.is_led and node.id != disk.own.id]
+    # A lasting refusal ends only when the node's own cluster is seen to work here.
+    led = [node for node in same_cluster if node.claim.is_led and node.id != disk.own.id]
     if disk.is_barred and not observed.having(Life.RUNNING, led):
         return _WATCH if observed.having(Life.UNKNOWN, led) else _give_way(_BARRED, _TAKE_OVER)
     return None
 
 
-def _restored(disk: Disk, declared: Declared, observed: Observed, rivals: Side) -> Verdict | None:
-    """A directory with entries, whose cluster has had no election yet."""
-    own, remedy = disk.own, _remedy(disk.own, rivals)
-    if own.tenure.taken_ms > max((node.tenure.taken_ms for node in rivals), default=0):
+# -- a data directory without a cluster id -----------------------------------------------------------------------------
+
+
+def _decide_without_cluster_id(disk: Disk, declared: Declared, observed: Observed, bootstrapped: Side) -> Verdict:
+    """Decide for a directory that has not seen its cluster's first election: it is empty, or freshly restored."""
+    here = [node for node in bootstrapped if node.names == disk.own.names]
+    rivals = [node for node in bootstrapped if node not in here]
+    verdict: Verdict | None = None
+    if disk.stage is Stage.BLANK and not disk.is_starting:
+        verdict = _check_blank(disk, declared, observed, bootstrapped, here)
+    elif any(node.id != declared.id for node in here):
+        pass  # Its own cluster exists.  The node will learn the id, and then be judged as a member.
+    elif disk.stage is Stage.USED:
+        verdict = _check_restored(disk, declared, observed, rivals)
+    elif not (declared.join or declared.auto_join):
+        refusal = _already_served(declared, observed.having(Life.RUNNING, rivals), disk.stage)
+        verdict = _refuse_if_running(observed, rivals, refusal)
+    if verdict is not None:
+        return verdict
+    if disk.founders:
+        return _decide_initial_member(disk, declared, observed, here)
+    return Restart()
+
+
+def _check_blank(disk: Disk, declared: Declared, observed: Observed, bootstrapped: Side, here: Side) -> Verdict | None:
+    """Have a running node without entries follow a cluster that appears.  `here` are the nodes at its own address."""
+    cluster = here or bootstrapped
+    running = observed.having(Life.RUNNING, cluster)
+    wrong_name = _check_name(declared, cluster)
+    if wrong_name and running:
+        return wrong_name
+    if wrong_name and here:
+        return Wait(wrong_name.reason, is_brief=True)
+    if running and not here:  # The cluster has another address, so the node must start again to reach it.
+        if disk.may_move:
+            return _decide_new(declared, observed, bootstrapped)
+        return Wait(f"it exists already on {_ids_text(bootstrapped)}")
+    joins = declared.auto_join or declared.join  # An earlier start with `bootstrap` may have made the directory.
+    if joins and disk.founders and observed.founded:
+        return Join(disk.own.names)
+    return None
+
+
+def _check_restored(disk: Disk, declared: Declared, observed: Observed, rivals: Side) -> Verdict | None:
+    """Keep a directory with entries, whose cluster has had no election yet, from starting a cluster beside a rival."""
+    own = disk.own
+    remedy = _remedy(own, rivals)
+    if own.tenure.taken_ms > max((node.tenure.taken_ms for node in rivals), default=0):  # It was told to take over.
         return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
-    if outlived := [node for node in rivals if is_outlived([own], [node])]:
-        return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}", remedy)
+    outlived_by = [node for node in rivals if is_outlived([own], [node])]
+    if outlived_by:  # The original has served since the restore, so it wins even while it is down.
+        text = f"the cluster of {_ids_text(outlived_by)} claims {_groups_text(declared)}: {Ground.ORIGINAL}"
+        return _give_way(text, remedy)
     running = observed.having(Life.RUNNING, rivals)
-    return _if_running(observed, rivals, _served(declared, running, disk.stage, bool(own.replaces), remedy))
+    refusal = _already_served(declared, running, disk.stage, lasts=bool(own.replaces), remedy=remedy)
+    return _refuse_if_running(observed, rivals, refusal)
+
+
+def _decide_initial_member(disk: Disk, declared: Declared, observed: Observed, here: Side) -> Verdict:
+    """Decide whether an initial member with an empty log may take part in the first election.
+
+    It cannot tell a first start from a lost volume.  After the latter, a majority of empty directories would elect an
+    empty log, and the data on the other nodes would be ignored.
+    """
+    with_cluster = {*observed.founded, *(node.id for node in here)} - {declared.id}
+    if with_cluster:
+        return Wait(f"its data directory is new, and the cluster exists already on {listed(map(str, with_cluster))}")
+    # With `auto_join`, empty directories are routine, so a majority is too little evidence: all must say they are new.
+    absent = set(disk.founders) - {declared.id, *observed.heard}
+    if declared.auto_join and absent:
+        elsewhere = [node for node in observed.nodes if node.id in absent and node.names != disk.own.names]
+        if elsewhere:
+            ids = _ids_text(elsewhere)
+            return Wait(f"it waits for {ids}, which was started with other peers or groups, or from a backup")
+        return Wait(f"it waits for {listed(map(str, absent))}, which may hold the cluster's data")
+    return Found(disk.own.names)
+
+
+# -- a member of a cluster ---------------------------------------------------------------------------------------------
+
+
+def _decide_member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
+    """Compare the node's cluster with each rival.  It goes on only if it loses to none: see `rivalry`."""
+    own = disk.own
+    peers = [node for node in observed.nodes if node.cluster_id == own.cluster_id and node.id != own.id]
+    cluster = [own, *peers]
+    has_rivals = False
+    # A copy of this cluster whose record has no id yet may have had its first election since, and serve already.
+    new_copies = [node for node in observed.nodes if not node.cluster_id and is_copy([node], [own])]
+    must_watch = disk.is_starting and bool(observed.having(Life.UNKNOWN, new_copies))
+
+    for theirs in _rival_clusters(own, observed):
+        running = observed.having(Life.RUNNING, theirs)
+        ground = prevails(theirs, cluster)
+        if ground and (running or _counts_without_renewal(disk, observed, theirs, ground)):
+            return _lose_to(theirs, ground, disk, declared)
+        if observed.having(Life.SILENT, theirs) == theirs:
+            continue  # The rival is down.  If it returns, the two are compared again.
+        ours = [own, *observed.having(Life.RUNNING, peers)]
+        is_starting_copy = bool(own.replaces) and disk.is_starting
+        if not running and is_starting_copy and not declared.take_over:
+            must_watch = True  # Their next records may show that they went on, and clients would follow this node's.
+        elif prevails(cluster, theirs) or (running and seniority(ours) < seniority(running)):
+            has_rivals = True
+        elif running and not observed.having(Life.UNKNOWN, peers):
+            # No rule decides, and the rival is senior, even with all nodes of this cluster accounted for.
+            return _already_served(declared, running, disk.stage, is_copy([own], theirs), _remedy(own, theirs))
+        else:
+            must_watch = True
+
+    if is_replaced(cluster, observed.recovered, observed.wall_ms):
+        return _give_way(_RECOVERED, f"Start that node. {_JOIN}")
+    return _WATCH if must_watch else Restart(has_rivals)
+
+
+def _lose_to(theirs: Side, ground: Ground, disk: Disk, declared: Declared) -> Verdict:
+    """Return what a node does whose cluster must give way: join the winner if it has nothing to lose, else stop."""
+    if declared.auto_join and disk.may_move and disk.own.claim.is_empty and not _check_name(declared, theirs):
+        return Join(theirs[0].names)
+    text = f"the cluster of {_ids_text(theirs)} claims {_groups_text(declared)}: {ground}"
+    # The two weakest grounds only compare the clusters' present contents and sizes, so they are not remembered.
+    lasts = ground not in (Ground.DATA, Ground.GROWTH)
+    return _give_way(text, _remedy(disk.own, theirs, ground), lasts)
+
+
+def _rival_clusters(own: NodeRecord, observed: Observed) -> list[Side]:
+    """Return the records of each other cluster."""
+    sides: dict[bytes, list[NodeRecord]] = {}
+    for node in observed.nodes:
+        if node.cluster_id == own.cluster_id:
+            continue
+        # A cluster that takes over counts before its first election gives it an id, so that the two never both serve.
+        takes_over = node.tenure.taken_ms and node.names != own.names
+        if node.cluster_id or takes_over:
+            sides.setdefault(node.cluster_id or node.names, []).append(node)
+    return [sides[id] for id in sorted(sides)]
+
+
+def _counts_without_renewal(disk: Disk, observed: Observed, theirs: Side, ground: Ground) -> bool:
+    """Return whether a rival wins on this ground although none of its nodes was seen running."""
+    if ground is Ground.DESCENT:
+        # A replaced cluster must not serve while its replacement is down.  But a record that is not recent may be of
+        # another clock.  An old one counts once it is known to be silent, and one from the future never does.
+        age_ms = observed.wall_ms - max(node.when_ms for node in theirs)
+        return age_ms > -SKEW_MS and (age_ms < SKEW_MS or not observed.having(Life.UNKNOWN, theirs))
+    # Nor does a copy start in the place of an original that has served since the copy was made.
+    return disk.is_starting and ground in (Ground.NAME, Ground.ORIGINAL) and is_outlived([disk.own], theirs)
+
+
+# -- refusals ----------------------------------------------------------------------------------------------------------
 
 
 def _remedy(own: NodeRecord, theirs: Side, ground: Ground | None = None) -> str:
-    """What the operator of a node that gives way most likely needs."""
+    """Return the advice that the operator of a node that gives way most likely needs."""
     if any(is_sibling(own, node) for node in theirs):
         return _RESTORE_ALIKE
     return _JOIN if ground in REPLACEMENTS else _TAKE_OVER
@@ -276,30 +399,35 @@ def _give_way(reason: str, remedy: str, lasts: bool = True) -> Refuse:
     return Refuse(f"{reason}. {remedy}. {_KEEP}", lasts=lasts)
 
 
-def _if_running(observed: Observed, nodes: Side, refusal: Refuse | None) -> Verdict | None:
+def _refuse_if_running(observed: Observed, nodes: Side, refusal: Refuse | None) -> Verdict | None:
+    """Return `refusal` if one of `nodes` runs, None if all are down, and `_WATCH` while that is unknown."""
     if refusal is None or observed.having(Life.RUNNING, nodes):
         return refusal
     return _WATCH if observed.having(Life.UNKNOWN, nodes) else None
 
 
-def _misnamed(declared: Declared, members: Side) -> Refuse | None:
+def _check_name(declared: Declared, members: Side) -> Refuse | None:
+    """Refuse a node whose cluster name is not that of `members`, so that staging cannot join production."""
     names = {name for node in members for name in node.cluster_names}
-    if not members or declared.name in (names or {""}):
+    accepted = names or {""}  # A cluster without a name takes only new nodes without one.
+    if not members or declared.name in accepted:
         return None
     return Refuse(other_name(next(iter(declared.groups)), names, declared.name))
 
 
-def _served(declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, remedy: str = _TAKE_OVER) -> Refuse:
-    text = f"a running cluster, with node {_ids(nodes)}, already serves {_what(declared)}"
+def _already_served(
+    declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, remedy: str = _TAKE_OVER
+) -> Refuse:
+    text = f"a running cluster, with node {_ids_text(nodes)}, already serves {_groups_text(declared)}"
     if stage is Stage.USED:
         return _give_way(text, remedy, lasts)
     return Refuse(f"{text}: to join it, start with auto_join=True; to run a second cluster, use another prefix=")
 
 
-def _what(declared: Declared) -> str:
+def _groups_text(declared: Declared) -> str:
     groups = declared.groups
     return f"group {next(iter(groups))!r}" if len(groups) == 1 else f"one of the groups {listed(groups)}"
 
 
-def _ids(nodes: Iterable[NodeRecord]) -> str:
+def _ids_text(nodes: Iterable[NodeRecord]) -> str:
     return listed({str(node.id) for node in nodes})

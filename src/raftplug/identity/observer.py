@@ -1,9 +1,17 @@
-"""Turns successive readings of the transport's directory into what `decide` observes."""
+"""Turns successive readings of the transport's discovery directory into the `Observed` input of `decide`.
+
+One reading cannot say whether a node runs: a killed process leaves its record for minutes, and the time in a record is
+that of another host's clock.  So the observer compares readings.  A node is RUNNING once its record was seen to be
+renewed, and SILENT once a renewal is overdue.
+
+A renewal also shows how far the writer's clock is off, its *skew*.  The times in a record decide which of two clusters
+goes on, so a large skew is corrected before anyone sees the record.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id
@@ -12,56 +20,107 @@ from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_farewell, read_record
 
 LATE_US: Final = 1_500_000  # A renewed record may take so long to be seen.
-SKEW_MS: Final = 15_000  # A renewed record whose time is further from the own clock is of another clock.
+SKEW_MS: Final = 15_000  # A smaller skew is not corrected, since it cannot be told from a delay.
 Interval = Callable[[int], int]  # The time between two records of a node with so many groups, µs.
 
 
+class _Sighting(NamedTuple):
+    """What is known of one node's record from the readings so far.
+
+    Attributes:
+        when_ms: the time in its last record, by the writer's clock.
+        seen_at: when that record was first read, by the observer's clock, in µs.
+        life: the node's state at that moment.
+        skew_ms: what to add to the writer's times.
+    """
+
+    when_ms: float
+    seen_at: int
+    life: Life = Life.UNKNOWN
+    skew_ms: int = 0
+
+
 class Observer:
-    """Follows the records that name any of `groups`, but for that of the process `nonce`."""
+    """Follows the records of the other nodes that carry any of `groups`.
+
+    Args:
+        groups: those of the observing node.
+        keys: of the cluster.  Records that none of them has signed are left out.
+        nonce: of the observing process, whose own record is left out.
+        interval_us: says how often a node renews its record.
+
+    Attributes:
+        carried: which of `groups` each node had at the last reading.
+    """
 
     def __init__(self, groups: Collection[str], keys: Sequence[Key], nonce: int, interval_us: Interval) -> None:
-        self._groups, self._keys, self._nonce, self._interval_us = groups, keys, nonce, interval_us
-        self._began: int | None = None
-        self._seen: dict[tuple[bytes, Id], tuple[float, int, Life, int]] = {}  # A record's time, arrival, life, skew.
         self.carried: dict[NodeRecord, set[str]] = {}
-        """The groups of each node at the last reading."""
+        self._groups = groups
+        self._keys = keys
+        self._nonce = nonce
+        self._interval_us = interval_us
+        self._began: int | None = None
+        self._sightings: dict[tuple[bytes, Id], _Sighting] = {}  # By the cluster's address and the node's id.
 
     def read(self, directory: Iterable[Any], now: int, wall_ms: int) -> Observed:
-        """Take in the directory as it is at `now`, µs.  A record that was renewed gets the times of `wall_ms`."""
-        before, self._seen, self.carried = self._seen, {}, {}
-        nodes, strangers, recovered = {}, "", b""
+        """Take in the directory as it is at `now`, in µs.  `wall_ms` is the observer's wall clock."""
+        earlier = self._sightings
+        self._sightings = {}
+        nodes: dict[NodeRecord, Life] = {}
+        carried: dict[NodeRecord, set[str]] = {}
         stalled: set[Id] = set()
+        key_problem = ""
+        recovered = b""
         for record in directory:
             if not isinstance(record, dict) or not isinstance(record.get("groups"), list | tuple):
                 continue
             recovered += read_farewell(record, self._groups, self._keys)
-            shared = [group for group in record["groups"] if isinstance(group, str) and group in self._groups]
-            if not shared or (node := read_record(record, min(shared))) is None:
+            groups = record["groups"]
+            shared = [group for group in groups if isinstance(group, str) and group in self._groups]
+            node = read_record(record, min(shared)) if shared else None
+            if node is None:
                 continue
             if not is_authentic(record, self._keys):
-                strangers = other_key(shared[0], self._keys)
+                key_problem = other_key(shared[0], self._keys)
                 continue
             if node.claim.is_led and _lacks_leader(record, shared):
                 stalled.add(node.id)
-            when_ms, at, life, skew = before.get(key := (node.names, node.id), (None, now, Life.UNKNOWN, 0))
-            if node.nonce != self._nonce:  # The own record may take turns with that of a rival with this id.
-                is_newer = when_ms is not None and node.when_ms > when_ms
-                is_delayed = is_newer and self._is_delayed(node.when_ms - (when_ms or 0), now - at, record["groups"])
-                if is_newer:
-                    at = now
-                    life = Life.UNKNOWN if is_delayed else Life.RUNNING
-                if when_ms not in (None, node.when_ms) and not is_delayed:
-                    skew = int(lag) if SKEW_MS < abs(lag := wall_ms - node.when_ms) < NEVER else 0
-                when_ms, node = node.when_ms, node.shifted(skew) if skew else node
-                nodes[node], self.carried[node] = self._aged(life, now - at, record["groups"]), set(shared)
-            if when_ms is not None:
-                self._seen[key] = when_ms, at, life, skew
+            key = (node.names, node.id)
+            if node.nonce == self._nonce:
+                # A rival with this node's id writes to the same place, so the records take turns.  Keep its history.
+                if key in earlier:
+                    self._sightings[key] = earlier[key]
+                continue
+            sighting = self._sight(node, groups, earlier.get(key), now, wall_ms)
+            self._sightings[key] = sighting
+            if sighting.skew_ms:
+                node = node.shifted(sighting.skew_ms)
+            nodes[node] = self._aged(sighting.life, now - sighting.seen_at, groups)
+            carried[node] = set(shared)
+
         skews = {node.cluster_id: node.skew_ms for node in nodes if node.cluster_id and node.skew_ms}
         nodes = {_aligned(node, skews, wall_ms): life for node, life in nodes.items()}
-        self.carried = {_aligned(node, skews, wall_ms): groups for node, groups in self.carried.items()}
-        self._began = now if self._began is None else self._began
+        self.carried = {_aligned(node, skews, wall_ms): groups for node, groups in carried.items()}
+        if self._began is None:
+            self._began = now
         missing = self._aged(Life.UNKNOWN, now - self._began, self._groups)
-        return Observed(nodes, missing, strangers, recovered, wall_ms=wall_ms, stalled=stalled)
+        return Observed(nodes, missing, key_problem, recovered, wall_ms=wall_ms, stalled=stalled)
+
+    def _sight(
+        self, node: NodeRecord, groups: Collection[str], last: _Sighting | None, now: int, wall_ms: int
+    ) -> _Sighting:
+        """Return what is known of a node after this reading of its record."""
+        if last is None:
+            return _Sighting(node.when_ms, now)
+        if node.when_ms == last.when_ms:
+            return last
+        lag_ms = wall_ms - node.when_ms
+        skew_ms = int(lag_ms) if SKEW_MS < abs(lag_ms) < NEVER else 0
+        if not node.when_ms > last.when_ms:  # Its clock may have been set back.  Only a later time is a sign of life.
+            return last._replace(when_ms=node.when_ms, skew_ms=skew_ms)
+        if self._is_delayed(node.when_ms - last.when_ms, now - last.seen_at, groups):
+            return _Sighting(node.when_ms, now, Life.UNKNOWN, last.skew_ms)
+        return _Sighting(node.when_ms, now, Life.RUNNING, skew_ms)
 
     def _is_delayed(self, written_after_ms: float, seen_after_us: int, groups: Collection[str]) -> bool:
         """Return whether a record took much longer to be seen than the one before it, as after a cut link.
@@ -72,6 +131,7 @@ class Observer:
         return seen_after_us - 1000 * written_after_ms > self._interval_us(len(groups)) + LATE_US
 
     def _aged(self, life: Life, age_us: int, groups: Collection[str]) -> Life:
+        """Return `life`, or SILENT if a record of this age should have been renewed by now."""
         return life if age_us < self._interval_us(len(groups)) + LATE_US else Life.SILENT
 
 
@@ -81,6 +141,11 @@ def _lacks_leader(record: dict[str, Any], groups: Iterable[str]) -> bool:
 
 
 def _aligned(node: NodeRecord, skews: dict[bytes, int], wall_ms: int) -> NodeRecord:
-    """A cluster is judged as a whole: a record not yet seen renewed gets a fellow's skew, if that explains its time."""
-    skew, lag = skews.get(node.cluster_id, 0), wall_ms - node.when_ms
-    return node.shifted(skew) if not node.skew_ms and abs(lag) > max(SKEW_MS, abs(lag - skew)) else node
+    """Correct a record whose own skew is unknown by that of another node of its cluster, if that explains its time.
+
+    A cluster is judged by all its records together, so one uncorrected record could outweigh the corrected ones.
+    """
+    skew_ms = skews.get(node.cluster_id, 0)
+    lag_ms = wall_ms - node.when_ms
+    is_explained = abs(lag_ms) > max(SKEW_MS, abs(lag_ms - skew_ms))
+    return node.shifted(skew_ms) if is_explained and not node.skew_ms else node

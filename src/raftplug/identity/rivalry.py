@@ -1,8 +1,9 @@
-"""Which of two clusters that serve the same group goes on: one table over a few facts.
+"""Decides which of two *rivals* goes on: clusters that serve a group of the same name under one prefix.
 
-Nodes of both clusters, and clients, derive the same `Facts` from the same records.  The first row of `RULES` that holds
-for exactly one of the two clusters decides, so both reach the same verdict.  If no row does, `seniority` decides, which
-never ties.  `lineage` answers the questions about the past that the facts depend on.
+Clients could write to either, so one must stop.  Usually one is a *copy*, restored or recovered from the other, its
+*original*.  There is no arbiter.  Instead the nodes of both clusters, and clients, derive the same `Facts` from the
+same discovery records.  The first row of `RULES` that holds for exactly one of the two decides, so all reach the same
+verdict.  If no row does, `seniority` decides, which never ties.  `lineage` answers the questions about the past.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class Facts(NamedTuple):
         was_abandoned: the operator has gone back to the rival since the copy was made.
         wrote_last: it has acknowledged writes, and the rival has not served since.
         is_empty: it has never had a write.
-        is_second_founding: it has the rival's first members, and a small part of the rival's nodes.
+        is_second_founding: it was bootstrapped again with the rival's initial members, and is much smaller than it.
     """
 
     was_told: bool = False
@@ -63,11 +64,11 @@ RULES: Final[dict[Ground, Callable[[Facts, Facts], bool]]] = {
     Ground.DESCENT: lambda one, rival: one.is_copy and one.follows_loss and not one.was_abandoned,
     # Clients rely on the copy's writes, whatever the old nodes have done since their return.
     Ground.SUCCESSION: lambda one, rival: one.follows_loss and one.has_taken_place,
-    # Any other copy is a drill or a mistake.  But if it has the newest writes, the records cannot tell: see below.
+    # Any other copy is a drill or a mistake.  But if it has the newest writes, the later rows must decide.
     Ground.ORIGINAL: lambda one, rival: rival.is_copy and not rival.wrote_last,
     # An empty cluster loses nothing.
     Ground.DATA: lambda one, rival: rival.is_empty and not rival.has_other_name,
-    # The first members have lost their volumes, and founded the cluster again before the others returned.
+    # The initial members have lost their volumes, and bootstrapped the cluster again before the others returned.
     Ground.GROWTH: lambda one, rival: rival.is_second_founding and not rival.has_other_name,
 }
 """When `one` prevails over its rival, the strongest ground first."""
@@ -90,7 +91,7 @@ def prevails(one: Side, rival: Side) -> Ground | None:
 
 
 def seniority(side: Side) -> tuple[int, int, bytes]:
-    """Where no rule decides, the lower one goes on: that with a leader, or which had one last, or came first."""
+    """Return a key for where no rule decides.  The lower goes on: it has a leader, had one last, or came first."""
     led_ms = NEVER if lineage.is_led(side) else max(node.tenure.led_ms for node in side)
     return -led_ms, lineage.since_ms(side), side[0].cluster_id
 
@@ -114,17 +115,22 @@ def facts_of(one: Side, rival: Side) -> Facts:
         was_abandoned=lineage.was_abandoned(one, rival),
         wrote_last=written_ms > 0 and not lineage.went_on(rival, written_ms),
         is_empty=all(node.claim.is_empty for node in one),
-        is_second_founding=_is_second_founding(one, rival),
+        is_second_founding=_is_second_bootstrap(one, rival),
     )
 
 
 def _was_told(one: Side, rival: Side) -> bool:
-    """An order concerns the clusters that were here at the time, and the one from which the cluster was copied."""
+    """Return whether `one` has an order to take over that concerns this rival, and is later than the rival's own.
+
+    An order concerns the clusters that were here at the time, and the one from which the cluster was copied.  It is
+    stored, so it would otherwise defeat any later restore of this very cluster.
+    """
     arrived_ms = 0 if lineage.is_copy(one, rival) else lineage.since_ms(rival)
     return lineage.taken_ms(one) > max(lineage.taken_ms(rival), arrived_ms)
 
 
 def _has_other_name(one: Side, rival: Side, is_copy: bool) -> bool:
+    """Return whether both clusters have names, and share none.  A cluster has two while it is renamed."""
     ours = {name for node in one for name in node.cluster_names}
     theirs = {name for node in rival for name in node.cluster_names}
     if is_copy:  # It may have been renamed since it took the original's place.
@@ -132,10 +138,12 @@ def _has_other_name(one: Side, rival: Side, is_copy: bool) -> bool:
     return bool(ours and theirs) and ours.isdisjoint(theirs)
 
 
-def _is_second_founding(one: Side, rival: Side) -> bool:
+def _is_second_bootstrap(one: Side, rival: Side) -> bool:
+    """Return whether `one` looks like the initial members of `rival`, started again on empty directories."""
     if any(node.replaces for node in one) or lineage.is_copy(rival, one):
-        return False
+        return False  # A restore or recovery explains the two clusters.
     size = max(node.claim.size for node in one)
     rival_size = max(node.claim.size for node in rival)
+    is_small = size == 1 or 0 < 2 * size < rival_size  # A size of 0 is unknown.
     has_same_peers = any(ours.claim.peers == theirs.claim.peers != "" for ours in one for theirs in rival)
-    return (size == 1 or 0 < 2 * size < rival_size) and (has_same_peers or one[0].names == rival[0].names)
+    return is_small and (has_same_peers or one[0].names == rival[0].names)

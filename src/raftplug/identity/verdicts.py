@@ -1,4 +1,7 @@
-"""The results of `decide`."""
+"""The results of `decide`: what a node does about its membership.
+
+A cluster's *address* (`names`) is a digest of its first groups and first voters.  Nodes receive their frames under it.
+"""
 
 from dataclasses import dataclass
 
@@ -7,14 +10,22 @@ from raftplug.errors import RaftplugError, WrongDirectory
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Go on with what the directory holds."""
+    """Go on with what the data directory holds.
 
-    has_rivals: bool = False  # Nodes that must give way may still run.
+    Attributes:
+        has_rivals: nodes of another cluster, which must give way, may still run.  A starting node waits for them to
+            stop before it serves, so that two clusters do not both accept writes.
+    """
+
+    has_rivals: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Be a first voter at this address.  An election needs this verdict again, from the running node."""
+    """Bootstrap a new cluster at this address, as one of its initial members.
+
+    The running node needs this verdict again for the first election, since an existing cluster may appear until then.
+    """
 
     names: bytes
 
@@ -28,19 +39,31 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Found and join nothing yet."""
+    """Neither bootstrap nor join yet, because there is too little evidence for either.
+
+    Attributes:
+        reason: shown to the operator.
+        is_brief: the other nodes' next records will decide, so it is worth waiting for them.
+    """
 
     reason: str
-    is_brief: bool = False  # The next announcements decide.
+    is_brief: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Do not start, or stop."""
+    """Do not start, or stop if running.
+
+    Attributes:
+        reason: shown to the operator, with a remedy.
+        error: the exception to raise.
+        lasts: the data directory remembers the refusal.  Otherwise a supervisor's restart could succeed while
+            the rightful cluster is invisible.
+    """
 
     reason: str
     error: type[RaftplugError] = WrongDirectory
-    lasts: bool = False  # The directory remembers it.
+    lasts: bool = False
 
 
 Verdict = Restart | Found | Join | Wait | Refuse

@@ -33,7 +33,7 @@ _OF_RIVALS = (
     (
         "both go on if no row decides",
         _DECISION,
-        "_member",
+        "_decide_member",
         "seniority(ours) < seniority(running)",
         "True",
         _RIVALS + "of_two_unrelated_clusters_the_senior_goes_on[n9]",
@@ -71,11 +71,11 @@ _OF_RIVALS = (
         _COPIES + "a_drill_does_not_replace_a_stopped_cluster",
     ),
     ("an undoing does not count", _LINEAGE, "was_abandoned", "not serving", "True", _COPIES + "a_restore_stays_undone"),
-    ("the winner serves at once", _DECISION, "_member", "Restart(has_rivals)", "Restart()", _OLD_NODES_STOP),
+    ("the winner serves at once", _DECISION, "_decide_member", "Restart(has_rivals)", "Restart()", _OLD_NODES_STOP),
     (
         "a clean stop leaves no word",
         _DECISION,
-        "_member",
+        "_decide_member",
         "if is_replaced(",
         "if False and is_replaced(",
         _RIVALS + "a_clean_stop_keeps_old_nodes_out_and_allows_starting_over",
@@ -88,7 +88,7 @@ _OF_RIVALS = (
         "False",
         _RIVALS + "later_members_keep_the_lineage",
     ),
-    ("the original is a twin", _DECISION, "_copy", "_DISPLACES_TWIN", "()", _COPIES + _SQUATS + "[recovered]"),
+    ("the original is a twin", _DECISION, "_check_twins", "_DISPLACES_TWIN", "()", _COPIES + _SQUATS + "[recovered]"),
     (
         "writes do not count",
         _RESIDENCE,
@@ -100,7 +100,7 @@ _OF_RIVALS = (
     (
         "a refusal is forgotten",
         _DECISION,
-        "_newcomer",
+        "_check_arrival",
         "disk.is_barred and not",
         "False and not",
         _COPIES + "a_refusal_holds",
@@ -108,7 +108,7 @@ _OF_RIVALS = (
     (
         "a takeover is not seen",
         _DECISION,
-        "_rivals",
+        "_rival_clusters",
         "node.tenure.taken_ms",
         "False",
         _COPIES + "a_takeover_lasts[clone]",
@@ -116,7 +116,7 @@ _OF_RIVALS = (
     (
         "a move is free",
         _DECISION,
-        "_newcomer",
+        "_check_arrival",
         "and others and",
         "and False and",
         _COPIES + "a_moved_directory_needs_a_free_prefix",
@@ -124,7 +124,7 @@ _OF_RIVALS = (
     (
         "a fork returns",
         _DECISION,
-        "_start",
+        "_check_start",
         "if disk.away and",
         "if False and",
         _COPIES + "copied_files_do_not_come_back",
@@ -132,7 +132,7 @@ _OF_RIVALS = (
     (
         "a slip is a fork",
         _DECISION,
-        "_fork",
+        "_check_fork",
         "node.tenure.arrived_ms >",
         "0 >",
         _RETURNS + "a_wrong_prefix_can_be_taken_back[once-2]",
@@ -217,7 +217,7 @@ MUTANTS = (
     Mutant(
         "a new directory ignores the frames of a founded cluster",
         _DECISION,
-        "_founder",
+        "_decide_initial_member",
         "*observed.founded, ",
         "",
         tests=(_TESTS + "two_lost_volumes_found_no_second_cluster[python-frames]",),
@@ -225,7 +225,7 @@ MUTANTS = (
     Mutant(
         "a new directory ignores the records of a founded cluster",
         _DECISION,
-        "_founder",
+        "_decide_initial_member",
         ", *(node.id for node in here)",
         "",
         tests=(_TESTS + "two_lost_volumes_found_no_second_cluster[python-records]",),
@@ -233,7 +233,7 @@ MUTANTS = (
     Mutant(
         "a majority of new directories founds a cluster with auto_join",
         _DECISION,
-        "_founder",
+        "_decide_initial_member",
         "declared.auto_join and",
         "False and",
         faults=("empty_majority",),
@@ -257,7 +257,7 @@ MUTANTS = (
     Mutant(
         "a blank founder's directory ignores join=True",
         _DECISION,
-        "_blank",
+        "_check_blank",
         "declared.auto_join or declared.join",
         "declared.auto_join",
         tests=(_AFTER_REFUSAL + "the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start[True]",),
