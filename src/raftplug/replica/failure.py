@@ -1,6 +1,6 @@
 """Stops a replica whose state machine has failed, without stopping the other groups of its node.
 
-Such a failure is local, like a full disk or a missing package, and leaves a state that cannot be trusted to advance.
+The replica cannot go past the failed job, since its state would then differ from the others'.  So it stands aside.
 A failed leader first hands over.  From then on the replica ignores the other members, so to them it has crashed: it
 does not vote, acknowledge or campaign.  It applies nothing, makes no snapshot, and refuses every caller but `status`.
 
