@@ -89,9 +89,10 @@ class Subscription(OfOneProcess):
         self._node = node
         self._most = whole(most, "most", 1, _MOST_EVENTS)
         self._waiting: deque[tuple[Event, int]] = deque()  # With its size.
-        self._dropped = self._bytes = 0
+        self._dropped = 0
+        self._bytes = 0
         self._lock = threading.RLock()  # Reentrant: a signal handler may call `close` during `_take`.
-        self._news: Future | None = None  # Done with the next event, or the end; `get` waits for it.
+        self._next_arrival: Future | None = None  # Done with the next event, or the end; `get` waits for it.
         self._closed = False
         follow(self)
 
@@ -106,9 +107,10 @@ class Subscription(OfOneProcess):
                 self._dropped += 1
             self._waiting.append((event, size))
             self._bytes += size
-            news, self._news = self._news, None
-        if news is not None:
-            news.set_result(None)
+            arrival = self._next_arrival
+            self._next_arrival = None
+        if arrival is not None:
+            arrival.set_result(None)  # Outside the lock: it runs the waiter's callbacks.
 
     def get(self, timeout: float | None = None) -> Event | None:
         """The next event; None after `timeout` seconds (None: no limit) without one, or at the end.
@@ -134,9 +136,10 @@ class Subscription(OfOneProcess):
         self._require_own_process()
         with self._lock:
             self._closed = True
-            news, self._news = self._news, None
-        if news is not None:
-            news.set_result(None)
+            arrival = self._next_arrival
+            self._next_arrival = None
+        if arrival is not None:
+            arrival.set_result(None)  # Outside the lock: it runs the waiter's callbacks.
 
     def _pop(self) -> Event:
         event, size = self._waiting.popleft()
@@ -144,7 +147,7 @@ class Subscription(OfOneProcess):
         return event
 
     def _take(self) -> Event | Future | None:
-        """The next event, or a future that is done when there is one; None at the end."""
+        """Return the next event, or a future that is done when there is one; None at the end."""
         self._require_own_process()
         with self._lock:
             if self._dropped:
@@ -152,10 +155,9 @@ class Subscription(OfOneProcess):
                 return Event(LOST, None, self._node, {"count": count})
             if self._waiting:
                 return self._pop()
-            self._news = self._news or Future()
-            return (
-                None if self._closed else self._news
-            )  # Read last: a signal handler may have called `close` meanwhile.
+            self._next_arrival = self._next_arrival or Future()
+            # Tested last: a signal handler may have called `close` meanwhile.
+            return None if self._closed else self._next_arrival
 
     def __iter__(self) -> Iterator[Event]:
         while (event := self.get()) is not None:
@@ -173,9 +175,8 @@ class Subscription(OfOneProcess):
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if (
-            self._refused is None or kind is None
-        ):  # A forked child that ends by an error, or sys.exit, keeps that error.
+        # In a forked child `close` raises, which must not replace the error or `sys.exit` that ends the child.
+        if self._refused is None or kind is None:
             self.close()
 
 
@@ -203,20 +204,21 @@ class Events:
     def publish(self, name: str, **arguments: Any) -> None:
         """Publish an event by its hook's name.  Any thread; never blocks."""
         kind = name.removeprefix(_HOOK)
-        concerned = [each for each in self._subscriptions if kind in each.kinds]
-        concerned += [self._of_plugin(plugin) for plugin in self._plugins.observing(name)]
+        concerned = [subscription for subscription in self._subscriptions if kind in subscription.kinds]
+        concerned += [self._subscription_of(plugin) for plugin in self._plugins.observing(name)]
         if concerned:
             details = {key: value for key, value in arguments.items() if key not in ("group", "node")}
             event = Event(kind, arguments.get("group"), self._node, details)
-            for each in concerned:
-                each.put(event)
+            for subscription in concerned:
+                subscription.put(event)
         if self._unstarted and time.monotonic() >= self._retry_at:
-            self._start_again()
+            self._start_plugin_threads()
 
     def is_watched(self) -> bool:
-        """Whether an observer wants the states of transitions."""
-        for each in self._subscriptions:  # Called for each proposal: `any` with a generator costs three times as much.
-            if "transition_state" in each.kinds and not each.is_closed():
+        """Return whether an observer wants the states of transitions."""
+        # This is called for each proposal, and `any` with a generator costs three times as much.
+        for subscription in self._subscriptions:
+            if "transition_state" in subscription.kinds and not subscription.is_closed():
                 return True
         return self._plugins.observed("raftplug_transition_state")
 
@@ -236,44 +238,48 @@ class Events:
             if self._closed:
                 subscription.close()
             elif callback is not None:
-                self._begin(subscription, callback)
-            self._subscriptions = (*(each for each in self._subscriptions if not each.is_closed()), subscription)
+                self._start_observer(subscription, callback)
+            # A new tuple each time, so that `publish` can read it without the lock.
+            still_open = [other for other in self._subscriptions if not other.is_closed()]
+            self._subscriptions = (*still_open, subscription)
         return subscription
 
     def has_threads(self) -> bool:
-        """Whether observers have threads."""
-        return any(each.is_alive() for each in self._threads)
+        """Return whether the thread of any observer still runs."""
+        return any(thread.is_alive() for thread in self._threads)
 
     def close(self, timeout_s: float = 0.0) -> None:
         """End all subscriptions, and wait at most `timeout_s` seconds for the observers' threads."""
         with self._lock:
             self._closed = True
-            for each in (*self._subscriptions, *self._of_plugins.values()):
-                each.close()
+            for subscription in (*self._subscriptions, *self._of_plugins.values()):
+                subscription.close()
         if self._unstarted:
-            self._start_again()
+            self._start_plugin_threads()
         until = time.monotonic() + timeout_s
         for thread in list(self._threads):
             if thread is not threading.current_thread():
                 thread.join(max(0.0, until - time.monotonic()))
 
-    def _of_plugin(self, plugin: str) -> Subscription:
+    def _subscription_of(self, plugin: str) -> Subscription:
         found = self._of_plugins.get(plugin)
         if found is None:
             with self._lock:
                 found = self._of_plugins.get(plugin)
                 if found is None:
-                    found = self._of_plugins[plugin] = self._unstarted[plugin] = Subscription(self._node)
+                    found = Subscription(self._node)
+                    self._of_plugins[plugin] = found
+                    self._unstarted[plugin] = found
                     if self._closed:
                         found.close()
         return found
 
-    def _start_again(self) -> None:
+    def _start_plugin_threads(self) -> None:
         """Start the threads that plugins lack; while that fails, their events wait."""
         with self._lock:
             for plugin, subscription in list(self._unstarted.items()):
                 try:
-                    self._begin(subscription, partial(self._tell, plugin))
+                    self._start_observer(subscription, partial(self._call_plugin, plugin))
                 except Unavailable as error:
                     if not self._retry_at:
                         _logger.error("node %s: plugin %s gets its events late: %s", self._node, plugin, error)
@@ -282,12 +288,12 @@ class Events:
                 del self._unstarted[plugin]
             self._retry_at = 0.0
 
-    def _begin(self, subscription: Subscription, callback: Callable[[Event], object]) -> None:
+    def _start_observer(self, subscription: Subscription, callback: Callable[[Event], object]) -> None:
         name = f"raftplug-events-{self._node}"
         thread = self._clock.start(name, _observe, subscription, callback)
-        self._threads = [*(each for each in self._threads if each.is_alive()), thread]
+        self._threads = [*(other for other in self._threads if other.is_alive()), thread]
 
-    def _tell(self, plugin: str, event: Event) -> None:
+    def _call_plugin(self, plugin: str, event: Event) -> None:
         if event.kind == LOST:
             text = "node %s: plugin %s observes too slowly: %d events were dropped"
             _logger.error(text, self._node, plugin, event.details["count"])
@@ -297,7 +303,7 @@ class Events:
 
 
 def _size_of(value: object) -> int:
-    """The encoded size of plain data; 0 for other objects."""
+    """Return the encoded size of plain data; 0 for other objects."""
     try:
         return len(encode(value))
     except InvalidTransition:
@@ -306,7 +312,8 @@ def _size_of(value: object) -> int:
 
 def call_for_each(subscription: Subscription, callback: Callable[[Event], object]) -> None:
     """Call a function with each event until the subscription ends, also after it raised."""
-    generation, has_raised = forks.generation, False
+    generation = forks.generation
+    has_raised = False
     for event in subscription:
         try:
             callback(event)

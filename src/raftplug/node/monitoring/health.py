@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
 
 _MEASURE_US: Final = 2_000_000
-_CHARACTERS: Final = 300
+_MAX_CHARACTERS: Final = 300  # Of a text in a note.
 DISK_FULL: Final = "disk full: this node acknowledges nothing until there is space"
 
 
@@ -50,8 +50,25 @@ class Host:
     problems: Callable[[], list[Problem]] = list
 
 
+class _DiskNote(NamedTuple):
+    """Why a peer's disk takes no writes.  The note lapses unless the peer repeats it."""
+
+    code: str
+    valid_until: int
+
+
+class _JoiningNote(NamedTuple):
+    """What holds up a joining peer.  The note lapses unless the peer repeats it."""
+
+    problem: Problem
+    valid_until: int
+
+
 class Health:
-    """Only the thread that has the loop uses it.  It makes no call that a stuck disk could block.
+    """Finds the problems of the node itself for `status`, and exchanges those of disks with the peers.
+
+    Only the thread that has the loop uses it.  It makes no call that a stuck disk could block, since that would stop
+    the loop just when the problem has to be reported.  Times are µs.
 
     Args:
         settings: the thresholds.
@@ -62,61 +79,73 @@ class Health:
 
     def __init__(self, settings: Settings, commit: GroupCommit, executor: Executor, wall_ms: Callable[[], int]) -> None:
         self.host = Host()
-        self._settings, self._commit, self._executor, self._wall_ms = settings, commit, executor, wall_ms
-        self._writes: object = None  # Those of the commit that was under way at the last heartbeat …
-        self._writes_since = 0  # … and when it was first seen, µs.
+        self._settings = settings
+        self._commit = commit
+        self._executor = executor
+        self._wall_ms = wall_ms
+        # The writes of the commit that was under way at the last heartbeat, and when they were first seen.
+        self._writes: object = None
+        self._writes_since = 0
         self._measured_at = -_MEASURE_US
         self._is_measuring = False
         self._disk: dict[str, int] | None = None
         self._is_read_only = False
-        self._of_peers: dict[Id, tuple[str, int]] = {}  # The code of each disk that takes no writes, and until when.
-        self._joining: dict[Id, tuple[Problem, int]] = {}  # What holds up each joining peer, and until when.
+        self._peer_disks: dict[Id, _DiskNote] = {}
+        self._joining: dict[Id, _JoiningNote] = {}
 
     def tick(self, now: int, peers: Iterable[Id], send: Callable[[Id, list[Any]], None]) -> None:
-        """Once a heartbeat; `send` queues a note for a peer."""
+        """Watch the disk, and tell the peers with `send` if it takes no writes.  Call it once a heartbeat."""
         writes = self._commit.writes if self._commit.state == COMMITTING else None
         if writes is not self._writes:
-            self._writes, self._writes_since = writes, now
+            self._writes = writes
+            self._writes_since = now
+        # One measurement at a time: on a stuck disk they would pile up.
         if now >= self._measured_at + _MEASURE_US and not self._is_measuring and self.host.data_dir is not None:
-            self._measured_at, self._is_measuring = now, True
+            self._measured_at = now
+            self._is_measuring = True
             self._executor(self._measure, lambda error: None)
-        for code in self._own_disk(now)[:1]:
+        codes = self._own_disk(now)
+        if codes:
             for id in peers:
-                send(id, ["disk", code])
+                send(id, ["disk", codes[0]])
 
     def tell_joining(
         self, drivers: Iterable[Driver], now: int, peers: Iterable[Id], send: Callable[[Id, list[Any]], None]
     ) -> None:
-        """Once a heartbeat, while this node does not know its cluster's id."""
-        shortages = filter(None, (driver.snapshots.shortage.problem(now) for driver in drivers))
-        for problem in [*(each for each in self._of_disk(now) if each.code in OF_DISK), *shortages][:1]:
+        """Tell the peers what holds up this node.  Call it once a heartbeat until the cluster's id is known."""
+        problems = [problem for problem in self._of_disk(now) if problem.code in OF_DISK]
+        problems += filter(None, (driver.snapshots.shortage.problem(now) for driver in drivers))
+        if problems:
+            first = problems[0]
             for id in peers:
-                send(id, ["joining", problem.code, problem[:_CHARACTERS]])
+                send(id, ["joining", first.code, first[:_MAX_CHARACTERS]])
 
     def joining(self, now: int) -> dict[str, Any]:
-        """The field "joining" of a status, if a peer is held up: the id, code and text of each."""
-        found = [[id, each.code, str(each)] for id, (each, until) in self._joining.items() if now <= until]
-        return {"joining": found} if found else {}
+        """Return the field "joining" of a status, if a peer is held up: the id, code and text of each."""
+        rows = [
+            [id, note.problem.code, str(note.problem)] for id, note in self._joining.items() if now <= note.valid_until
+        ]
+        return {"joining": rows} if rows else {}
 
     def receive(self, source: Id, note: object, now: int) -> None:
         """Take a note of a peer; an invalid or unknown one is ignored."""
+        valid_until = now + 1000 * self._settings.election_timeout_ms
         match note:
             case ["disk", str(code)] if code in OF_DISK:
-                self._of_peers[source] = code, now + 1000 * self._settings.election_timeout_ms
+                self._peer_disks[source] = _DiskNote(code, valid_until)
             case ["joining", str(code), str(text)] if code in CODES:
-                until = now + 1000 * self._settings.election_timeout_ms
-                self._joining[source] = Problem(code, text[:_CHARACTERS]), until
+                self._joining[source] = _JoiningNote(Problem(code, text[:_MAX_CHARACTERS]), valid_until)
 
     def disks(self, own_id: Id, now: int) -> dict[Id, list[str]]:
-        """The codes of the disks that take no writes, by node."""
-        of_peers = {id: [code] for id, (code, until) in self._of_peers.items() if now <= until}
+        """Return the codes of the disks that take no writes, by node."""
+        of_peers = {id: [note.code] for id, note in self._peer_disks.items() if now <= note.valid_until}
         return {**of_peers, own_id: self._own_disk(now)}
 
     def _own_disk(self, now: int) -> list[str]:
-        return [each.code for each in self._of_disk(now) if each.code in OF_DISK]
+        return [problem.code for problem in self._of_disk(now) if problem.code in OF_DISK]
 
     def _measure(self) -> None:
-        """In the storage's thread."""
+        """Read the file system's size and flags.  That may block, so it runs in the storage's thread."""
         with suppress(OSError):
             found = os.statvfs(self.host.data_dir or "")
             self._is_read_only = bool(found.f_flag & os.ST_RDONLY)
@@ -125,17 +154,18 @@ class Health:
         self._is_measuring = False
 
     def fields(self) -> dict[str, Any]:
-        """The fields that this part adds to a status."""
+        """Return the fields that this class adds to a status."""
         return {
             "transport": self.host.transport,
             "auto_join": self.host.auto_join,
             "disk": self._disk and dict(self._disk),
-            "certificates": [each._asdict() for each in self._certificates()],
+            "certificates": [certificate._asdict() for certificate in self._certificates()],
         }
 
     def problems(self, now: int) -> list[Problem]:
-        """The present problems; `now` is in µs."""
-        of_listeners = sorted({each for reporter in self.host.reporters.copy() for each in reporter._problems()})
+        """Return the node's present problems."""
+        reporters = self.host.reporters.copy()  # Other threads change the set.
+        of_listeners = sorted({problem for reporter in reporters for problem in reporter._problems()})
         return [*self._of_disk(now), *self._of_certificates(), *of_listeners, *self.host.problems()]
 
     def _of_disk(self, now: int) -> Iterator[Problem]:
@@ -143,23 +173,35 @@ class Health:
             yield Problem("disk_full", DISK_FULL)
         if self._is_read_only:
             yield Problem("disk_read_only", "the file system of the data directory is read-only")
-        is_writing = self._writes is self._commit.writes and self._commit.state == COMMITTING
-        since = min(self._writes_since if is_writing else now, self._measured_at if self._is_measuring else now)
-        if now - since >= 1000 * TIMEOUTS * self._settings.election_timeout_ms:
-            yield Problem("disk_stuck", f"the disk has not answered for {(now - since) / 1e6:.0f} s")
+        waited_us = self._disk_wait_us(now)
+        if waited_us >= 1000 * TIMEOUTS * self._settings.election_timeout_ms:
+            yield Problem("disk_stuck", f"the disk has not answered for {waited_us / 1e6:.0f} s")
         disk = self._disk
+        # At most a tenth of the disk is asked for, or a small volume would always be nearly full.
         if disk is not None and disk["free"] < min(self._settings.min_free_disk_bytes, disk["total"] // 10):
             text = f"the disk has {disk['free'] >> 20:,} of {disk['total'] >> 20:,} MiB free"
             yield Problem("disk_nearly_full", text)
 
+    def _disk_wait_us(self, now: int) -> int:
+        """Return how long the disk has owed an answer: to a commit, or on an idle node to the measurement."""
+        since = now
+        if self._writes is self._commit.writes and self._commit.state == COMMITTING:
+            since = min(since, self._writes_since)
+        if self._is_measuring:
+            since = min(since, self._measured_at)
+        return now - since
+
     def _certificates(self) -> list[Certificate]:
-        found = {each for reporter in self.host.reporters.copy() for each in reporter._expiries}
-        return sorted(found, key=lambda each: (each.expires, each.file))
+        found = {certificate for reporter in self.host.reporters.copy() for certificate in reporter._expiries}
+        return sorted(found, key=lambda certificate: (certificate.expires, certificate.file))
 
     def _of_certificates(self) -> Iterator[Problem]:
         for file, expires in self._certificates():
             left_ms = 1000 * expires - self._wall_ms()
-            if left_ms < self._settings.certificate_warning_ms:
-                code, verb = ("certificate_expiring", "expires") if left_ms > 0 else ("certificate_expired", "expired")
-                date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(expires))
-                yield Problem(code, f"the certificate in {file} {verb} on {date} UTC")
+            if left_ms >= self._settings.certificate_warning_ms:
+                continue
+            date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(expires))
+            if left_ms > 0:
+                yield Problem("certificate_expiring", f"the certificate in {file} expires on {date} UTC")
+            else:
+                yield Problem("certificate_expired", f"the certificate in {file} expired on {date} UTC")

@@ -1,4 +1,7 @@
-"""Measurements of a node's own work, for `Node.status`; each one costs an addition or two."""
+"""Counters and histograms of a node's own work, for `Node.status` and the metrics that are made from it.
+
+They are always on, so each measurement costs only an addition or two.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _OTHERS: Final = "(others)"
 
 
 class Measurements:
-    """The measurements of a node's loop.
+    """Holds what a node's loop measures.  The parts that do the work update the attributes directly.
 
     Args:
         core: one of the two cores.
@@ -47,17 +50,19 @@ class Measurements:
             self.received.setdefault(id, [0, 0])
 
     def meters(self, group: str) -> dict[str, Meter]:
-        """The meters of a group's requests, by kind."""
+        """Return the meters of a group's requests, by kind."""
         return self._meters[self._metered_as(group)]
 
     def _metered_as(self, group: str) -> str:
-        return group if group in self._meters or len(self._meters) < _METERED_GROUPS else _OTHERS
+        has_own_meters = group in self._meters or len(self._meters) < _METERED_GROUPS
+        return group if has_own_meters else _OTHERS
 
     def plain(self, group: str) -> dict[str, Any]:
-        """The measurements as plain data."""
+        """Return the measurements of the node and one group as plain data."""
+        requests = {kind: meter.plain() for kind, meter in self.meters(group).items()}
         return {
             "commit": self.commits[group].plain(),
-            "requests": {self._metered_as(group): {kind: each.plain() for kind, each in self.meters(group).items()}},
+            "requests": {self._metered_as(group): requests},
             "leader_changes": self.leader_changes[group],
             "snapshot_ms": self.snapshot_ms.get(group),
             "turn": self.turns.plain(),

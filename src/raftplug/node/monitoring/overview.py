@@ -18,14 +18,16 @@ from raftplug.replica.status import assess, own_problems
 from raftplug.wire.obstacle import state_of
 from raftplug.wire.overview import MOST_PROBLEMS, MOST_ROWS, GroupRow, rank
 
-_AT_ONCE: Final = 250
+_AT_ONCE: Final = 250  # Groups that one request examines.
 _KEPT_US_PER_GROUP: Final = 200  # So that summaries take at most about a tenth of the loop's time.
-_ABANDONED_US: Final = 5_000_000
-_CHARACTERS: Final = 300
+_ABANDONED_US: Final = 5_000_000  # A half-built summary is outdated after so long without a request.
+_CHARACTERS: Final = 300  # Of a problem's text.
 
 
 class Overview:
-    """Only the thread that has the loop uses it.
+    """Builds the summary over several requests, and keeps a large one for a while.
+
+    Only the thread that has the loop uses it.
 
     Args:
         drivers: those of the loop.
@@ -48,47 +50,75 @@ class Overview:
         problems: Callable[[str], list[Problem]],
         others: Callable[[], Mapping[str, tuple[str, str]]],
     ) -> None:
-        self._drivers, self._machines, self._clock = drivers, machines, clock
-        self._misses, self._disks, self._problems, self._others = misses, disks, problems, others
-        self._left: list[str] = []
+        self._drivers = drivers
+        self._machines = machines
+        self._clock = clock
+        self._misses = misses
+        self._disks = disks
+        self._problems = problems
+        self._others = others
+        self._unexamined: list[str] = []
         self._absent: Mapping[str, tuple[str, str]] = {}
         self._rows: list[GroupRow] = []
         self._counts: Counter[str] = Counter()
-        self._asked_at = self._kept_until = 0
+        self._asked_at = 0
+        self._kept_until = 0
 
     def summary(self) -> dict[str, Any] | None:
-        """{"counts": groups by state, "rows": the first ones by `rank`}; None if further calls are needed."""
+        """Return {"counts": groups by state, "rows": the worst groups}; None if further calls are needed."""
         now = self._clock()
-        if now - self._asked_at > _ABANDONED_US if self._left else now >= self._kept_until:
-            self._absent = self._others()
-            self._left, self._rows, self._counts = list({*self._drivers, *self._absent, *self._machines}), [], Counter()
+        if self._is_outdated(now):
+            self._begin()
         self._asked_at = now
-        if self._left:
-            rows = [row for group in self._left[-_AT_ONCE:] if (row := self._row(group)) is not None]
-            del self._left[-_AT_ONCE:]
-            self._counts.update(row.state for row in rows)
-            self._rows = nsmallest(MOST_ROWS, self._rows + rows, key=rank)
-            if self._left:
+        if self._unexamined:
+            self._examine_some()
+            if self._unexamined:
                 return None
             count = self._counts.total()
+            # A summary that one request can build is cheap, and so is always fresh.
             self._kept_until = now + _KEPT_US_PER_GROUP * count if count > _AT_ONCE else 0
         return {"counts": dict(self._counts), "rows": [list(row) for row in self._rows]}
 
+    def _is_outdated(self, now: int) -> bool:
+        if self._unexamined:
+            return now - self._asked_at > _ABANDONED_US
+        return now >= self._kept_until
+
+    def _begin(self) -> None:
+        self._absent = self._others()
+        self._unexamined = list({*self._drivers, *self._absent, *self._machines})
+        self._rows = []
+        self._counts = Counter()
+
+    def _examine_some(self) -> None:
+        rows = [row for row in map(self._row, self._unexamined[-_AT_ONCE:]) if row is not None]
+        del self._unexamined[-_AT_ONCE:]
+        self._counts.update(row.state for row in rows)
+        self._rows = nsmallest(MOST_ROWS, self._rows + rows, key=rank)
+
     def _row(self, group: str) -> GroupRow | None:
+        """Return a group's row; None if the group was removed."""
         driver = self._drivers.get(group)
         if driver is None:
             machine, state = self._absent.get(group, ("", "removed"))
             return None if state == "removed" else GroupRow(group, state, machine)
-        raft, problems = driver.raft, [*self._problems(group), *own_problems(driver)]
+
+        raft = driver.raft
+        problems = [*self._problems(group), *own_problems(driver)]
         voters = list(raft.configuration.voters)
-        leader = raft.leader if raft.leader is not None and not self._misses(raft.leader) else None
+        leader = raft.leader
+        if leader is not None and self._misses(leader):
+            leader = None
         obstacle, up, _, _ = assess(driver, problems, self._misses, self._disks(), unheard={})
         if obstacle is None:
             state = "degraded" if problems or len(up) < len(voters) else "ok"
         elif obstacle.code == "group_failed":
-            state, leader = "failed", None
+            state = "failed"
+            leader = None
+        elif obstacle.code == "no_quorum" and not voters:
+            state = "unknown"  # This replica has no configuration yet, so it cannot judge the group.
         else:
-            state = "unknown" if obstacle.code == "no_quorum" and not voters else state_of(obstacle)
+            state = state_of(obstacle)
         version = driver.applier.abilities.shown_version(driver.applier.sessions.tick.version)
-        texts = [[each.code, each[:_CHARACTERS], each.remedy] for each in problems[:MOST_PROBLEMS]]
+        texts = [[problem.code, problem[:_CHARACTERS], problem.remedy] for problem in problems[:MOST_PROBLEMS]]
         return GroupRow(group, state, self._machines[group], version, leader, raft.term, voters, len(up), texts)

@@ -1,5 +1,8 @@
 """Which nodes are alive, and who leads the groups.
 
+The modules exchange *notes*: small lists that travel with the heartbeats between nodes.  A node ignores a note that it
+does not know, so releases can be mixed.
+
 peers.py       when each node was last heard
 probes.py      alive, suspect or dead
 lateness.py    when to check on a leader

@@ -1,4 +1,7 @@
-"""Spreads the leaders of many groups: a node that leads far fewer than another one asks it for some.
+"""Spreads the leaders of many groups over the nodes, since a leader does more work than a follower.
+
+After a restart, a node leads nothing.  So a node that leads far fewer groups than another one asks it to transfer some,
+in steps a few election timeouts apart.  No node coordinates this: each one only asks for itself.
 
 It does so only for a while after a node has started, returned or joined, and never for a group that it has handed over
 itself.  So leaders that an operator has placed stay until the cluster changes.
@@ -17,59 +20,84 @@ from raftplug._base.statuses import Status
 from raftplug.core import Future
 from raftplug.replica.driver import Driver
 
-_LEAST_GAP: Final = 5  # A smaller difference in the number of led groups is not worth a transfer …
-_GAP_SHARE: Final = 10  # … nor is one below the groups divided by this.
-_AT_ONCE: Final = 50
-_STEP_TIMEOUTS: Final = 4  # Election timeouts before each step.
-_IDLE_STEPS: Final = 5  # After so many without a group to ask for, it rests.
+# A transfer delays a group's writes.  So the number of led groups must differ by 5, and by a tenth of all groups.
+_MIN_GAP: Final = 5
+_GAP_DIVISOR: Final = 10
+_MAX_TRANSFERS_PER_STEP: Final = 50
+_STEP_TIMEOUTS: Final = 4  # Election timeouts before each step, in which the last step's transfers complete.
+_IDLE_STEPS: Final = 5  # Balancing ends after so many steps without a group to ask for.
 
 
 class Balance:
-    """Only the thread that has the loop uses it.  Times are µs.
+    """Asks other nodes for the leadership of groups, until this node has its share.
+
+    Only the thread that has the loop uses it.  Times are µs.
 
     Args:
         id, settings: the node's.
         drivers: by group.
-        mark_ready: has this turn visit a driver.
+        mark_ready: makes this turn of the loop visit a driver.
     """
 
     def __init__(
         self, id: Id, settings: Settings, drivers: Mapping[str, Driver], mark_ready: Callable[[Driver], None]
     ) -> None:
-        self._id, self._settings, self._drivers, self._mark_ready = id, settings, drivers, mark_ready
+        self._id = id
+        self._settings = settings
+        self._drivers = drivers
+        self._mark_ready = mark_ready
         self._timeout_us = 1000 * settings.election_timeout_ms
-        self._steps = self._step_at = 0
-        self._asked: set[str] = set()
+        self._steps_left = 0
+        self._next_step_at = 0
+        self._asked: set[str] = set()  # Each group is asked for once, so a transfer that fails is not repeated.
 
     def begin(self, now: int) -> None:
-        """A node has started, or has been lost or found."""
-        if len(self._drivers) >= _LEAST_GAP and not self._settings.lead_reluctance:
-            self._steps, self._step_at, self._asked = _IDLE_STEPS, now + _STEP_TIMEOUTS * self._timeout_us, set()
+        """Begin to balance, because a node has started, was lost or is back."""
+        if len(self._drivers) < _MIN_GAP or self._settings.lead_reluctance:
+            return
+        self._steps_left = _IDLE_STEPS
+        self._next_step_at = now + _STEP_TIMEOUTS * self._timeout_us
+        self._asked = set()
 
     def tick(self, now: int) -> None:
-        """Once a heartbeat."""
-        if not self._steps or now < self._step_at:
+        """Take the next step, if it is due.  Call it once a heartbeat."""
+        if not self._steps_left or now < self._next_step_at:
             return
-        self._steps, self._step_at = self._steps - 1, now + _STEP_TIMEOUTS * self._timeout_us
-        drivers = self._drivers.values()
-        if any(self._id in each.raft.configuration.joining or each.is_witness is None for each in drivers):
-            self._steps = _IDLE_STEPS  # It may lead more groups soon.
-        shared = [each for each in drivers if each.leader is not None and each.raft.configuration.may_lead(self._id)]
-        led = Counter(each.leader for each in shared)
-        if max(led.values(), default=0) - led[self._id] < max(_LEAST_GAP, len(shared) // _GAP_SHARE):
-            return
+        self._steps_left -= 1
+        self._next_step_at = now + _STEP_TIMEOUTS * self._timeout_us
+        if any(self._is_joining(driver) for driver in self._drivers.values()):
+            self._steps_left = _IDLE_STEPS  # This node may be allowed to lead more groups soon.
+
+        eligible = [driver for driver in self._drivers.values() if self._could_lead(driver)]
+        led_by = Counter(driver.leader for driver in eligible)
+        gap = max(led_by.values(), default=0) - led_by[self._id]
+        if gap >= max(_MIN_GAP, len(eligible) // _GAP_DIVISOR):
+            self._ask_for_share(eligible, led_by, now)
+
+    def _is_joining(self, driver: Driver) -> bool:
+        return self._id in driver.raft.configuration.joining or driver.is_witness is None
+
+    def _could_lead(self, driver: Driver) -> bool:
+        return driver.leader is not None and driver.raft.configuration.may_lead(self._id)
+
+    def _ask_for_share(self, eligible: list[Driver], led_by: Counter[Id | None], now: int) -> None:
+        """Ask for groups of busier nodes.  `led_by` is updated as if each transfer succeeded."""
+        step_limit = led_by[self._id] + _MAX_TRANSFERS_PER_STEP
         # Each node has an order of its own, so that two seldom ask for the same group.
-        most = led[self._id] + _AT_ONCE
-        for driver in sorted(shared, key=lambda each: group_number(f"{self._id} {each.group}")):
-            has_share = led[self._id] >= min(most, len(shared) // len(driver.raft.configuration.voters) + 1)
-            if has_share or led[driver.leader] <= led[self._id] + 1:
+        for driver in sorted(eligible, key=lambda driver: group_number(f"{self._id} {driver.group}")):
+            fair_share = len(eligible) // len(driver.raft.configuration.voters) + 1
+            if led_by[self._id] >= min(step_limit, fair_share):
                 continue
-            if driver.group not in self._asked and not driver.leadership.moves_until:
-                self._steps = _IDLE_STEPS
-                if _is_fit(driver):
-                    led[driver.leader] -= 1
-                    led[self._id] += 1
-                    self._ask(driver, now)
+            if led_by[driver.leader] <= led_by[self._id] + 1:
+                continue  # The transfer would only swap the two nodes' loads.
+            was_handed_over = driver.leadership.moves_until
+            if driver.group in self._asked or was_handed_over:
+                continue
+            self._steps_left = _IDLE_STEPS  # Also if the replica is not ready yet: it may be in a later step.
+            if _is_ready_to_lead(driver):
+                led_by[driver.leader] -= 1
+                led_by[self._id] += 1
+                self._ask(driver, now)
 
     def _ask(self, driver: Driver, now: int) -> None:
         self._asked.add(driver.group)
@@ -77,10 +105,12 @@ class Balance:
         driver.requester.ask(TransferLeadership(self._id, driver.raft.term, 0), Future(), now + self._timeout_us)
 
 
-def _is_fit(driver: Driver) -> bool:
-    """Whether a replica could take over without a pause, and would not have to yield to other code."""
-    raft, verifier = driver.raft, driver.agreement.verifier
-    is_near = raft.leader_commit - driver.applied <= driver.settings.keep_entries and not raft.repairing
-    of_leader = driver.agreement.reports.current().get(raft.leader)
-    is_alike = verifier.trail.is_granted or (of_leader is not None and of_leader.code == verifier.code.id)
-    return is_near and is_alike and driver.standing.statuses[0] is Status.SERVING
+def _is_ready_to_lead(driver: Driver) -> bool:
+    """Return whether a replica could take over without a pause, and would not have to yield to other code."""
+    raft = driver.raft
+    verifier = driver.agreement.verifier
+    has_caught_up = raft.leader_commit - driver.applied <= driver.settings.keep_entries and not raft.repairing
+    leader_report = driver.agreement.reports.current().get(raft.leader)
+    has_leaders_code = leader_report is not None and leader_report.code == verifier.code.id
+    computes_alike = verifier.trail.is_granted or has_leaders_code
+    return has_caught_up and computes_alike and driver.standing.statuses[0] is Status.SERVING

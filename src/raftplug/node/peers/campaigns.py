@@ -1,7 +1,8 @@
-"""How many elections a node may have under way at once, and how far apart the groups begin them.
+"""Keeps a node with many groups, or on a slow network, from election storms.
 
-Thousands of groups that campaign at the same instant answer each other after their election timeouts, and begin again.
-A node that does not keep up has one campaign at a time: the groups that it leads then quiesce, which makes room.
+Thousands of groups that campaign at the same instant get their answers only after their election timeouts, and begin
+again.  So a node limits its concurrent elections.  One that does not keep up has one at a time: the groups that it
+leads then quiesce, which makes room.
 
 Repeated failed elections back off, so that a group finds a leader even if a round trip exceeds the election timeout.
 """
@@ -14,85 +15,113 @@ from typing import Final
 from raftplug._base.constants import CANDIDATE, LEADER, PRE_CANDIDATE
 from raftplug.replica.driver import Driver
 
-_MOST: Final = 32  # At once, while the node keeps up.
-_DOUBLINGS: Final = 2
-ELECTION_US: Final = 3_000  # An upper estimate of what one costs where three nodes share two cores.
+_MAX_CONCURRENT: Final = 32
+_MAX_DOUBLINGS: Final = 2  # Of the back-off.
+ELECTION_US: Final = 3_000
+"""An upper estimate of what one election costs where three nodes share two cores."""
 
 
 class Campaigns:
-    """The elections that the replicas of one node have begun.  Only the thread that has the loop uses it.
+    """Limits the concurrent elections of a node's replicas, and makes them back off after failures.
+
+    Only the thread that has the loop uses it.  Times are µs.
 
     Args:
-        timeout_us: the election timeout, µs.
+        timeout_us: the election timeout.
         leaderless: how many groups have no known leader.  The owner keeps this attribute up to date.
         generator: the source of randomness.
 
     Attributes:
         round_trip_us: to the nearest peer; 0 if it is unknown.  The owner keeps it up to date.
+        extended: by group, until when its leader last put off the timer of check-quorum.
     """
 
     def __init__(self, timeout_us: int, leaderless: int, generator: random.Random) -> None:
         self.round_trip_us = 0
-        self._random = generator
-        self._first_terms: dict[str, int] = {}
-        self._extended: dict[str, int] = {}  # The last term in which each group backed off.
         self.leaderless = leaderless
-        self.extended: dict[str, int] = {}  # By group: see `LoopView`.
+        self.extended: dict[str, int] = {}
         self._timeout_us = timeout_us
-        self._began: dict[Driver, int] = {}  # Of campaigns that may be under way.
-        self._counted_at = 0
-        self._most = _MOST
+        self._random = generator
+        self._first_terms: dict[str, int] = {}  # By group, its term when this process started it.
+        self._backed_off_in: dict[str, int] = {}  # By group, the last term in which it backed off.
+        self._began_at: dict[Driver, int] = {}  # Of the elections that may be under way.
+        self._pruned_at = 0
+        self._limit = _MAX_CONCURRENT
 
     def add(self, driver: Driver) -> None:
         """Count the failed elections of a replica from its present term on."""
         self._first_terms[driver.group] = driver.raft.term
 
     def back_off(self, driver: Driver, now: int) -> bool:
-        """An election timer has expired: extend it, once a term, if earlier terms failed.  Returns whether it did."""
+        """Extend an election timer that has expired, if earlier terms failed.  Returns whether it did.
+
+        It does so once a term, or the replica would never campaign.
+        """
         raft = driver.raft
         extra_us = self._backoff_us(driver)
-        if not extra_us or raft.leader is not None or self._extended.get(driver.group) == raft.term:
+        if not extra_us or raft.leader is not None or self._backed_off_in.get(driver.group) == raft.term:
             return False
-        self._extended[driver.group] = raft.term
+        self._backed_off_in[driver.group] = raft.term
         raft.set_timeout(now + self._random.randint(extra_us // 4, extra_us))
         return True
 
     def extend_quorum_check(self, driver: Driver, now: int) -> None:
-        """While elections back off, a leader also waits longer for the first answers of its followers."""
-        if driver.raft.role == LEADER and not driver.raft.quiesced and (extra_us := self._backoff_us(driver)):
+        """Let a new leader wait longer for its followers' first answers, while elections back off.
+
+        Otherwise the slow network that made the elections fail would make the winner step down.
+        """
+        if driver.raft.role != LEADER or driver.raft.quiesced:
+            return
+        extra_us = self._backoff_us(driver)
+        if extra_us:
             driver.raft.set_timeout(now + self._timeout_us + extra_us)
             self.extended[driver.group] = now + extra_us
 
     def _backoff_us(self, driver: Driver) -> int:
-        """Doubles with each earlier term that committed nothing.  Pre-votes raise no term, so outages do not count."""
+        """Return the longest extra wait.  It doubles with each earlier term that committed nothing.
+
+        Pre-votes raise no term, so an outage does not count as failed elections.
+        """
+        if 2 * self.round_trip_us > self._timeout_us:  # The network is known to be slow: no need to fail first.
+            return min(3 * self.round_trip_us, 2 * self._timeout_us << _MAX_DOUBLINGS)
         raft = driver.raft
-        failed = raft.term - max(self._first_terms[driver.group], raft.log.term_at(raft.commit)) - 1
-        if 2 * self.round_trip_us > self._timeout_us:  # There is no need to fail first.
-            return min(3 * self.round_trip_us, 2 * self._timeout_us << _DOUBLINGS)
-        return self._timeout_us << min(failed - 1, _DOUBLINGS) if failed > 0 else 0
+        last_good_term = max(self._first_terms[driver.group], raft.log.term_at(raft.commit))
+        failed_terms = raft.term - last_good_term - 1
+        if failed_terms <= 0:
+            return 0
+        return self._timeout_us << min(failed_terms - 1, _MAX_DOUBLINGS)
 
     def adjust(self, keeps_up: bool) -> None:
-        """Allow one more, or half as many; called once a heartbeat."""
-        self._most = min(_MOST, self._most + 1) if keeps_up else max(1, self._most // 2)
+        """Adjust the limit on concurrent elections: add one, or halve it under overload.  Call it once a heartbeat."""
+        if keeps_up:
+            self._limit = min(_MAX_CONCURRENT, self._limit + 1)
+        else:
+            self._limit = max(1, self._limit // 2)
 
     def may_begin(self, driver: Driver, now: int) -> bool:
-        """Whether the replica may campaign at `now`, µs; if so, its campaign counts from then on."""
-        if len(self._began) >= self._most and self._counted_at != now:
-            self._counted_at = now
-            recent = now - self._timeout_us // 2
-            self._began = {
-                each: at
-                for each, at in self._began.items()
-                if at == now or (at > recent and each.raft.role in (PRE_CANDIDATE, CANDIDATE))
-            }
-        if len(self._began) >= self._most:
+        """Return whether the replica may campaign now.  If so, its election counts against the limit."""
+        # Once a turn at most: thousands of groups may ask in one.
+        if len(self._began_at) >= self._limit and self._pruned_at != now:
+            self._forget_finished(now)
+        if len(self._began_at) >= self._limit:
             return False
-        self._began[driver] = now
+        self._began_at[driver] = now
         return True
 
-    def spread_us(self, has_no_leader: bool) -> int:
-        """The random part of an election timeout, µs.
+    def _forget_finished(self, now: int) -> None:
+        """Stop counting the elections that are decided, or so old that they probably lack a quorum."""
+        self._pruned_at = now
+        oldest = now - self._timeout_us // 2
+        for driver, began_at in list(self._began_at.items()):
+            is_undecided = began_at > oldest and driver.raft.role in (PRE_CANDIDATE, CANDIDATE)
+            if began_at != now and not is_undecided:  # One that was just allowed has not changed its role yet.
+                del self._began_at[driver]
 
-        For a group without a leader it is as long as the elections of all such groups take.
+    def spread_us(self, has_no_leader: bool) -> int:
+        """Return the length of the random part of an election timeout.
+
+        For a group without a leader it is as long as the elections of all such groups take, so that few coincide.
         """
-        return max(self._timeout_us, ELECTION_US * self.leaderless) if has_no_leader else self._timeout_us
+        if has_no_leader:
+            return max(self._timeout_us, ELECTION_US * self.leaderless)
+        return self._timeout_us

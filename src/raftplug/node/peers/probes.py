@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id
@@ -21,19 +21,31 @@ from raftplug.node.peers.peers import Peers
 ALIVE: Final = "alive"
 SUSPECT: Final = "suspect"
 DEAD: Final = "dead"
-_MOST: Final = 64  # Suspects in one question.
+_MAX_SUSPECTS: Final = 64  # In one question or answer.
 _SAMPLES: Final = 3  # The round trip is the least of so many, so that one pause does not count.
 
 
 @dataclass(slots=True)
 class _Suspicion:
+    """Since when this node has missed a peer, the state that it shows for it, and what each other node has answered."""
+
     since: int
     state: str = SUSPECT
     answers: dict[Id, str] = field(default_factory=dict)
 
 
+class _Question(NamedTuple):
+    """A peer's question, which waits for this node's next heartbeat."""
+
+    nonce: int
+    clock_offset_us: int  # The peer's clock less this node's.
+    suspects: list[Id]
+
+
 class Probes:
-    """Only the thread that has the loop uses it.  Times are µs.
+    """Asks the other nodes about each peer that this node misses, answers their questions, and times the round trips.
+
+    Only the thread that has the loop uses it.  Times are µs.
 
     Args:
         peers: what this node hears directly.
@@ -61,9 +73,10 @@ class Probes:
         self._send = send
         self._on_change = on_change
         self._suspicions: dict[Id, _Suspicion] = {}
-        self._questions: dict[Id, tuple[int, int, list[Id]]] = {}  # Nonce, its clock less ours, and suspects.
+        self._questions: dict[Id, _Question] = {}
         self._round_trips: dict[Id, deque[int]] = {}
-        self._ask_at = self.nearest_us = 0
+        self._ask_at = 0
+        self.nearest_us = 0
         self.unheard: dict[Id, list[Id]] = {}
 
     def suspect(self, id: Id, now: int) -> bool:
@@ -77,78 +90,100 @@ class Probes:
         return True
 
     def misses(self, id: Id) -> bool:
-        """Whether this node has suspected a peer, and not heard it since."""
+        """Return whether this node has suspected a peer, and not heard it since."""
         suspicion = self._suspicions.get(id)
         return suspicion is not None and (id in self._peers.lost or self._peers.heard_at(id) <= suspicion.since)
 
     def round_trip_us(self, id: Id) -> int | None:
-        """The recent round trip to a peer; None until it was measured often enough."""
+        """Return the recent round trip to a peer; None until it was measured often enough."""
         samples = self._round_trips.get(id, ())
         return min(samples) if len(samples) == _SAMPLES else None
 
     def is_distant(self, id: Id) -> bool:
-        """Whether the round trip to a peer exceeds half an election timeout."""
+        """Return whether the round trip to a peer exceeds half an election timeout."""
         return 2 * (self.round_trip_us(id) or 0) > self._timeout_us
 
     def tick(self, now: int) -> None:
-        """Once a heartbeat: update the states, answer, and ask if that is due."""
+        """Update the states, answer the peers' questions, and ask if that is due.  Call it once a heartbeat."""
+        self._update_states(now)
+        self._answer(now)
+        # Without a suspect, the questions only measure the round trips, so they are rare.
+        if now >= self._ask_at or any(suspicion.state == SUSPECT for suspicion in self._suspicions.values()):
+            self._ask(now)
+
+    def _update_states(self, now: int) -> None:
         for id, suspicion in list(self._suspicions.items()):
-            state = self._judge(suspicion, now) if self.misses(id) else ALIVE
-            if id not in self._peers.heard or not self.misses(id):
+            is_missed = self.misses(id)
+            is_watched = id in self._peers.heard
+            state = self._judge(suspicion, now) if is_missed else ALIVE
+            if not is_watched or not is_missed:
                 del self._suspicions[id]
-            if state != suspicion.state and id in self._peers.heard:
+            if state != suspicion.state and is_watched:
                 suspicion.state = state
                 self._on_change(id, state)
-        questions, self._questions = self._questions, {}
-        for source, (nonce, offset, suspects) in questions.items():
-            heard = self._peers.heard
-            ages = [[id, None if self.misses(id) else now - heard[id]] for id in suspects if id in heard]
-            self._send(source, ["ack", nonce, now + offset, ages])
-        if now >= self._ask_at or any(each.state == SUSPECT for each in self._suspicions.values()):
-            self._ask_at = now + 2 * self._timeout_us
-            self._round_trips = {id: self._round_trips.get(id, deque(maxlen=_SAMPLES)) for id in self._peers.heard}
-            reachable = self._reachable()
-            self.nearest_us = min((self.round_trip_us(id) or 0 for id in reachable), default=0)
-            for id in reachable:
-                self._send(id, ["ping", self._nonce, now, list(self._suspicions)[-_MOST:]])
+
+    def _answer(self, now: int) -> None:
+        """Tell each asker how long ago this node heard its suspects; None for one that this node misses too."""
+        questions = self._questions
+        self._questions = {}
+        heard = self._peers.heard
+        for source, question in questions.items():
+            ages = [[id, None if self.misses(id) else now - heard[id]] for id in question.suspects if id in heard]
+            # The time is on the asker's clock, so that the wait for this heartbeat does not count as round trip.
+            self._send(source, ["ack", question.nonce, now + question.clock_offset_us, ages])
+
+    def _ask(self, now: int) -> None:
+        self._ask_at = now + 2 * self._timeout_us
+        self._round_trips = {id: self._round_trips.get(id, deque(maxlen=_SAMPLES)) for id in self._peers.heard}
+        reachable = self._reachable()
+        self.nearest_us = min((self.round_trip_us(id) or 0 for id in reachable), default=0)
+        for id in reachable:
+            self._send(id, ["ping", self._nonce, now, list(self._suspicions)[-_MAX_SUSPECTS:]])
 
     def receive(self, source: Id, note: object, now: int) -> None:
         """Take a note of a peer; an invalid or unknown one is ignored."""
         match note:
             case ["ping", int(nonce), int(sent), list(suspects)] if source in self._peers.heard and abs(sent) < NEVER:
-                ids = [id for id in suspects[:_MOST] if isinstance(id, int | str)]
-                self._questions[source] = nonce, sent - now, ids
+                ids = [id for id in suspects[:_MAX_SUSPECTS] if isinstance(id, int | str)]
+                self._questions[source] = _Question(nonce, sent - now, ids)
                 self.unheard[source] = ids
+            # The nonce excludes answers to an earlier process of this node, which had another clock.
             case ["ack", self._nonce, int(sent), list(ages)] if source in self._round_trips:
                 self._round_trips[source].append(min(max(0, now - sent), NEVER))
-                self._take_answers(source, sent, ages[:_MOST])
+                self._take_answers(source, sent, ages[:_MAX_SUSPECTS])
 
     def plain(self) -> list[dict[str, Any]]:
-        """The row of each peer, for `status`."""
-        return [
-            {
-                "id": id,
-                "state": self._suspicions[id].state if self.misses(id) else ALIVE,
-                "reachable": not self.misses(id),
-                "round_trip_us": None if self.misses(id) else self.round_trip_us(id),
-            }
-            for id in self._peers.heard
-        ]
+        """Return the row of each peer, for `status`."""
+        return [self._row(id) for id in self._peers.heard]
+
+    def _row(self, id: Id) -> dict[str, Any]:
+        if self.misses(id):
+            return {"id": id, "state": self._suspicions[id].state, "reachable": False, "round_trip_us": None}
+        return {"id": id, "state": ALIVE, "reachable": True, "round_trip_us": self.round_trip_us(id)}
 
     def _reachable(self) -> list[Id]:
         return [id for id in self._peers.heard if not self.misses(id)]
 
-    def _take_answers(self, source: Id, sent: int, ages: list[Any]) -> None:
-        """`sent` is the time of our question plus the time that `source` held it: no later than its answer."""
-        for each in ages:
-            match each:
-                case [int(id) | str(id), int() | None as age] if id in self._suspicions:
+    def _take_answers(self, source: Id, answered_at: int, ages: list[Any]) -> None:
+        """Record what `source` says about this node's suspects.
+
+        `answered_at` is the time of the question plus the time that `source` held it, so it is never too late.
+        """
+        for answer in ages:
+            match answer:
+                case [int(id) | str(id), int() | None as age_us] if id in self._suspicions:
                     suspicion = self._suspicions[id]
-                    if sent >= suspicion.since:
-                        is_heard = age is not None and sent - age > suspicion.since
-                        suspicion.answers[source] = ALIVE if is_heard else DEAD if age is None else SUSPECT
+                    if answered_at < suspicion.since:
+                        continue  # The answer is about an earlier suspicion.
+                    if age_us is None:
+                        suspicion.answers[source] = DEAD
+                    elif answered_at - age_us > suspicion.since:
+                        suspicion.answers[source] = ALIVE
+                    else:
+                        suspicion.answers[source] = SUSPECT  # Its last contact is older than the suspicion.
 
     def _judge(self, suspicion: _Suspicion, now: int) -> str:
+        """Return the state of a missed peer, by the answers of the nodes that are still reachable."""
         others = self._reachable()
         suspicion.answers = {id: suspicion.answers[id] for id in others if id in suspicion.answers}
         answers = set(suspicion.answers.values())
@@ -156,4 +191,6 @@ class Probes:
             return ALIVE
         # Nodes that do not watch the peer never answer, nor do those of release 892cfac.
         is_complete = len(suspicion.answers) == len(others) or now - suspicion.since > 2 * self._timeout_us
-        return DEAD if suspicion.state == DEAD or (answers == {DEAD} and is_complete) else SUSPECT
+        if suspicion.state == DEAD or (answers == {DEAD} and is_complete):
+            return DEAD
+        return SUSPECT

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import LEADER
 from raftplug._base.ids import Id, is_client
@@ -41,8 +41,17 @@ class Phase(enum.IntEnum):
     """Neither it nor any peer is BUSY."""
 
 
+class _Announcement(NamedTuple):
+    """The phase that a peer has told this node, and when."""
+
+    phase: Phase
+    received_at: int
+
+
 class Rest:
-    """Only the thread that has the loop uses it.  Times are µs.
+    """Decides whether this node may skip a heartbeat, from its own work and the phases of its peers.
+
+    Only the thread that has the loop uses it.  Times are µs.
 
     Args:
         settings: the node's.
@@ -61,108 +70,138 @@ class Rest:
         send: Callable[[Id, list[Any]], None],
         is_wanted: bool,
     ) -> None:
-        self._peers, self._probes, self._drivers, self._send, self._is_wanted = peers, probes, drivers, send, is_wanted
+        self._peers = peers
+        self._probes = probes
+        self._drivers = drivers
+        self._send = send
+        self._is_wanted = is_wanted
         self._heartbeat_us = 1000 * settings.heartbeat_ms
         self._timeout_us = 1000 * settings.election_timeout_ms
         self._interval_us = _TIMEOUTS * self._timeout_us
         self._phase = Phase.BUSY
-        self._told: dict[Id, tuple[Phase, int]] = {}  # By the peers that are not BUSY, and when.
-        self._busy_at = self._beat_at = self._paused_at = self._ticked_at = 0
+        self._announced: dict[Id, _Announcement] = {}  # Of the peers that are not BUSY.
+        self._busy_at = 0  # When this node last needed heartbeats.
+        self._beat_at = 0  # When the next heartbeat is due during a rest.
+        self._paused_at = 0  # The last tick since whose predecessor no group had work.
+        self._ticked_at = 0
 
     def is_resting(self) -> bool:
-        """Whether this node and all its peers are idle."""
+        """Return whether this node and all its peers are idle."""
         return self._phase is Phase.RESTING
 
     def tick(self, now: int, visited_at: int) -> bool:
-        """Once a heartbeat, with the time of the last work of any group.  Returns whether to send heartbeats."""
+        """Update the phase, and return whether to send heartbeats.  Call it once a heartbeat.
+
+        `visited_at` is the time of the last work of any group.
+        """
         if not self._is_wanted:
             return True
         self._vouch(now)
-        before, oldest = self._phase, now - self._interval_us - self._heartbeat_us
-        self._told = {id: told for id, told in self._told.items() if told[1] >= oldest}
+        self._forget_overdue(now)
         if visited_at <= self._ticked_at:
             self._paused_at = now
         if self._is_busy(now, visited_at):
             self._busy_at = now
         self._ticked_at = now
-        if now - self._busy_at < self._interval_us or (before is Phase.BUSY and not self._may_rest()):
+
+        was_resting = self.is_resting()
+        self._update_phase(now)
+        # A change of phase is announced at once, and a peer that is not resting yet still expects every heartbeat.
+        if was_resting and self.is_resting() and now < self._beat_at and self._all_are(Phase.RESTING):
+            return False
+        self._beat_at = now + self._interval_us - self._heartbeat_us // 2  # Early, since ticks are a heartbeat apart.
+        self._announce(*self._peers.heard)
+        return True
+
+    def _forget_overdue(self, now: int) -> None:
+        """Count a peer whose rare heartbeat is overdue as BUSY.  Otherwise a crash during a rest would go unnoticed."""
+        oldest = now - self._interval_us - self._heartbeat_us
+        self._announced = {id: last for id, last in self._announced.items() if last.received_at >= oldest}
+
+    def _update_phase(self, now: int) -> None:
+        was_busy_lately = now - self._busy_at < self._interval_us
+        if was_busy_lately or (self._phase is Phase.BUSY and not self._may_rest()):
             self._phase = Phase.BUSY
         elif self._all_are(Phase.IDLE):
             self._phase = Phase.RESTING
-        elif before is Phase.RESTING:  # A peer is overdue.  All must watch it, since a successor needs a quorum.
-            self._phase, self._busy_at = Phase.BUSY, now
+        elif self.is_resting():  # A peer is overdue.  All must watch it, since a successor needs a quorum.
+            self._phase = Phase.BUSY
+            self._busy_at = now
         else:
             self._phase = Phase.IDLE
-        if before is self._phase is Phase.RESTING and now < self._beat_at and self._all_are(Phase.RESTING):
-            return False
-        self._beat_at = now + self._interval_us - self._heartbeat_us // 2
-        self._tell(*self._peers.heard)
-        return True
 
     def receive(self, source: Id, note: object, now: int) -> None:
         """Take a note of a peer or a client; an invalid or unknown one is ignored."""
         match note:
-            case ["late", _]:
+            case ["late", _]:  # A request waits for a leader, which may have failed.
                 self.wake(now)
-            case _ if not (source in self._peers.heard or is_client(source)):
+            case _ if not (source in self._peers.heard or is_client(source)):  # A new node needs heartbeats too.
                 self.wake(now, source)
+            # Only with the same interval: otherwise one side would always find the other's heartbeats overdue.
             case ["rest", int(Phase.IDLE | Phase.RESTING) as phase, self._interval_us] if source in self._peers.heard:
-                if self._phase is Phase.RESTING and phase < self._phase_of(source):
-                    self._tell(source)
-                self._told[source] = Phase(phase), now
-            case ["rest", *_] if self._told.pop(source, None) and self._phase is Phase.RESTING:
-                self._fall_to(Phase.IDLE, now)
+                if self.is_resting() and phase < self._phase_of(source):
+                    self._announce(source)  # It has stopped resting, and needs to hear this node again.
+                self._announced[source] = _Announcement(Phase(phase), now)
+            case ["rest", *_]:  # The peer is BUSY.
+                was_idle = self._announced.pop(source, None) is not None
+                if was_idle and self.is_resting():
+                    self._fall_to(Phase.IDLE, now)
 
     def wake(self, now: int, changed: Id | None = None) -> None:
-        """Watch the peers closely from now on; `changed` is one that is lost, is back, or has another process."""
+        """Watch the peers closely from now on; `changed` is one that is lost, is back, or has restarted."""
         self._busy_at = now
         if changed is not None:
-            self._told.pop(changed, None)
+            self._announced.pop(changed, None)
         if self._phase is not Phase.BUSY:
             self._fall_to(Phase.BUSY, now)
 
     def _fall_to(self, phase: Phase, now: int) -> None:
         self._vouch(now)
         self._phase = phase
-        self._tell(*self._peers.heard)
+        self._announce(*self._peers.heard)
 
     def _vouch(self, now: int) -> None:
+        """During a rest, count the peers as just heard.  Their agreed silence must not make them lost."""
         if self._phase is Phase.RESTING:
             self._peers.assume_heard(now - self._heartbeat_us)
 
-    def _tell(self, *ids: Id) -> None:
+    def _announce(self, *ids: Id) -> None:
         for id in ids:
             self._send(id, ["rest", self._phase.value, self._interval_us])
 
     def _phase_of(self, id: Id) -> Phase:
-        return self._told[id][0] if id in self._told else Phase.BUSY
+        return self._announced[id].phase if id in self._announced else Phase.BUSY
 
     def _all_are(self, least: Phase) -> bool:
         return all(self._phase_of(id) >= least for id in self._peers.heard)
 
     def _is_busy(self, now: int, visited_at: int) -> bool:
-        if now - visited_at > self._timeout_us:  # An idle node's cost does not depend on the number of its groups.
+        """Return whether this node needs its peers' heartbeats, to notice a failure quickly."""
+        if now - visited_at > self._timeout_us:  # An idle node's cost must not depend on the number of its groups.
             return False
-        return now - self._paused_at > self._interval_us or any(
+        works_without_pause = now - self._paused_at > self._interval_us
+        return works_without_pause or any(
             self._needs_heartbeats(driver, now)
             for driver in self._drivers.values()
             if not driver.raft.quiesced or driver.raft.now > self._ticked_at
         )
 
     def _needs_heartbeats(self, driver: Driver, now: int) -> bool:
-        """Whether a group that is awake, or has just had work, may be waiting for a silent node."""
-        raft, recent = driver.raft, now - 3 * self._heartbeat_us // 2
+        """Return whether a group that is awake, or has just had work, may be waiting for a silent node."""
+        raft = driver.raft
+        recent = now - 3 * self._heartbeat_us // 2
         if raft.role != LEADER:
             # A quiesced follower that was only asked for its status or a stale read waits for nobody.
-            return (not raft.quiesced and raft.contact < recent) or driver.requester.pending() > 0
+            misses_leader = not raft.quiesced and raft.contact < recent
+            return misses_leader or driver.requester.pending() > 0
         if driver.ticks is not None and driver.ticks.required_at() < now + _TIMER_US:
             return True
         if driver.proposals.pending or (raft.commit == raft.log.last_index and not raft.is_idle()):
             return True  # A write or a read waits.  Nobody waits for a seal, which is sent with a heartbeat.
-        return not raft.quiesced and any(each.contact < recent for each in raft.progress.values())
+        return not raft.quiesced and any(follower.contact < recent for follower in raft.progress.values())
 
     def _may_rest(self) -> bool:
-        """Whether all groups are quiesced, and each peer could answer in time although one note is lost."""
+        """Return whether all groups are quiesced, and each peer could answer in time although one note is lost."""
         longest_us = self._timeout_us - 3 * self._heartbeat_us
         for id in self._peers.heard:
             round_trip_us = self._probes.round_trip_us(id)

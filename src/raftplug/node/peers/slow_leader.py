@@ -55,7 +55,7 @@ class SlowLeader:
         disk: the speed of its disk.
         drivers: by group.
         should_lead: says whether this node is fit to take over a group, apart from the speed of its disk.
-        mark_ready: has this turn visit a driver.
+        mark_ready: makes this turn of the loop visit a driver.
         send: queues a note for a node.
     """
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id, group_number
@@ -25,15 +25,33 @@ from raftplug.replica.driver import Driver
 _ROUNDS: Final = 3  # A voter refuses a pre-vote that arrives before it misses the leader itself.
 
 
+class _Schedule(NamedTuple):
+    """When the first voter's turn begins, and how long each turn lasts."""
+
+    origin: int
+    step_us: int
+
+
+class _PreVote(NamedTuple):
+    """A planned pre-vote, with the group's term and its last contact with a leader or candidate when it was planned."""
+
+    at: int
+    group: str
+    term: int
+    contact: int
+
+
 class Succession:
-    """Only the thread that has the loop uses it.  Times are µs.
+    """Plans this node's turns in the elections after a leader is lost, and starts each pre-vote when it is due.
+
+    Only the thread that has the loop uses it.  Times are µs.
 
     Args:
         settings: the node's.
         probes: knows which peers are missing, and the round trips.
-        lateness: prompts the reports; its timer runs with the plan.
+        lateness: asks the transport about late leaders; it shares this class's timer.
         drivers: by group.
-        mark_ready: has this turn visit a driver.
+        mark_ready: makes this turn of the loop visit a driver.
         send: queues a note for a node.
     """
 
@@ -53,74 +71,96 @@ class Succession:
         self._drivers = drivers
         self._mark_ready = mark_ready
         self._send = send
-        self._told: dict[str, tuple[int, int]] = {}  # By group: the beginning and the step of another voter's rounds.
-        self._plan: list[tuple[int, str, int, int]] = []  # A heap: when, group, and its term and contact then.
+        self._schedules: dict[str, _Schedule] = {}  # By group, as another voter has announced them.
+        self._plan: list[_PreVote] = []  # A heap.
 
     def on_report(self, id: Id, now: int) -> None:
-        """The transport reports a node gone.  That may be false, so with leases every wait stays as it is."""
+        """Act on the transport's report that a node is gone.
+
+        The report may be false.  Leases rely on the voters' full wait, so with them no election begins early.
+        """
         if self._probes.suspect(id, now) and not self._settings.lease_ms:
             self.begin(id, now)
-            if self._plan and self._plan[0][1] in self._drivers:
-                self._lateness.spread(self._plan[0][1])  # The other voters may not have checked.
+            if self._plan and self._plan[0].group in self._drivers:
+                self._lateness.spread(self._plan[0].group)  # The other voters may not have checked.
 
     def begin(self, leader: Id, now: int) -> None:
-        """Plan the elections of the groups that a node led, as many as fit into half an election timeout."""
+        """Plan the elections of the groups that a node led, as many as fit into half an election timeout.
+
+        The others are left to their random timers: more elections at once would only time out.
+        """
         groups = sorted(group for group, driver in self._drivers.items() if driver.raft.leader == leader)
-        for group, at in zip(groups, range(now, now + self._timeout_us // 2, ELECTION_US), strict=False):
+        starts = range(now, now + self._timeout_us // 2, ELECTION_US)
+        for group, start in zip(groups, starts, strict=False):
             driver = self._drivers[group]
             if driver.raft.configuration.is_voter(driver.id):
                 self._mark_ready(driver)
                 driver.quiescence.unquiesce()
                 driver.raft.doubt_leader()
                 # With leases the contact stands, and installing a snapshot may have renewed it after the last frame.
-                self._plan_rounds(driver, max(at, driver.raft.contact + self._timeout_us), now)
+                self._plan_rounds(driver, max(start, driver.raft.contact + self._timeout_us), now)
 
     def receive(self, note: object, now: int) -> None:
         """Take a note of a peer; an invalid or unknown one is ignored."""
         match note:
-            case ["rounds", str(group), int(delay), int(step)] if group in self._drivers:
-                if 0 <= delay <= self._timeout_us and self._timeout_us // 25 <= step <= self._timeout_us // 2:
-                    self._told[group] = now + delay, step
+            case ["rounds", str(group), int(delay_us), int(step_us)] if group in self._drivers:
+                is_valid_step = self._timeout_us // 25 <= step_us <= self._timeout_us // 2
+                if 0 <= delay_us <= self._timeout_us and is_valid_step:
+                    self._schedules[group] = _Schedule(now + delay_us, step_us)
 
     def due(self) -> int:
-        """When `run` has something to do."""
-        return min(self._plan[0][0] if self._plan else NEVER, self._lateness.due)
+        """Return when `run` has something to do."""
+        next_pre_vote = self._plan[0].at if self._plan else NEVER
+        return min(next_pre_vote, self._lateness.due)
 
     def run(self, now: int, may_campaign: Callable[[Driver, int], bool]) -> None:
         """Start the pre-votes that are due, unless the group has heard a leader or a candidate meanwhile."""
         self._lateness.run(now)
-        if self._told:
-            self._told = {group: told for group, told in self._told.items() if now < told[0] + self._timeout_us}
-        while self._plan and self._plan[0][0] <= now:
-            _, group, term, contact = heapq.heappop(self._plan)
-            driver = self._drivers.get(group)
-            if driver is None or driver.raft.quiesced or (driver.raft.term, driver.raft.contact) != (term, contact):
+        if self._schedules:  # An old schedule must not govern the next failure.
+            oldest = now - self._timeout_us
+            self._schedules = {group: told for group, told in self._schedules.items() if told.origin > oldest}
+        while self._plan and self._plan[0].at <= now:
+            planned = heapq.heappop(self._plan)
+            driver = self._drivers.get(planned.group)
+            if driver is None or driver.raft.quiesced:
+                continue
+            if driver.raft.term != planned.term or driver.raft.contact != planned.contact:
                 continue
             if may_campaign(driver, now):
                 self._mark_ready(driver)
                 driver.raft.set_timeout(now)
 
     def _plan_rounds(self, driver: Driver, begin: int, now: int) -> None:
-        raft, members = driver.raft, driver.raft.configuration
+        """Plan this replica's turn in each round of a group's election, from `begin` on."""
+        raft = driver.raft
+        members = raft.configuration
         order = sorted((id for id in members.voters if members.may_lead(id) and not self._probes.misses(id)), key=str)
         if driver.id not in order or self._settings.lead_reluctance:
             return
         # One candidate needs the pre-vote's round trip, a write to its disk, and the way of its request for votes.
-        step = self._timeout_us // 25 + 2 * max(self._probes.round_trip_us(id) or 0 for id in order)
-        rank = (order.index(driver.id) + group_number(driver.group)) % len(order)  # Groups get different leaders.
-        if step > self._timeout_us // 2:
-            return
-        margin = self._timeout_us // 250  # The voters do not notice the loss at exactly the same time.
-        origin, step = self._told.get(driver.group, (begin, step))
-        if self._told.pop(driver.group, None) is None:
+        step_us = self._timeout_us // 25 + 2 * max(self._probes.round_trip_us(id) or 0 for id in order)
+        if step_us > self._timeout_us // 2:
+            return  # On so slow a network, turns would be no faster than the random timers.
+
+        schedule = self._schedules.pop(driver.group, None)
+        if schedule is None:  # This voter is the first to notice the loss.
+            schedule = _Schedule(begin, step_us)
             for id in order:
                 if id != driver.id:
-                    self._send(id, ["rounds", driver.group, begin - now, step])
-        earliest = begin - step // 2  # A turn may be taken during its first half.
-        first, period = origin + rank * step, len(order) * step
+                    self._send(id, ["rounds", driver.group, begin - now, step_us])
+
+        rank = (order.index(driver.id) + group_number(driver.group)) % len(order)  # Groups get different leaders.
+        turns = self._turns(schedule, rank, len(order), begin)
+        raft.set_timeout(max(raft.deadline(), turns[0]))  # The random timer must not fire in another voter's turn.
+        for turn in turns:
+            heapq.heappush(self._plan, _PreVote(turn, driver.group, raft.term, raft.contact))
+
+    def _turns(self, schedule: _Schedule, rank: int, voters: int, begin: int) -> list[int]:
+        """Return the times of the next turns of the voter with `rank`; none is before `begin`."""
+        round_us = voters * schedule.step_us
+        first = schedule.origin + rank * schedule.step_us
+        earliest = begin - schedule.step_us // 2  # A turn may be taken during its first half.
         if first < earliest:
-            first = earliest + (first - earliest) % period
-        times = [max(begin, first + number * period) + margin for number in range(_ROUNDS)]
-        raft.set_timeout(max(raft.deadline(), times[0]))
-        for at in times:
-            heapq.heappush(self._plan, (at, driver.group, raft.term, raft.contact))
+            first = earliest + (first - earliest) % round_us
+        margin_us = self._timeout_us // 250  # The voters do not notice the loss at exactly the same time.
+        return [max(begin, first + number * round_us) + margin_us for number in range(_ROUNDS)]

@@ -51,7 +51,7 @@ class Timekeeper:
         peers: knows which nodes are lost.
         drivers: by group.
         timeout_us: the election timeout.
-        mark_ready: has this turn visit a driver.
+        mark_ready: makes this turn of the loop visit a driver.
         end_rest: makes the node watch its peers closely; see `Rest.wake`.
     """
 
@@ -94,7 +94,8 @@ class Timekeeper:
         return own_us + _correction_us(opponents)
 
     def _may_be_outvoted(self, driver: Driver) -> bool:
-        clocks, voters = self._clocks, driver.raft.configuration.voters
+        clocks = self._clocks
+        voters = driver.raft.configuration.voters
         doubtful = [id for id in voters if id != driver.id and (clocks.is_far(id) or clocks.is_awaited(id))]
         return 2 * len(doubtful) > len(voters)
 
@@ -113,7 +114,8 @@ class Timekeeper:
 
         A lost voter counts with its last known clock.  Otherwise every restart of a good node would free a wrong one.
         """
-        clocks, voters = self._clocks, driver.raft.configuration.voters
+        clocks = self._clocks
+        voters = driver.raft.configuration.voters
         of_lost = {id: difference for id, difference in clocks.predictions.items() if id in self._peers.lost}
         known = of_lost | clocks.differences
         far = {id: known[id] for id in voters if abs(known.get(id, 0)) > FAR_US}
@@ -130,7 +132,8 @@ class Timekeeper:
 
     def has_wrong_clock(self, group: str, id: Id) -> bool:
         """Return whether a peer's clock is far from this node's, and most voters of the group agree with this node."""
-        clocks, driver = self._clocks, self._drivers[group]
+        clocks = self._clocks
+        driver = self._drivers[group]
         voters = driver.raft.configuration.voters
         near = {driver.id} | {peer for peer in clocks.differences if not clocks.is_far(peer)}
         return clocks.is_far(id) and 2 * len(near.intersection(voters)) > len(voters)
@@ -166,7 +169,8 @@ class Timekeeper:
                 self._mark_ready(driver)  # Its time may be another one now, and so may the time left until the alarm.
 
     def _wake_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for group in waiting:
             if group in self._drivers:
                 self._mark_ready(self._drivers[group])
@@ -179,7 +183,7 @@ class Timekeeper:
     def _hand_over(self, driver: Driver, now: int) -> None:
         raft = driver.raft
         if raft.transferee is not None or not driver.leadership.may_acknowledge():
-            return  # It is leaving already, or still founds the cluster.
+            return  # It is leaving already, or still bootstraps the cluster.
         self._mark_ready(driver)
         attempts = self._begin_pause(driver.group, now)
         opponents = self._opponents(driver)
@@ -206,7 +210,8 @@ class Timekeeper:
         driver = self._drivers.get(group)
         if driver is None:
             return []
-        if opponents := self._opponents(driver):
+        opponents = self._opponents(driver)
+        if opponents:
             return [Problem("clock_differs", _own(opponents))]
         members = driver.raft.configuration.members()
         return [
