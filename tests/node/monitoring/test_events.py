@@ -82,7 +82,7 @@ def test_who_waits_for_events_is_told_of_the_end() -> None:
         ended.set()
 
     threading.Thread(target=wait, daemon=True).start()
-    wait_until(lambda: subscription._news is not None, "it waits")
+    wait_until(lambda: subscription._next_arrival is not None, "it waits")
     subscription.close()
     assert ended.wait(30.0)
 

@@ -6,7 +6,14 @@ REST = "node/peers/rest.py"
 FAULTS = ("rest", "wrong_presence")
 
 MUTANTS = (
-    Mutant("a resting node vouches for an overdue peer", REST, "Rest.tick", " if told[1] >= oldest", "", FAULTS),
+    Mutant(
+        "a resting node vouches for an overdue peer",
+        REST,
+        "Rest._forget_overdue",
+        " if last.received_at >= oldest",
+        "",
+        FAULTS,
+    ),
     Mutant("a resting node vouches for no peer", REST, "Rest._vouch", "self._phase is Phase.RESTING", "False", FAULTS),
     Mutant(
         "a node vouches for its peers while awake", REST, "Rest._vouch", "self._phase is Phase.RESTING", "True", FAULTS
