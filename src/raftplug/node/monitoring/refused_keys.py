@@ -34,7 +34,8 @@ class RefusedKeys:
         A refused frame proves nothing about its sender.  If all peers are heard, it came from a stray client.
         """
         if self._refusals.refuses_key(now):
-            for id in lost:
+            # A set's order differs between processes, and so would the order of frames in a simulated run.
+            for id in sorted(lost, key=str):
                 self._send(id, ["key_refused"])
 
     def receive(self, source: Id, note: object, now: int) -> None:
