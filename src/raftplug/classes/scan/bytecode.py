@@ -1,4 +1,13 @@
-"""Reads one code object for a `Scan`: the known values that it loads, and its changes outside the state."""
+"""Reads one code object for a `Scan`: the values that it uses, and its changes of objects outside the state.
+
+The code is never run.  The reader goes through its instructions once, from top to bottom, and keeps track of the value
+on top of the stack as far as that is known: a global, a closure variable, a default, an import, or an attribute of a
+module or class.  Arguments and most results are `UNKNOWN`.  Each known value goes to the scan, which judges and follows
+it.
+
+An expression that begins with a known value, such as `CACHE[key] = 1`, works on an object outside the state.  Such a
+change is reported: it is in no snapshot, and a failed call cannot undo it.
+"""
 
 from __future__ import annotations
 
@@ -12,281 +21,387 @@ from importlib import import_module
 from importlib.util import resolve_name
 from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._util.signatures import closure_of, defaults_of
 from raftplug._util.sources import MUTATORS
 from raftplug.classes.scan import hazards
-from raftplug.classes.scan.set_order import SET, SETTLED, SetOrder, is_unordered
-from raftplug.classes.scan.steps import ATTRIBUTES, COMPREHENSIONS, UNKNOWN, Step, compiled, linked
+from raftplug.classes.scan.set_order import SET, SETTLED, OrderUse, SetOrder, is_unordered
+from raftplug.classes.scan.steps import ATTRIBUTES, COMPREHENSIONS, UNKNOWN, Start, Step, compiled, linked
 
 if TYPE_CHECKING:
     from raftplug.classes.scan.scan import Scan
 
 CONTAINERS: Final = (list, dict, set, deque, bytearray)
-CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__", "model_post_init", "__setattr__")
+INITIALIZERS: Final = ("__new__", "__init__", "__post_init__", "model_post_init")
+"""The methods that run only when an object is made."""
+CONSTRUCTORS: Final = (*INITIALIZERS, "__setattr__")
+"""All methods that may run then.  They may use `object.__setattr__`."""
 
 _STORES: Final = frozenset({"STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "DELETE_ATTR"})
 _PASSED: Final = (*CONTAINERS, frozenset)  # The arguments that are followed into a function.
-_LOCAL_TIME: Final = {("fromtimestamp", 1), ("astimezone", 0)}  # With so many arguments.
+_LOCAL_TIME: Final = {("fromtimestamp", 1), ("astimezone", 0)}  # With so many arguments, they use the host's time zone.
+
+Place = tuple[str, int]
+"""A file and a line."""
+
+
+class Caller(NamedTuple):
+    """A call from the class's own code into another package.  Hazards in that package are reported there."""
+
+    place: Place
+    name: str
 
 
 class Code:
-    """One code object, read from top to bottom.
+    """The reader of one code object.
 
     Args:
-        scan: gets what it uses.
+        scan: gets the values that the code uses, and the hazards.
         code: the code.
         names: its globals.
         variables: the values of those of its variables that are known.
-        caller: of a library's code, the place and the name of the call in the application.
+        caller: for the code of another package, the call that leads there.  Only the values that such code uses are
+            judged: its caches and other changes are its own affair.
     """
 
     def __init__(
-        self, scan: Scan, code: CodeType, names: dict[str, Any], variables: dict[str, Any], caller: Any
+        self, scan: Scan, code: CodeType, names: dict[str, Any], variables: dict[str, Any], caller: Caller | None
     ) -> None:
         self.caller = caller
         self.is_constructor = code.co_name in CONSTRUCTORS
-        self._scan, self._code, self._globals, self._variables = scan, code, names, variables
-        self._outer = set(variables).intersection(code.co_freevars)
-        self._value: Any = UNKNOWN  # What the last instruction has loaded …
-        self._text = ""  # … and its name.
-        self._module: Any = UNKNOWN
-        self._outside: dict[Any, tuple[str, Any]] = {}  # By the start of an expression: the object that it begins with.
-        self._methods: dict[Any, str] = {}  # Likewise: the name of the last attribute in it.
+        self._scan = scan
+        self._code = code
+        self._globals = names
+        self._variables = variables
+        self._outer = set(variables).intersection(code.co_freevars)  # The variables that outlive a call.
+        self._value: Any = UNKNOWN  # What the last instruction has left on top of the stack.
+        self._text = ""  # That value as the source names it, for messages.
+        self._module: Any = UNKNOWN  # That of the last import.
+        # By the start of an expression: the name and value of the object outside the state on which it works, …
+        self._outside: dict[Start, tuple[str, Any]] = {}
+        self._methods: dict[Start, str] = {}  # … and the name of its last attribute.
         self._result = UNKNOWN
         self._line = code.co_firstlineno
 
     @classmethod
-    def of(cls, scan: Scan, function: FunctionType, caller: Any = None, given: Any = ()) -> Code:
-        code, variables = function.__code__, defaults_of(function) | closure_of(function)
-        variables.pop("__class__", None)
-        if (
-            code.co_name == "__init__" and "__dataclass_builtins_object__" in variables
-        ) or "_HAS_DEFAULT_FACTORY" in variables:
-            variables = {}  # Generated: `Scan` has the defaults.
-        if scan.is_thorough and code.co_qualname == "__create_fn__.<locals>.__init__":
-            variables = {}
+    def of(cls, scan: Scan, function: FunctionType, caller: Caller | None = None, given: Any = ()) -> Code:
+        """Return the reader of a function.  `given` has the known arguments of one call, by name."""
+        code = function.__code__
+        variables = defaults_of(function) | closure_of(function)
+        variables.pop("__class__", None)  # The cell for `super()`.
+        if _is_dataclass_init(code, variables, scan.is_thorough):
+            variables = {}  # They are the defaults of the fields, which `Scan` judges under their own names.
         variables.update(given)
         return cls(scan, code, function.__globals__, variables, caller)
 
     def read(self) -> Any:
-        """Report the hazards; returns `SET` if the code returns one."""
-        uses = self._read()
-        for _, self._line in uses:
+        """Report the hazards.  Return `SET` if the code returns a set, and otherwise `UNKNOWN`."""
+        for use in self._read_steps():
+            self._line = use.line
             self._report("iteration over a set", "its order differs between processes; use sorted()")
         return self._result
 
-    def _read(self) -> list[tuple[Any, int]]:
-        """Returns the uses of a set's order: those in a comprehension are for the surrounding code to judge."""
-        order, is_thorough = SetOrder(), self._scan.is_thorough
-        nested = [each for each in self._code.co_consts if isinstance(each, CodeType)]
+    def _read_steps(self) -> list[OrderUse]:
+        """Report all hazards but the uses of a set's order, and return those."""
+        order = SetOrder()
+        is_thorough = self._scan.is_thorough
+        unread = [constant for constant in self._code.co_consts if isinstance(constant, CodeType)]
         for name, value in self._variables.items():
             self._note_container(name, value)
-        for step, following in pairwise((linked if is_thorough else compiled)(self._code)):
-            self._line, start = step.line, step.start
+        steps = linked(self._code) if is_thorough else compiled(self._code)
+        for step, following in pairwise(steps):
+            self._line = step.line
             if step.inputs:
-                self._value, self._text = step.inputs[-1].value, step.inputs[-1].text
-            self._check_change(step, start)
-            before, self._value = self._value, self._load(step, start)
+                self._take_last_operand(step)
+            self._check_change(step)
+            before = self._value
+            self._value = self._load(step)
             if is_thorough:
                 self._infer(step, following)
-                if step.argval in nested and step.argval.co_name in COMPREHENSIONS:
-                    nested.remove(step.argval)
-                    uses = self._nested(step.argval)._read()
-                    order.uses += [(SETTLED if at == SETTLED else start, line) for at, line in uses]
+                if step.argval in unread and step.argval.co_name in COMPREHENSIONS:
+                    unread.remove(step.argval)
+                    order.uses += self._read_comprehension(step)
             if order.step(step, before, self._value):
                 self._value = SET
-            if step.opname == "CALL" and (self._methods.pop(start, ""), _arguments(step)) in _LOCAL_TIME:
-                self._report("a conversion to local time", "it depends on the host; name a time zone")
+            if step.opname == "CALL":
+                self._check_local_time(step)
             if self._value is not UNKNOWN and self._value is not SET:
-                self._use(following, start)
-            step.value, step.text = self._value, self._text
-        for each in nested:
-            self._nested(each).read()
+                self._use(step.start, following)
+            step.value = self._value
+            step.text = self._text
+        for inner_code in unread:
+            self._reader_of_inner(inner_code).read()
         return order.uses
 
-    def _nested(self, code: CodeType) -> Code:
+    def _read_comprehension(self, step: Step) -> list[OrderUse]:
+        """Return the uses of a set's order in a comprehension as uses of this code, which may sort the result."""
+        uses = self._reader_of_inner(step.argval)._read_steps()
+        return [use if use.start == SETTLED else use._replace(start=step.start) for use in uses]
+
+    def _reader_of_inner(self, code: CodeType) -> Code:
+        """Return the reader of a function, lambda or comprehension within this code."""
         inherited = {name: self._variables[name] for name in code.co_freevars if name in self._variables}
-        nested = Code(self._scan, code, self._globals, inherited, self.caller)
-        nested._outer &= self._outer
-        nested.is_constructor = self.is_constructor
-        return nested
+        inner = Code(self._scan, code, self._globals, inherited, self.caller)
+        inner._outer &= self._outer  # It may assign this code's locals, which end with the call.
+        inner.is_constructor = self.is_constructor
+        return inner
 
-    def _infer(self, step: Step, following: Step) -> None:
-        """Complete `_load` and `_check_change` with what the operands tell."""
-        first = step.inputs[0] if step.inputs else step
-        if step.opname == "IMPORT_NAME" and step.argval in hazards.THOROUGH.keys() & sys.stdlib_module_names:
-            with suppress(ImportError):
-                self._value = self._module = import_module(step.argval)
-        elif step.opname == "IMPORT_NAME" and step.inputs[-1].argval is None:
-            self._value = self._module = _imported(step.argval.partition(".")[0])  # `import a.b` loads a.
-        elif step.opname == "IMPORT_NAME" and first.argval:
-            with suppress(ImportError):
-                name = resolve_name("." * first.argval + step.argval, self._globals.get("__package__"))
-                self._value = self._module = _imported(name)
-        elif step.opname in ATTRIBUTES and self._value is UNKNOWN:
-            self._value = self._attribute(first, step.argval)
-        elif step.opname == "EITHER":
-            self._value, self._text = step.inputs[-1].value, step.inputs[-1].text
-        elif step.opname == "BINARY_SUBSCR" and type(first.value) is dict:
-            key = step.inputs[-1]
-            items = [first.value.get(key.argval)] if key.opname == "LOAD_CONST" else first.value.values()
-            self._value = SET if items and all(map(is_unordered, items)) else UNKNOWN
-        elif step.opname == "BINARY_OP" and step.argrepr.endswith("=") and isinstance(first.value, CONTAINERS):
-            self._report_change(first.text)
-        elif step.opname == "RETURN_VALUE" and is_unordered(first.value):
-            self._result = SET
-        elif step.opname == "CALL" and step.inputs and self.caller is None:
-            self._value = self._call(step, *step.inputs)
-        elif step.opname == "STORE_ATTR" and callable(step.inputs[-1].value):
-            self._report_change(step.inputs[-1].text)
-        if step.opname in ATTRIBUTES and isinstance(self._value, CONTAINERS):
-            self._outside[step.start] = self._text, self._value
-        if type(self._value).__name__ == "lazy_import":
-            self._value = _resolved(self._value)
-        if step.opname in ATTRIBUTES and type(first.value) is ModuleType:
-            if (name := f"{first.value.__name__}.{step.argval}") in hazards.OF_PROCESS:
-                self._report(name, hazards.ARGUMENT)
-        elif step.opname == "BINARY_OP" and "=" not in step.argrepr and following.argval in MUTATORS:
-            self._outside.pop(step.start, None)  # The result is a new object.
+    def _take_last_operand(self, step: Step) -> None:
+        self._value = step.inputs[-1].value
+        self._text = step.inputs[-1].text
 
-    def _attribute(self, owner: Step, name: str) -> Any:
-        """A container or a function that a known object holds, or a constant or computed set of `self`."""
-        if owner.value is not UNKNOWN:
-            found = inspect.getattr_static(owner.value, name, UNKNOWN)
-            return found if isinstance(found, (*CONTAINERS, frozenset, BuiltinFunctionType)) else UNKNOWN
-        found = self._member(owner, name)
-        if isinstance(found, property):
-            return self._scan.result(found.fget, [], {})
-        return found if type(found) is frozenset and name.isupper() else UNKNOWN
+    # Values that both scans know
 
-    def _member(self, owner: Step, name: str) -> Any:
-        """The member of an object's class, if that class is known."""
-        if owner.value is not UNKNOWN:
-            return inspect.getattr_static(type(owner.value), name, None)
-        is_machine = any(
-            self._code.co_qualname.startswith(f"{each.__qualname__}.") for each in self._scan.machine.__mro__
-        )
-        return inspect.getattr_static(self._scan.machine, name, None) if is_machine and owner.text == "self" else None
-
-    def _call(self, step: Step, callee: Step, *arguments: Step) -> Any:
-        """The result of a call, if it is known."""
-        function, first = callee.value, arguments[0].value if arguments else UNKNOWN
-        if function is random.Random and not _arguments(step):
-            self._report("random.Random without a seed", hazards.RANDOM)
-        elif any(function is each for each in hazards.CHANGERS):
-            if isinstance(first, CONTAINERS) or _holds_attributes(first):
-                self._report_change(arguments[0].text)
-        elif function is getattr and len(arguments) > 1 and arguments[1].opname == "LOAD_CONST":
-            self._text = f"{arguments[0].text}.{arguments[1].argval}"
-            self._scan.name(str(arguments[1].argval))
-            return getattr(first, str(arguments[1].argval), UNKNOWN) if isinstance(first, type) else UNKNOWN
-        elif (
-            (function is import_module or function is __import__) and arguments and arguments[0].opname == "LOAD_CONST"
-        ):
-            self._text = str(arguments[0].argval)
-            return _imported(self._text)
-        values = [each.value if each.value is SET or isinstance(each.value, _PASSED) else UNKNOWN for each in arguments]
-        keywords = {name: values.pop() for name in reversed(step.keywords)}
-        if function is UNKNOWN and callee.opname in ATTRIBUTES:
-            function = self._member(callee.inputs[0], callee.argval)
-            values[:0] = [] if type(function) is staticmethod else [callee.inputs[0].value]
-        is_function = type(function) in (FunctionType, staticmethod, classmethod)
-        return self._scan.result(function, values, keywords) if is_function else UNKNOWN
-
-    def _load(self, step: Step, start: Any) -> Any:
-        """The value on top of the stack after an instruction, if it is known."""
-        name, value = step.argval, self._value
-        names = list(name) if type(name) is tuple and "FAST" in step.opname else [name]
+    def _load(self, step: Step) -> Any:
+        """Return the value on top of the stack after an instruction, if it is known, and set its text."""
+        name = step.argval
+        # Since Python 3.13, one instruction may handle two variables.
+        variables = list(name) if type(name) is tuple and "FAST" in step.opname else [name]
         if step.opname.startswith(("STORE_FAST", "STORE_DEREF")):
-            self._variables[names[0]] = value
+            self._variables[variables[0]] = self._value
         if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             self._text = name
             return self._globals.get(name, vars(builtins).get(name, UNKNOWN))
         if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
-            self._text = names[-1]
-            return self._variables.get(names[-1], UNKNOWN)
-        if step.opname == "LOAD_CONST" and type(name) is frozenset:
+            self._text = variables[-1]
+            return self._variables.get(variables[-1], UNKNOWN)
+        if step.opname == "LOAD_CONST" and type(name) is frozenset:  # The compiler's form of a set literal.
             return name
         if step.opname == "IMPORT_NAME":
-            self._text, self._module = name, _imported(name)
-            is_whole = "." in name and name not in sys.modules
-            return UNKNOWN if is_whole else self._module
+            self._text = name
+            self._module = _imported(name)
+            is_unloaded_submodule = "." in name and name not in sys.modules
+            return UNKNOWN if is_unloaded_submodule else self._module
         if step.opname == "IMPORT_FROM":
             self._text = name
             return getattr(self._module, name, UNKNOWN)
-        if step.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "STORE_ATTR"):
-            self._methods[start] = name
-            if self.caller is None:
-                self._scan.name(name, step.opname == "STORE_ATTR")
-            is_own, self._text = self._text in ("self", "cls"), f"{self._text}.{name}"
-            if step.opname != "STORE_ATTR" and isinstance(value, ModuleType | type):
-                with suppress(Exception):
-                    return getattr(value, name)
-            if step.opname != "STORE_ATTR" and (constant := self._scan.class_container(name)) is not None:
-                return constant
-            if name == "__dict__" and not is_own:
-                self._outside[start] = self._text, {}
-            return UNKNOWN
+        if step.opname in (*ATTRIBUTES, "LOAD_SUPER_ATTR", "STORE_ATTR"):
+            return self._access_attribute(step)
         self._text = ""
         return UNKNOWN
 
-    def _use(self, following: Step, start: Any) -> None:
-        value, place = self._value, (self._code.co_filename, self._line)
-        is_prefix = following.opname in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM")
+    def _access_attribute(self, step: Step) -> Any:
+        """Note the use of an attribute, and return its value if it belongs to a module or a class."""
+        name = step.argval
+        owner = self._value
+        is_store = step.opname == "STORE_ATTR"
+        is_of_self = self._text in ("self", "cls")
+        self._text = f"{self._text}.{name}"
+        self._methods[step.start] = name
+        if self.caller is None:
+            self._scan.use_name(name, is_assigned=is_store)
+        if not is_store:
+            if isinstance(owner, ModuleType | type):
+                with suppress(Exception):
+                    return getattr(owner, name)
+            shared = self._scan.class_container(name)
+            if shared is not None:
+                return shared
+        if name == "__dict__" and not is_of_self:  # A change of a record's dict would go past the tracking.
+            self._outside[step.start] = self._text, {}
+        return UNKNOWN
+
+    # Values that only the thorough scan knows, from the operands
+
+    def _infer(self, step: Step, following: Step) -> None:
+        """Complete `_load` and `_check_change` with what the operands of a step tell."""
+        first = step.inputs[0] if step.inputs else step
+        is_attribute = step.opname in ATTRIBUTES
+        if step.opname == "IMPORT_NAME":
+            self._infer_import(step, level=first.argval)
+        elif is_attribute and self._value is UNKNOWN:
+            self._value = self._infer_attribute(first, step.argval)
+        elif step.opname == "EITHER":
+            self._take_last_operand(step)
+        elif step.opname == "BINARY_SUBSCR" and type(first.value) is dict:
+            self._value = _item_of(first.value, key=step.inputs[-1])
+        elif step.opname == "BINARY_OP" and step.argrepr.endswith("=") and isinstance(first.value, CONTAINERS):
+            self._report_change(first.text)  # `+=` changes a container in place.
+        elif step.opname == "RETURN_VALUE" and is_unordered(first.value):
+            self._result = SET
+        elif step.opname == "CALL" and step.inputs and self.caller is None:
+            self._value = self._infer_call(step, *step.inputs)
+        elif step.opname == "STORE_ATTR" and callable(step.inputs[-1].value):
+            self._report_change(step.inputs[-1].text)  # An attribute of a function or class is a global variable.
+
+        if is_attribute and isinstance(self._value, CONTAINERS):
+            self._outside[step.start] = self._text, self._value
+        if type(self._value).__name__ == "lazy_import":
+            self._value = _resolved(self._value)
+        if is_attribute and type(first.value) is ModuleType:
+            full_name = f"{first.value.__name__}.{step.argval}"
+            if full_name in hazards.OF_PROCESS:
+                self._report(full_name, hazards.ARGUMENT)
+        elif step.opname == "BINARY_OP" and "=" not in step.argrepr and following.argval in MUTATORS:
+            self._outside.pop(step.start, None)  # The result is a new object, which may be changed.
+
+    def _infer_import(self, step: Step, level: Any) -> None:
+        """Find the module of an import within a function, where `_load` has none or the wrong one."""
+        name = step.argval
+        is_from_import = step.inputs and step.inputs[-1].argval is not None
+        if name in hazards.THOROUGH and name in sys.stdlib_module_names:
+            with suppress(ImportError):  # Whether it is loaded already must not decide on the findings.
+                self._value = self._module = import_module(name)
+        elif not is_from_import:
+            self._value = self._module = _imported(name.partition(".")[0])  # `import a.b` loads a.
+        elif level:
+            with suppress(ImportError):
+                absolute = resolve_name("." * level + name, self._globals.get("__package__"))
+                self._value = self._module = _imported(absolute)
+
+    def _infer_attribute(self, owner: Step, name: str) -> Any:
+        """Return a container or a function that a known object holds, or a constant or computed set of `self`."""
+        if owner.value is not UNKNOWN:
+            found = inspect.getattr_static(owner.value, name, UNKNOWN)
+            return found if isinstance(found, (*CONTAINERS, frozenset, BuiltinFunctionType)) else UNKNOWN
+        found = self._class_member(owner, name)
+        if isinstance(found, property):
+            return self._scan.result(found.fget, [], {})
+        return found if type(found) is frozenset and name.isupper() else UNKNOWN
+
+    def _class_member(self, owner: Step, name: str) -> Any:
+        """Return the member of an object's class, if the object is known or is the machine's `self`; else None."""
+        if owner.value is not UNKNOWN:
+            return inspect.getattr_static(type(owner.value), name, None)
+        machine = self._scan.machine
+        is_in_machine = any(self._code.co_qualname.startswith(f"{base.__qualname__}.") for base in machine.__mro__)
+        if is_in_machine and owner.text == "self":
+            return inspect.getattr_static(machine, name, None)
+        return None
+
+    def _infer_call(self, call: Step, callee: Step, *arguments: Step) -> Any:
+        """Report the hazards that depend on the arguments of a call, and return its result if that is known."""
+        function = callee.value
+        first = arguments[0].value if arguments else UNKNOWN
+        is_import = function is import_module or function is __import__
+        if function is random.Random and not _argument_count(call):
+            self._report("random.Random without a seed", hazards.RANDOM)
+        elif any(function is changer for changer in hazards.CHANGERS):
+            if isinstance(first, CONTAINERS) or _holds_attributes(first):
+                self._report_change(arguments[0].text)
+        elif function is getattr and len(arguments) > 1 and arguments[1].opname == "LOAD_CONST":
+            name = str(arguments[1].argval)
+            self._text = f"{arguments[0].text}.{name}"
+            self._scan.use_name(name)
+            return getattr(first, name, UNKNOWN) if isinstance(first, type) else UNKNOWN
+        elif is_import and arguments and arguments[0].opname == "LOAD_CONST":
+            self._text = str(arguments[0].argval)
+            return _imported(self._text)
+        return self._follow_call(call, callee, arguments)
+
+    def _follow_call(self, call: Step, callee: Step, arguments: tuple[Step, ...]) -> Any:
+        """Read a called function with the sets and containers that it is given, since it may misuse them."""
+        values = [_passed_value(argument) for argument in arguments]
+        keywords = {name: values.pop() for name in reversed(call.keywords)}
+        function = callee.value
+        if function is UNKNOWN and callee.opname in ATTRIBUTES:
+            receiver = callee.inputs[0]
+            function = self._class_member(receiver, callee.argval)
+            if type(function) is not staticmethod:
+                values.insert(0, receiver.value)
+        if type(function) not in (FunctionType, staticmethod, classmethod):
+            return UNKNOWN
+        return self._scan.result(function, values, keywords)
+
+    # Hazards
+
+    def _use(self, start: Start, following: Step) -> None:
+        """Judge the known value that a step has loaded, by what the next step does with it."""
+        value = self._value
+        takes_member = following.opname in (*ATTRIBUTES, "IMPORT_FROM")
         self._note_container(self._text, value)
-        if isinstance(value, CONTAINERS) or not (is_prefix or following.opname.startswith("CALL") or callable(value)):
+        is_data = not (takes_member or following.opname.startswith("CALL") or callable(value))
+        if isinstance(value, CONTAINERS) or is_data:
             self._outside.setdefault(start, (self._text, value))
-        elif following.opname in _STORES or is_prefix:
+        elif following.opname in _STORES or takes_member:
             self._outside[start] = self._text, value
+
         if isinstance(value, ModuleType):
+            # A member is judged when it is loaded, and a variable when it is used.  Otherwise the module escapes.
             advice = hazards.of_module(value.__name__)
-            if advice and not is_prefix and not following.opname.startswith("STORE_"):
+            if advice and not takes_member and not following.opname.startswith("STORE_"):
                 self._report(f"the module {value.__name__}", advice)
         elif value is random.Random and following.opname == "CALL" and not following.arg:
             self._report("random.Random without a seed", hazards.RANDOM)
         else:
-            self._scan.use(value, place, self._text, self)
+            self._scan.use(value, (self._code.co_filename, self._line), self._text, self)
 
-    def _check_change(self, step: Step, start: Any) -> None:
-        """Report a change of an object outside the state."""
-        if step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL") or (
-            step.opname == "STORE_DEREF" and step.argval in self._outer
-        ):
+    def _check_change(self, step: Step) -> None:
+        """Report a step that changes a variable or an object outside the state."""
+        sets_global = step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL")
+        sets_closure = step.opname == "STORE_DEREF" and step.argval in self._outer
+        if sets_global or sets_closure:
             self._report(f"a change of the variable {step.argval}", hazards.IN_STATE)
-        elif start in self._outside and start[1] is not None:
-            text, value = self._outside[start]
-            is_call = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in MUTATORS
-            is_shared = isinstance(value, CONTAINERS)
-            if step.opname.startswith("CALL") and not is_shared:
-                del self._outside[start]  # What a function returns may be a part of the state.
-            if (is_call and is_shared) or (step.opname in _STORES and (is_shared or _holds_attributes(value))):
-                self._report_change(text)
+            return
+        has_column = step.start[1] is not None  # Without one, all expressions of a line seem to be the same.
+        if step.start not in self._outside or not has_column:
+            return
+        text, value = self._outside[step.start]
+        is_container = isinstance(value, CONTAINERS)
+        if step.opname.startswith("CALL") and not is_container:
+            del self._outside[step.start]  # What a function returns may be a part of the state.
+        calls_mutator = step.opname in ATTRIBUTES and step.argval in MUTATORS and is_container
+        stores_into = step.opname in _STORES and (is_container or _holds_attributes(value))
+        if calls_mutator or stores_into:
+            self._report_change(text)
+
+    def _check_local_time(self, call: Step) -> None:
+        method = self._methods.pop(call.start, "")
+        if (method, _argument_count(call)) in _LOCAL_TIME:
+            self._report("a conversion to local time", "it depends on the host; name a time zone")
+
+    def _note_container(self, name: str, value: Any) -> None:
+        """Tell the scan of a container outside the state.  Calls watch it for changes that no scan can see."""
+        if isinstance(value, CONTAINERS) and self.caller is None:
+            self._scan.containers.setdefault(id(value), (name, value))
 
     def _report_change(self, name: str) -> None:
         self._report(f"a change of {name}, which is not tracked", hazards.IN_STATE)
-
-    def _note_container(self, name: str, value: Any) -> None:
-        if isinstance(value, CONTAINERS) and self.caller is None:
-            self._scan.containers.setdefault(id(value), (name, value))
 
     def _report(self, what: str, advice: str) -> None:
         if self.caller is None:
             self._scan.add((self._code.co_filename, self._line), what, advice)
 
 
-def _arguments(call: Step) -> int:
-    """The number of a call's arguments, without those that are known to be None."""
-    return int(call.arg) - sum(each.opname == "LOAD_CONST" and each.argval is None for each in call.inputs[1:])
+def _is_dataclass_init(code: CodeType, variables: dict[str, Any], is_thorough: bool) -> bool:
+    """Return whether `dataclass` has generated this code.  Its traces differ between versions of Python."""
+    if "_HAS_DEFAULT_FACTORY" in variables:
+        return True
+    if code.co_name == "__init__" and "__dataclass_builtins_object__" in variables:
+        return True
+    return is_thorough and code.co_qualname == "__create_fn__.<locals>.__init__"
+
+
+def _item_of(table: dict[Any, Any], key: Step) -> Any:
+    """Return `SET` if looking up a key in a known dict surely gives a set, and otherwise `UNKNOWN`."""
+    candidates = [table.get(key.argval)] if key.opname == "LOAD_CONST" else table.values()
+    return SET if candidates and all(map(is_unordered, candidates)) else UNKNOWN
+
+
+def _passed_value(argument: Step) -> Any:
+    """Return the value of an argument if it is worth following into the function, and otherwise `UNKNOWN`."""
+    if argument.value is SET or isinstance(argument.value, _PASSED):
+        return argument.value
+    return UNKNOWN
+
+
+def _argument_count(call: Step) -> int:
+    """Return the number of a call's arguments, without those that are known to be None."""
+    nones = [argument for argument in call.inputs[1:] if argument.opname == "LOAD_CONST" and argument.argval is None]
+    return int(call.arg) - len(nones)
 
 
 def _holds_attributes(value: Any) -> bool:
+    """Return whether a value is a module, a class or an ordinary object, in which an assignment would stay."""
     return isinstance(value, ModuleType | type) or (hasattr(value, "__dict__") and not callable(value))
 
 
 def _imported(name: str) -> Any:
-    """The module that an import within a function names, if it is loaded or is one of Python's with a hazard."""
+    """Return the module that an import within a function names, if it is loaded or is one of Python's with a hazard.
+
+    No other module is imported, because that would run its code.
+    """
     if name not in sys.modules and name.partition(".")[0] in sys.stdlib_module_names and hazards.of_module(name):
         with suppress(ImportError):
             import_module(name)
@@ -294,7 +409,7 @@ def _imported(name: str) -> Any:
 
 
 def _resolved(lazy: Any) -> Any:
-    """The value of a `lazy import`, if that loads nothing of the application's."""
+    """Return the value of a `lazy import`, if that loads nothing of the application's."""
     name = repr(lazy).split("'")[1]
     if name in sys.modules or name.partition(".")[0] in sys.stdlib_module_names:
         with suppress(ImportError):

@@ -1,5 +1,8 @@
 """Finds the classes that a `Replicated` class declares without listing them: those that the code it calls names.
 
+A state may hold only objects of *declared* classes, since a load makes objects from the names in stored data.  To spare
+users a list, every dataclass, model or Enum that the methods name counts as declared.
+
 That code may lie in any package.  Earlier releases passed over some packages, so the types grow in three steps, each
 the `narrower` of the next: those of release 0.4.0, those of 0.5.0, and all.  A logged entry thus meets the classes that
 it met when it first ran, and a name in stored data keeps its class if a further package has a namesake.
@@ -8,9 +11,10 @@ Attrs classes that are not frozen belong to the last step too.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftplug._compat.libraries import is_own_in_040, is_own_in_050, roots_of
 from raftplug._util.libraries import is_application
@@ -20,6 +24,8 @@ from raftplug.typed.shapes import annotated, is_mutable_attrs, is_value_class
 from raftplug.typed.types import Types, is_implied
 
 _MOST_OTHER_FUNCTIONS: Final = 2_000  # One call into a large library may reach all of it.
+
+_Follows = Callable[[Namespace], bool] | None
 
 Nested = Callable[[list[type]], list[type]]
 """Returns the `Replicated` classes among some classes, and the classes that those declare."""
@@ -32,48 +38,71 @@ def declared_types(kind: type, given: Types, methods: list[str], accessors: list
         kind, given: the class, and its attribute `types`.
         methods: the names of its writes, its plain reads and `migrate`.
         accessors: the names of its properties and operators.
-        nested: see `Nested`.
+        nested: finds the nested `Replicated` classes among some classes.
 
     Raises:
         InvalidArgument: its own code names two classes of the same name.
     """
-    names = [*methods, *accessors]
+    search = _Search(kind, given, methods, accessors, nested)
+    scan, types = search.first_step(follows=None)
+    if not scan.is_partial:  # The code reaches no other package, so wider scans would find no more.
+        return _widened(types, search.nested_classes(scan), search.all_classes(scan))
 
-    def scanned(follows: Callable[[Namespace], bool] | None) -> tuple[Scan, Types]:
-        scan = Scan(kind, methods, given.given(), follows=follows)
-        named = [*scan.classes, *filter(is_value_class, annotated(kind))]
-        if accessors:
-            scan = Scan(kind, names, given.given(), follows=follows)
-        types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
-        types.classes()  # It raises for namesakes.
-        return scan, types
-
-    def classes_in(scan: Scan) -> list[type]:
-        named = [*scan.named, *annotated(kind)]
-        return [*scan.later, *nested(named), *filter(is_mutable_attrs, named)]
-
-    scan, types = scanned(None)
-    if not scan.is_partial:
-        return _widened(types, nested([*scan.named, *annotated(kind)]), classes_in(scan))
-
-    with suppress(Exception):  # Whatever is in another package, it does not keep a class from running.
-        scan, types = scanned(is_own_in_040)
+    # Whatever is in another package, it must not keep a class from running.  After an error, the last result counts.
+    with suppress(Exception):
+        scan, types = search.first_step(follows=is_own_in_040)
     roots = roots_of(loaded(base.__module__) for base in kind.__mro__)
-    of_050: list[type] = []
-    of_all: list[type] = []
 
     def follows_in_050(module: Namespace) -> bool:
         return is_own_in_040(module) or is_own_in_050(module, roots)
 
+    of_050: list[type] = []
+    of_all: list[type] = []
     widest = scan
     with suppress(Exception):
         if widest.is_partial:
-            widest = Scan(kind, names, given.given(), follows=follows_in_050)
-            of_050 = [found for found in widest.later if found not in scan.later]
+            widest = search.scan(follows_in_050)
+            of_050 = [found for found in widest.storable if found not in scan.storable]
         if widest.is_partial:
-            widest = Scan(kind, names, given.given(), follows=is_application, most_functions=_MOST_OTHER_FUNCTIONS)
-        of_all = classes_in(widest)
-    return _widened(types, [*of_050, *nested([*scan.named, *annotated(kind)])], of_all)
+            widest = search.scan(is_application, most_functions=_MOST_OTHER_FUNCTIONS)
+        of_all = search.all_classes(widest)
+    return _widened(types, [*of_050, *search.nested_classes(scan)], of_all)
+
+
+class _Search(NamedTuple):
+    """The arguments of `declared_types`, and the scans that it makes with them."""
+
+    kind: type
+    given: Types
+    methods: list[str]
+    accessors: list[str]
+    nested: Nested
+
+    def scan(self, follows: _Follows, most_functions: int = sys.maxsize) -> Scan:
+        """Scan all methods and accessors, also through the modules of other packages that `follows` accepts."""
+        names = [*self.methods, *self.accessors]
+        return Scan(self.kind, names, self.given.given(), follows=follows, most_functions=most_functions)
+
+    def first_step(self, follows: _Follows) -> tuple[Scan, Types]:
+        """Return a scan, and the types that release 0.4.0 takes from it."""
+        # Release 0.3.0 read no accessors.  `Types` keeps its classes apart, for the entries that follow its rules.
+        scan = Scan(self.kind, self.methods, self.given.given(), follows=follows)
+        of_030 = [*scan.classes, *filter(is_value_class, annotated(self.kind))]
+        if self.accessors:
+            scan = self.scan(follows)
+        of_040 = [*scan.storable, *filter(is_implied, annotated(self.kind))]
+        types = self.given.extended(of_030, of_040)
+        types.classes()  # It raises if two classes have the same name.
+        return scan, types
+
+    def nested_classes(self, scan: Scan) -> list[type]:
+        """Return the `Replicated` classes that a scan has met, and the classes that those declare."""
+        return self.nested([*scan.named, *annotated(self.kind)])
+
+    def all_classes(self, scan: Scan) -> list[type]:
+        """Return all classes of a scan that this release declares."""
+        named = [*scan.named, *annotated(self.kind)]
+        return [*scan.storable, *self.nested(named), *filter(is_mutable_attrs, named)]
 
 
 def _widened(types: Types, of_050: list[type], of_all: Iterable[type]) -> Types:
@@ -87,4 +116,7 @@ def _widened(types: Types, of_050: list[type], of_all: Iterable[type]) -> Types:
 
 def _attrs_in_fields(types: Types) -> list[type]:
     """Return the mutable attrs classes with which the fields of the declared classes are annotated."""
-    return [found for kind in types.classes().values() for found in annotated(kind) if is_mutable_attrs(found)]
+    found: list[type] = []
+    for kind in types.classes().values():
+        found += filter(is_mutable_attrs, annotated(kind))
+    return found

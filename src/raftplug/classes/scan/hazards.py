@@ -1,4 +1,11 @@
-"""The functions and objects that give replicas different results, each with its replacement."""
+"""The functions and objects that would give replicas different results, each with advice on what to use instead.
+
+They read a clock, a random source or the host, keep state outside the replicated object, or change that object in a way
+that a failed call cannot undo.  Most are recognized by name, so that their modules need not be imported.
+
+New entries belong in `THOROUGH`.  The other tables serve the basic scan, and an entry there would refuse a class that
+has run so far, and whose data a node must still be able to load.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +58,7 @@ _BY_NAME: Final = {
         ("decimal.getcontext", "decimal.setcontext"), "the context belongs to a thread; use decimal.localcontext()"
     ),
 }
+# These are in modules with hazards, but give every replica the same result.
 _HARMLESS: Final = frozenset({"time.sleep", "time.struct_time", "posix.fspath", "genericpath.commonprefix"})
 _MODULES: Final = {"random": RANDOM, "uuid": _UUID, "heapq": _BY_MODULE["_heapq"], **_BY_MODULE}
 
@@ -67,8 +75,8 @@ THOROUGH: Final[dict[str, str | None]] = {  # By name or module; None for what o
             *("ftplib", "imaplib", "poplib", "xmlrpc.client.ServerProxy", "filecmp", "mimetypes", "psutil"),
             *("importlib.metadata", "importlib.resources", "io.FileIO", "bz2.open", "lzma.open", "pathlib.PosixPath"),
             *("sys.getsizeof", "sys.getrefcount", "gc.get_count", "gc.get_objects", "gc.get_referrers"),
-            *(f"posixpath.{each}" for each in ("abspath", "realpath", "expanduser", "expandvars")),
-            *(f"posixpath.{each}" for each in ("islink", "ismount", "lexists")),
+            *(f"posixpath.{name}" for name in ("abspath", "realpath", "expanduser", "expandvars")),
+            *(f"posixpath.{name}" for name in ("islink", "ismount", "lexists")),
             *("asyncio", "pathlib._local.PosixPath"),
             *("weakref.WeakValueDictionary", "weakref.WeakKeyDictionary", "weakrefset"),
         ),
@@ -77,57 +85,84 @@ THOROUGH: Final[dict[str, str | None]] = {  # By name or module; None for what o
     **dict.fromkeys(("posix._path_normpath", "posix._path_splitroot_ex")),
 }
 OF_PROCESS: Final = frozenset(
-    {f"sys.{each}" for each in ("argv", "platform", "version", "version_info", "executable", "path", "stdin", "prefix")}
+    {f"sys.{name}" for name in ("argv", "platform", "version", "version_info", "executable", "path", "stdin", "prefix")}
     | {"time.timezone", "time.altzone", "time.tzname", "time.daylight", "os.name"}
 )
 """Plain values that differ between hosts or processes."""
+
+_DAY_SECONDS: Final = 86_400
 
 CHANGERS: Final = (setattr, delattr, operator.setitem, operator.delitem, bisect.insort_left, bisect.insort_right)
 """The functions that change their first argument."""
 
 
 def of_module(name: str) -> str | None:
-    """The advice for a module that is used as a whole, for example by `getattr`."""
+    """Return the advice for a module that is used as a whole, for example by `getattr`; None if that is harmless."""
     return _MODULES.get(name)
 
 
 def hazard(value: Any, in_constructor: bool = False, is_thorough: bool = False) -> str | None:
-    """The advice for a value that a replicated method must not use; None if it may."""
-    owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
+    """Return the advice for a value that a replicated method must not use; None if it may use it."""
+    owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None  # Of a bound method.
     if isinstance(owner, random.Random) or isinstance(value, random.Random):
         return RANDOM
     if isinstance(owner, type) and issubclass(owner, datetime.date) and value.__name__ in ("now", "utcnow", "today"):
         return CLOCK
-    is_recent = is_thorough and type(value) is float and value % 1 and 0 <= time.time() - value < 86400
-    if is_recent or (type(value) is datetime.datetime and value.microsecond and value.year < datetime.MAXYEAR):
+    if _is_time_of_import(value, is_thorough):
         return f"it looks like the time of the import; {CLOCK}"
     if value is os.environ:
         return ARGUMENT
-    if isinstance(value, Iterator) and not hasattr(value, "write"):
+    if _keeps_own_state(value, owner, is_thorough):
         return IN_STATE
-    if is_thorough and (
-        isinstance(value, queue.Queue | queue.SimpleQueue)
-        or (isinstance(owner, Iterator | list | dict | set) and value.__name__ in ("__next__", *MUTATORS))
-    ):
-        return IN_STATE
-    base = getattr(value, "__objclass__", None) if inspect.ismethoddescriptor(value) else None
-    if base is object and value.__name__ in ("__setattr__", "__delattr__"):
-        return None if in_constructor else _TRACKING
-    if base is not None and value.__name__ in MUTATORS:
+    # A call such as `dict.update(self.items, …)` goes past the tracked subclass, so nothing could undo it.
+    builtin_class = getattr(value, "__objclass__", None) if inspect.ismethoddescriptor(value) else None
+    if builtin_class is object and value.__name__ in ("__setattr__", "__delattr__"):
+        return None if in_constructor else _TRACKING  # A frozen class has no other way to set its fields.
+    if builtin_class is not None and value.__name__ in MUTATORS:
         return _TRACKING
     if isinstance(value, functools.cached_property):
         return "its value is no part of the state; use @property"
+    return _listed_advice(value, is_thorough)
+
+
+def _is_time_of_import(value: Any, is_thorough: bool) -> bool:
+    """Return whether a value seems to come from a clock, as in `STARTED = time.time()`: it has a fraction."""
+    if type(value) is float:
+        has_fraction = bool(value % 1)
+        return is_thorough and has_fraction and 0 <= time.time() - value < _DAY_SECONDS
+    if type(value) is datetime.datetime:
+        return bool(value.microsecond) and value.year < datetime.MAXYEAR  # `datetime.max` has them too.
+    return False
+
+
+def _keeps_own_state(value: Any, owner: Any, is_thorough: bool) -> bool:
+    """Return whether using a value changes it or its `owner`, as with a global `itertools.count()`."""
+    is_file = isinstance(value, Iterator) and hasattr(value, "write")  # Such as `sys.stderr`.
+    if isinstance(value, Iterator) and not is_file:
+        return True
+    if not is_thorough:
+        return False
+    if isinstance(value, queue.Queue | queue.SimpleQueue):
+        return True
+    return isinstance(owner, Iterator | list | dict | set) and value.__name__ in ("__next__", *MUTATORS)
+
+
+def _listed_advice(value: Any, is_thorough: bool) -> str | None:
+    """Look up a function, a class or the class of an object in the tables, by its name and then by its module."""
     named = value if inspect.isroutine(value) or isinstance(value, type) else type(value)
     if isinstance(named, type) and issubclass(named, BaseException):
-        return None
+        return None  # To raise or catch the exception of any module is harmless.
     module = str(getattr(named, "__module__", ""))
-    name = f"{module.lstrip('_')}.{getattr(named, '__qualname__', '')}"
+    name = f"{module.lstrip('_')}.{getattr(named, '__qualname__', '')}"  # The C part of `io` is called `_io`.
     if name in _HARMLESS:
         return None
     if isinstance(value, os.PathLike) and hasattr(value, "open"):
         return ARGUMENT
     parts = module.split(".")
-    for key in (name.lstrip("."), parts[0].lstrip("_"), ".".join(parts[:2])) if is_thorough else ():
-        if key in THOROUGH:
-            return THOROUGH[key]
-    return _BY_NAME.get(name) or _BY_MODULE.get(parts[0]) or _BY_MODULE.get(".".join(parts[:2]))
+    package = parts[0]
+    subpackage = ".".join(parts[:2])
+    if is_thorough:
+        for key in (name.lstrip("."), package.lstrip("_"), subpackage):
+            if key in THOROUGH:
+                return THOROUGH[key]
+    return _BY_NAME.get(name) or _BY_MODULE.get(package) or _BY_MODULE.get(subpackage)

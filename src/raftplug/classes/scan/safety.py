@@ -1,5 +1,8 @@
 """Refuses a class in which the scan finds hazards, or warns of them.
 
+A *hazard* is code that would give replicas different results, such as a clock.  The *basic* scan has the rules of
+release 0.3.0, and the *thorough* one has all later rules too.
+
 A node must be able to run the class that wrote its data.  So the thorough scan says what is wrong, alike on every
 Python, but a class is refused only if the basic scan objects too, which is what release 0.3.0 required on this Python.
 A clock deep in another package is only a warning: it may serve a log or a metric.
@@ -20,6 +23,7 @@ from raftplug.typed.machine import DECLARED
 _MOST_FINDINGS: Final = 10
 
 _logger = logging.getLogger("raftplug")
+# A class is scanned at its definition and again at its first use, but each finding is logged once.
 _warned: WeakKeyDictionary[type, set[Finding]] = WeakKeyDictionary()
 
 
@@ -34,7 +38,7 @@ def check(kind: type, names: Iterable[str]) -> None:
 
 
 def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
-    """Repeat a basic scan thoroughly; raise `UnsafeCode` for the findings, or log each once."""
+    """Repeat a basic scan thoroughly.  Raise `UnsafeCode` if both have findings, and otherwise log each one once."""
     distant: list[Finding] = []
     try:
         thorough = scan.thorough(declared)
@@ -45,13 +49,15 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
         findings = list(scan.findings)
     if findings and scan.findings:
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
-    if new := [each for each in (*findings, *distant) if each not in _warned.get(kind, ())]:
+    new = [finding for finding in (*findings, *distant) if finding not in _warned.get(kind, ())]
+    if new:
         _warned.setdefault(kind, set()).update(new)
         _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))
 
 
 def _listed(findings: list[Finding]) -> str:
-    lines = "".join(f"\n  {each}" for each in findings[:_MOST_FINDINGS])
-    if any("raftplug.logged." in each.advice for each in findings):
+    """Return the lines of a message: the first findings, and general advice."""
+    lines = "".join(f"\n  {finding}" for finding in findings[:_MOST_FINDINGS])
+    if any("raftplug.logged." in finding.advice for finding in findings):
         lines += f"\nThe machine's __init__ has no time and no randomness: {IN_INIT}."
     return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

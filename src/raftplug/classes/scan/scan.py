@@ -1,10 +1,15 @@
-"""Reads the bytecode that some methods reach, for its hazards and for the classes that it names.
+"""Walks through all code that some methods of a class can reach, to find its hazards and the classes that it names.
 
-It follows global names, closures, defaults and imports through the class's own packages.  In other packages it looks
-only for clocks and randomness, and only in the functions and classes that are named: which objects a library hands
-out depends on how it is configured.
+A *hazard* is something that would give replicas different results, such as a clock.  `bytecode.Code` reads one
+function, and reports each value that it uses.  `Scan` judges that value by the tables in `hazards.py`.  If it is
+harmless, the scan follows it: a function is queued for reading, a class adds its constructors, and a decorator or a
+container adds what it holds.
 
-It knows no types of local variables, so an attribute stands for the member of that name in every class seen.
+* It follows global names, closures, defaults and imports through the class's *own* packages.
+* In other packages it looks only for clocks and randomness, and only in the functions and classes that are named: which
+  objects a library hands out depends on how it is configured.
+* It knows no types of local variables.  So `x.total()` stands for the member `total` of every class seen so far (the
+  *owners*), and of every class that is seen later.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ from raftplug._util.libraries import is_application, own_packages
 from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.decorators import held_by
 from raftplug.classes.scan import hazards
-from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, Code
+from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, INITIALIZERS, Caller, Code, Place
 from raftplug.classes.scan.steps import UNKNOWN
 from raftplug.classes.tracking.nested import MACHINE
 from raftplug.errors import RaftplugError
@@ -34,18 +39,16 @@ from raftplug.typed.types import is_implied
 UNCHECKED: Final = "_raftplug_unchecked"
 """The attribute of a function whose hazards do not count."""
 
+# Operators call special methods without naming them, so the scan reads all of them but these.
 _NOT_IMPLIED: Final = ("__hash__", "__repr__", "__init_subclass__", "__getstate__", "__setstate__", "__annotate_func__")
-_IN_LIBRARIES: Final = (hazards.CLOCK, hazards.RANDOM)
-_MOST_CALLS: Final = 1000
+_IN_LIBRARIES: Final = (hazards.CLOCK, hazards.RANDOM)  # The only hazards that count in other packages.
+# These two bound the time of a scan.
+_MOST_CALLS: Final = 1000  # Functions that are read again with the arguments of one call.
 _MOST_DISTANT: Final = 200  # Functions and classes of other packages.
 
 
-_Caller = tuple[tuple[str, int], str]
-"""The place and the name of a call from the own code into another package."""
-
-
 class Finding(NamedTuple):
-    """A hazard in the code."""
+    """A hazard in the code: where it is, what is used there, and what to do instead."""
 
     file: str
     line: int
@@ -57,7 +60,7 @@ class Finding(NamedTuple):
 
 
 class Scan:
-    """The code that some members of a class reach.
+    """One walk through the code that some members of a class reach.  The constructor makes it, and keeps the results.
 
     Args:
         machine: the class.
@@ -67,13 +70,13 @@ class Scan:
             this: what the basic scan finds decides whether an existing class runs, and what it stores.
         follows: tells which modules of other packages to read as if they were the class's own.  Such a scan serves
             to find classes; its findings mean nothing.
-        most_functions: of those modules.
+        most_functions: how many functions of those modules to read.
 
     Attributes:
         findings: the hazards in the own packages, and the clocks and randomness in the functions that those call.
         distant: the clocks and randomness that a thorough scan finds deeper in other packages.
         classes: the value classes and exceptions that the code or its annotations name.
-        later: those, and the ones that release 0.3.0 did not declare.
+        storable: the named classes that count as declared today.  Release 0.3.0 declared only `classes`.
         named: all classes that it names, other than the machine's own and its bases.
         containers: by id, the name and the value of each container outside the state that the code uses.
         assigned: the names of the attributes that it assigns.
@@ -89,127 +92,124 @@ class Scan:
         follows: Callable[[Namespace], bool] | None = None,
         most_functions: int = sys.maxsize,
     ) -> None:
-        names, declared = list(names), list(declared)
+        self.machine = machine
         self.is_thorough = is_thorough
-        self.is_partial = False
+        self._root_names = list(names)
+        self._declared = list(declared)
         self._follows = follows
         self._functions_left = most_functions
-        self._roots = names, declared
-        self._results: dict[Any, Any] = {}
-        self.findings: dict[Finding, None] = {}
-        self.distant: dict[Finding, None] = {}
-        self.classes: dict[type, None] = {}
-        self.later: dict[type, None] = {}
-        self.named: dict[type, None] = {}
-        self.containers: dict[int, tuple[str, Any]] = {}
-        self.assigned: set[str] = set()
-        self.machine = machine
         self._packages = own_packages(machine)
         if not is_thorough:  # No release has refused a class for a module that has the name of one of Python's.
             self._packages -= sys.stdlib_module_names
-        self._owners: dict[type, None] = {}
-        self._names: set[str] = set()
-        self._seen: dict[int, Any] = {}
-        self._pending: deque[Code] = deque()
-        self._others: deque[tuple[Any, _Caller]] = deque()  # What `_read_others` has yet to look at.
-        for kind in (machine, *declared):
-            self._add_owner(kind)
-        self._construct(machine, _place_of(machine))
-        for name in names:
-            self.name(name)
-        while self._pending:
-            self._read(self._pending.popleft())
-        if is_thorough:
-            self._read_others()
+
+        # A dict without values is a set that keeps its order, so that results are alike in every process.
+        self.findings: dict[Finding, None] = {}
+        self.distant: dict[Finding, None] = {}
+        self.classes: dict[type, None] = {}
+        self.storable: dict[type, None] = {}
+        self.named: dict[type, None] = {}
+        self.containers: dict[int, tuple[str, Any]] = {}
+        self.assigned: set[str] = set()
+        self.is_partial = False
+
+        self._owners: dict[type, None] = {}  # The own classes whose members an attribute may stand for.
+        self._attribute_names: set[str] = set()  # Those that the code uses.
+        self._followed: dict[int, Any] = {}  # By `id`.  Holding a value keeps its `id` from being reused.
+        self._call_results: dict[Any, Any] = {}  # By the function and the `id` of each known argument.
+        self._unread: deque[Code] = deque()
+        self._unread_distant: deque[tuple[Any, Caller]] = deque()  # Functions and classes, perhaps of other packages.
+        self._walk()
 
     def thorough(self, declared: Iterable[type] = ()) -> Scan:
-        """The thorough scan of the same code, with further declared classes."""
-        return Scan(self.machine, self._roots[0], [*self._roots[1], *declared], is_thorough=True)
+        """Return the thorough scan of the same code, with further declared classes."""
+        return Scan(self.machine, self._root_names, [*self._declared, *declared], is_thorough=True)
 
     def following(self, follows: Callable[[Namespace], bool]) -> Scan:
-        """The scan of the same code that also reads these modules of other packages."""
-        return Scan(self.machine, *self._roots, follows=follows)
+        """Return a scan of the same code that also reads these modules of other packages."""
+        return Scan(self.machine, self._root_names, self._declared, follows=follows)
 
-    def _read(self, code: Code) -> None:
-        try:
-            code.read()
-        except Exception:
-            if self._follows is None:
-                raise  # Otherwise, an odd object in another package must not keep a class from running.
+    def _walk(self) -> None:
+        for kind in (self.machine, *self._declared):
+            self._add_owner(kind)
+        self._use_constructors(self.machine, _place_of(self.machine))
+        for name in self._root_names:
+            self.use_name(name)
+        while self._unread:
+            try:
+                self._unread.popleft().read()
+            except Exception:
+                if self._follows is None:
+                    raise  # Otherwise, an odd object in another package must not keep a class from running.
+        if self.is_thorough:
+            self._read_distant()
 
-    def _read_others(self) -> None:
-        """Follow the functions and classes that were named in other packages, nearest first, to fill `distant`."""
-        findings, self.findings = self.findings, self.distant
-        seen: dict[int, Any] = {}
-        while self._others and len(seen) < _MOST_DISTANT:
-            value, caller = self._others.popleft()
-            if id(value) not in seen and is_application(_module(value)) and not self._is_own(value):
-                seen[id(value)] = value
-                with suppress(Exception):
-                    self._read_other(value, caller)
-        self.findings = findings
+    # What `Code` reports and asks
 
-    def _read_other(self, value: Any, caller: _Caller) -> None:
-        if type(value) is FunctionType:
-            if not getattr(value, UNCHECKED, False):
-                Code.of(self, value, caller).read()
+    def add(self, place: Place, what: str, advice: str) -> None:
+        """Record a hazard."""
+        self.findings[Finding(*place, what, advice)] = None
+
+    def use(self, value: Any, place: Place, what: str, within: Code | None = None) -> None:
+        """Judge a value that the code at `place` uses under the name `what`, and follow it if it is harmless."""
+        if within is not None and within.caller is not None:
+            self._use_in_library(value, what, within.caller)
             return
-        is_record = is_value_class(value) and not issubclass(value, enum.Enum)
-        for name in (*CONSTRUCTORS[:-1], *(sorted(self._names) if is_record else ())):
-            self._use_in_other(inspect.getattr_static(value, name, None), name, caller)
-        for name, factory in shape_of(value).factories.items() if is_record else ():
-            self._use_in_other(factory, f"the default of {value.__name__}.{name}", caller)
+        in_constructor = within is not None and within.is_constructor
+        advice = hazards.hazard(value, in_constructor, self.is_thorough)
+        if advice is not None:
+            self.add(place, what, advice)
+        elif isinstance(value, type):
+            self._note_class(value)
+            if self._is_own(value) and id(value) not in self._followed:
+                self._use_constructors(value, place)
+            self._queue_distant(value, Caller(place, what))
+        elif id(value) not in self._followed:
+            self._followed[id(value)] = value
+            self._follow(value, place, what)
 
-    def _use_in_other(self, value: Any, what: str, caller: _Caller) -> None:
-        """Code of another package uses a value."""
-        if isinstance(value, float | datetime):
-            return  # It may be the time of the last flush, which is there in one process and not in another.
-        advice = hazards.hazard(value, is_thorough=self.is_thorough)
-        if advice in _IN_LIBRARIES or (advice and what.endswith("uuid4")):
-            self.add(caller[0], f"{caller[1]}, which uses {what}", advice)
-        elif advice is None:
-            self._note_other(value, caller)
-
-    def _note_other(self, value: Any, caller: _Caller) -> None:
-        if inspect.ismethod(value) and isinstance(value.__self__, type):
-            value = value.__func__
-        if type(value) is FunctionType or isinstance(value, type):
-            self._others.append((value, caller))
-
-    def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
-        """Read a function of the application's with the arguments of one call; returns its result, if that is known."""
-        function = inspect.unwrap(function, stop=lambda each: hasattr(each, UNCHECKED))
-        if type(function) is not FunctionType or hasattr(function, UNCHECKED) or not self._is_own(function):
-            return UNKNOWN
-        names = function.__code__.co_varnames[: function.__code__.co_argcount]
-        given = dict(zip(names, arguments, strict=False), **keywords)
-        key = function, *((name, id(each)) for name, each in given.items())
-        if key not in self._results and len(self._results) < _MOST_CALLS:
-            self._results[key] = UNKNOWN  # For a recursive call.
-            self._results[key] = Code.of(self, function, given=given).read()
-        return self._results.get(key, UNKNOWN)
-
-    def name(self, name: str, is_assigned: bool = False) -> None:
-        """The code uses an attribute of that name."""
+    def use_name(self, name: str, is_assigned: bool = False) -> None:
+        """Note that the code uses an attribute of this name, and follow the members that it may stand for."""
         if is_assigned:
             self.assigned.add(name)
-        if name not in self._names:
-            self._names.add(name)
+        if name not in self._attribute_names:
+            self._attribute_names.add(name)
             for owner in list(self._owners):
-                self._member(owner, name)
+                self._use_member(owner, name)
+
+    def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
+        """Read one of the own functions with the arguments of one call.  Return its result, if that is known."""
+        function = inspect.unwrap(function, stop=lambda wrapper: hasattr(wrapper, UNCHECKED))
+        if type(function) is not FunctionType or hasattr(function, UNCHECKED) or not self._is_own(function):
+            return UNKNOWN
+        parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+        given = dict(zip(parameters, arguments, strict=False), **keywords)
+        key = function, *((name, id(value)) for name, value in given.items())
+        if key not in self._call_results and len(self._call_results) < _MOST_CALLS:
+            self._call_results[key] = UNKNOWN  # For a recursive call.
+            self._call_results[key] = Code.of(self, function, given=given).read()
+        return self._call_results.get(key, UNKNOWN)
 
     def class_container(self, name: str) -> Any:
-        """The container of that name in the body of a class, unless instances have their own; else None."""
+        """Return the container of this name in the body of a class, if all its instances share it; else None."""
+        if name.startswith("__"):
+            return None
         for owner in self._owners:
             member = vars(owner).get(name)
-            if isinstance(member, CONTAINERS) and not name.startswith("__"):
-                is_copied = (owner in self.machine.__mro__ or hasattr(owner, MACHINE)) and not name.isupper()
-                constructor = getattr(getattr(owner, "__init__", None), "__code__", None)
-                if not is_copied and name not in getattr(constructor, "co_names", ()):
-                    return member
+            if not isinstance(member, CONTAINERS):
+                continue
+            # A `Replicated` object gets a copy of each container in its class body, except for constants.
+            is_replicated = owner in self.machine.__mro__ or hasattr(owner, MACHINE)
+            is_copied = is_replicated and not name.isupper()
+            constructor = getattr(getattr(owner, "__init__", None), "__code__", None)
+            may_be_replaced = name in getattr(constructor, "co_names", ())
+            if not is_copied and not may_be_replaced:
+                return member
         return None
 
+    # Classes
+
     def _is_own(self, thing: Any) -> bool:
+        """Return whether this scan reads a function or class in full.  If it passes over one, set `is_partial`."""
         if thing is self.machine or _package(thing) in self._packages:
             return True
         module = _module(thing)
@@ -218,115 +218,110 @@ class Scan:
         self.is_partial |= is_application(module)
         return False
 
+    def _note_class(self, kind: type) -> None:
+        """Record a class that the code names, or of which it has an instance."""
+        if self._is_own(kind):
+            self._add_owner(kind)
+        is_error = issubclass(kind, Exception) and not issubclass(kind, RaftplugError)
+        is_only_a_base = _package(kind) in ("enum", "pydantic") or kind is Exception or kind in self.machine.__mro__
+        if is_only_a_base:
+            return
+        self.named[kind] = None
+        if is_error or is_value_class(kind):
+            self.classes[kind] = None
+        if is_error or is_implied(kind):
+            self.storable[kind] = None
+
     def _add_owner(self, kind: type) -> None:
+        """Follow those members of a class and its bases that the code has named, or may call without naming them."""
         for owner in kind.__mro__:
             if owner in self._owners or not self._is_own(owner):
                 continue
             self._owners[owner] = None
-            is_state = is_value_class(kind) or kind is self.machine
+            can_change = (is_value_class(kind) or kind is self.machine) and not issubclass(kind, enum.Enum)
             for name, member in list(vars(owner).items()):
                 is_cache = isinstance(member, functools.cached_property) or hasattr(type(member), "cache_info")
-                if is_cache and is_state and not issubclass(kind, enum.Enum):
-                    what = f"the cache of {owner.__name__}.{name}"
-                    self.add(_place_of(getattr(member, "func", member)), what, "it would outlast changes; remove it")
-                is_implicit = name.startswith("__") and name not in (*CONSTRUCTORS[:-1], *_NOT_IMPLIED)
-                if name in self._names or (is_implicit and type(member) is FunctionType):
-                    self._member(owner, name)
+                if is_cache and can_change:
+                    place = _place_of(getattr(member, "func", member))
+                    self.add(place, f"the cache of {owner.__name__}.{name}", "it would outlast changes; remove it")
+                is_implicit = name.startswith("__") and name not in (*INITIALIZERS, *_NOT_IMPLIED)
+                if name in self._attribute_names or (is_implicit and type(member) is FunctionType):
+                    self._use_member(owner, name)
 
-    def _member(self, owner: type, name: str) -> None:
+    def _use_member(self, owner: type, name: str) -> None:
         member = vars(owner).get(name)
-        if member is not None and (name not in CONSTRUCTORS[:-1] or id(owner) in self._seen):
-            self.use(member, _place_of(owner), f"{owner.__name__}.{name}")
+        if member is None:
+            return
+        # One `super().__init__()` names the constructors of all classes.  A class whose objects only callers make may
+        # use a clock there.
+        if name in INITIALIZERS and id(owner) not in self._followed:
+            return
+        self.use(member, _place_of(owner), f"{owner.__name__}.{name}")
 
-    def _construct(self, kind: type, place: tuple[str, int]) -> None:
+    def _use_constructors(self, kind: type, place: Place) -> None:
+        """Follow all that runs when the code makes an object of a class: constructors, validators and defaults."""
         for owner in filter(self._is_own, kind.__mro__):
-            self._seen[id(owner)] = owner
+            self._followed[id(owner)] = owner
             for name, member in list(vars(owner).items()):
                 if name in CONSTRUCTORS or name in _validators(owner):
                     self.use(member, place, f"{owner.__name__}.{name}")
-        if is_value_class(kind) and not issubclass(kind, enum.Enum):
-            shape = shape_of(kind)
-            for name, default in {**shape.defaults({}), **shape.factories}.items():
+        if _is_record(kind):
+            layout = shape_of(kind)
+            for name, default in {**layout.defaults({}), **layout.factories}.items():
                 self.use(default, place, f"the default of {kind.__name__}.{name}")
 
-    def add(self, place: tuple[str, int], what: str, advice: str) -> None:
-        """Record a hazard."""
-        self.findings[Finding(*place, what, advice)] = None
+    # Functions and other values
 
-    def use(self, value: Any, place: tuple[str, int], what: str, within: Code | None = None) -> None:
-        """The code at `place` uses a value."""
-        if within is not None and within.caller is not None:
-            self._use_in_other(value, what, within.caller)
-            return
-        advice = hazards.hazard(value, within is not None and within.is_constructor, self.is_thorough)
-        if advice is not None:
-            self.add(place, what, advice)
-        elif isinstance(value, type):
-            self._use_class(value, place)
-            self._note_other(value, (place, what))
-        elif id(value) not in self._seen:
-            self._seen[id(value)] = value
-            self._follow(value, place, what)
-
-    def _use_class(self, kind: type, place: tuple[str, int]) -> None:
-        self._declare(kind)
-        if self._is_own(kind) and id(kind) not in self._seen:
-            self._construct(kind, place)
-
-    def _declare(self, kind: type) -> None:
-        if self._is_own(kind):
-            self._add_owner(kind)
-        is_error = issubclass(kind, Exception) and not issubclass(kind, RaftplugError)
-        is_base = _package(kind) in ("enum", "pydantic") or kind is Exception or kind in self.machine.__mro__
-        if not is_base:
-            self.named[kind] = None
-        if (is_error or is_value_class(kind)) and not is_base:
-            self.classes[kind] = None
-        if not is_base and (is_error or is_implied(kind)):
-            self.later[kind] = None
-
-    def _is_decorated(self, held: Any) -> bool:
-        """Whether what a wrapper holds is, or may hold, a function of the application's."""
-        if type(held) is FunctionType:
-            return self._is_own(held) or held.__closure__ is not None
-        return not isinstance(held, type) and (self._is_own(type(held)) or hasattr(held, "__wrapped__"))
-
-    def _follow(self, value: Any, place: tuple[str, int], what: str) -> None:
-        parts: Iterable[Any] = ()
+    def _follow(self, value: Any, place: Place, what: str) -> None:
+        """Queue the code of a value for reading, and use all that calling it may call."""
         if type(value) is FunctionType:
             if getattr(value, UNCHECKED, False):
                 return
-            if self._is_own(value):
-                if self._may_read(value):
-                    self._pending.append(Code.of(self, value))
-                for kind in annotated(value):
-                    self._declare(kind)
-            elif self._follows is None and _package(value) not in ("raftplug", *sys.stdlib_module_names):
-                self._pending.append(Code.of(self, value, (place, what)))
-            parts = [vars(value).get("__wrapped__")]
-            if parts[0] is object.__setattr__ and _package(value) == "pydantic":
+            self._queue_function(value, Caller(place, what))
+            wrapped = vars(value).get("__wrapped__")
+            if wrapped is object.__setattr__ and _package(value) == "pydantic":
                 return  # `validate_assignment` of a dataclass, which a record calls after it has logged the change.
+            parts = [wrapped]
             if self.is_thorough and _package(value) == "functools":
-                parts = [*parts, *vars(value).get("registry", {}).values()]
-        elif isinstance(value, property):
-            parts = value.fget, value.fset, value.fdel
-        elif isinstance(value, functools.partial):
-            parts = value.func, *value.args, *(value.keywords.values() if self.is_thorough else ())
-        elif self.is_thorough and isinstance(value, functools.partialmethod | functools.singledispatchmethod):
-            parts = [value.func, getattr(value, "dispatcher", None)]
-        elif isinstance(value, dict | list | tuple):
-            parts = [each for each in (value.values() if isinstance(value, dict) else value) if callable(each)]
-        elif self._is_of_other_object(value):
+                parts += vars(value).get("registry", {}).values()  # The cases of `singledispatch`.
+        elif self._is_method_of_library_object(value):
             return
-        elif not isinstance(value, ModuleType):
-            self._declare(type(value))
-            is_bound = inspect.ismethod(value) or isinstance(value, staticmethod | classmethod)
-            parts = [value.__func__ if is_bound else inspect.getattr_static(value, "__wrapped__", None)]
-        if self.is_thorough and (callable(value) or hasattr(type(value), "__get__")):
-            parts = [*parts, *(each for each in held_by(value) if self._is_decorated(each))]
+        else:
+            parts = self._parts_of(value)
+        may_be_decorator = callable(value) or hasattr(type(value), "__get__")
+        if self.is_thorough and may_be_decorator:
+            parts += [held for held in held_by(value) if self._may_be_decorated(held)]
         for part in parts:
             if part is not None:
                 self.use(part, place, what)
+
+    def _parts_of(self, value: Any) -> list[Any]:
+        """Return what a value other than a plain function holds and may call.  Of an instance, note the class."""
+        if isinstance(value, property):
+            return [value.fget, value.fset, value.fdel]
+        if isinstance(value, functools.partial):
+            keywords = value.keywords.values() if self.is_thorough else ()
+            return [value.func, *value.args, *keywords]
+        if self.is_thorough and isinstance(value, functools.partialmethod | functools.singledispatchmethod):
+            return [value.func, getattr(value, "dispatcher", None)]
+        if isinstance(value, dict | list | tuple):  # Perhaps a table of handlers.
+            items = value.values() if isinstance(value, dict) else value
+            return [item for item in items if callable(item)]
+        if isinstance(value, ModuleType):
+            return []
+        self._note_class(type(value))
+        if inspect.ismethod(value) or isinstance(value, staticmethod | classmethod):
+            return [value.__func__]
+        return [inspect.getattr_static(value, "__wrapped__", None)]
+
+    def _queue_function(self, function: FunctionType, caller: Caller) -> None:
+        if self._is_own(function):
+            if self._may_read(function):
+                self._unread.append(Code.of(self, function))
+            for kind in annotated(function):
+                self._note_class(kind)
+        elif self._follows is None and _package(function) not in ("raftplug", *sys.stdlib_module_names):
+            self._unread.append(Code.of(self, function, caller))
 
     def _may_read(self, function: FunctionType) -> bool:
         """Count a function against `most_functions`, unless it is in one of the own packages."""
@@ -335,15 +330,73 @@ class Scan:
         self._functions_left -= 1
         return self._functions_left >= 0
 
-    def _is_of_other_object(self, value: Any) -> bool:
-        """Whether a value is a method of another package's object, as after `count = counter.add`."""
+    def _may_be_decorated(self, held: Any) -> bool:
+        """Return whether what a wrapper holds is one of the own functions, or may hold one."""
+        if type(held) is FunctionType:
+            return self._is_own(held) or held.__closure__ is not None
+        return not isinstance(held, type) and (self._is_own(type(held)) or hasattr(held, "__wrapped__"))
+
+    def _is_method_of_library_object(self, value: Any) -> bool:
+        """Return whether a value is a method of another package's object, as after `count = counter.add`."""
         if not inspect.ismethod(value) or isinstance(value.__self__, type) or type(value.__func__) is not FunctionType:
             return False
         return not self._is_own(value.__func__) and not self._is_own(inspect.unwrap(value.__func__))
 
+    # Other packages
+
+    def _use_in_library(self, value: Any, what: str, caller: Caller) -> None:
+        """Judge a value that the code of another package uses.  A hazard is reported at the user's own call."""
+        if isinstance(value, float | datetime):
+            return  # It may be the time of the last flush, which is there in one process and not in another.
+        advice = hazards.hazard(value, is_thorough=self.is_thorough)
+        if advice is None:
+            self._queue_distant(value, caller)
+        elif advice in _IN_LIBRARIES or what.endswith("uuid4"):
+            self.add(caller.place, f"{caller.name}, which uses {what}", advice)
+
+    def _queue_distant(self, value: Any, caller: Caller) -> None:
+        if inspect.ismethod(value) and isinstance(value.__self__, type):
+            value = value.__func__
+        if type(value) is FunctionType or isinstance(value, type):
+            self._unread_distant.append((value, caller))
+
+    def _read_distant(self) -> None:
+        """Follow the functions and classes that were named in other packages, nearest first, to fill `distant`."""
+        own_findings = self.findings
+        self.findings = self.distant  # `add` records there meanwhile.
+        seen: dict[int, Any] = {}
+        while self._unread_distant and len(seen) < _MOST_DISTANT:
+            value, caller = self._unread_distant.popleft()
+            if id(value) in seen or not is_application(_module(value)) or self._is_own(value):
+                continue
+            seen[id(value)] = value
+            with suppress(Exception):  # An odd object in another package must not end the scan.
+                if type(value) is not FunctionType:
+                    self._read_distant_class(value, caller)
+                elif not getattr(value, UNCHECKED, False):
+                    Code.of(self, value, caller).read()
+        self.findings = own_findings
+
+    def _read_distant_class(self, kind: type, caller: Caller) -> None:
+        """Follow the constructors of a library's class.  A record may be in the state, so its methods count too."""
+        is_record = _is_record(kind)
+        names = list(INITIALIZERS)
+        if is_record:
+            names += sorted(self._attribute_names)
+        for name in names:
+            self._use_in_library(inspect.getattr_static(kind, name, None), name, caller)
+        if is_record:
+            for name, factory in shape_of(kind).factories.items():
+                self._use_in_library(factory, f"the default of {kind.__name__}.{name}", caller)
+
+
+def _is_record(kind: type) -> bool:
+    """Return whether a class is a dataclass, a pydantic model or a named tuple."""
+    return is_value_class(kind) and not issubclass(kind, enum.Enum)
+
 
 def _validators(kind: type) -> set[str]:
-    """The names of a pydantic model's validators."""
+    """Return the names of a pydantic model's validators."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     return {*getattr(decorators, "field_validators", ()), *getattr(decorators, "model_validators", ())}
 
@@ -358,20 +411,23 @@ def _module(thing: Any) -> Namespace:
 
 
 def _package(thing: Any) -> str:
+    """Return the top-level package of a function or a class.  `wraps` overwrites `__module__`, but not the globals."""
     module = thing.__globals__.get("__name__") if type(thing) is FunctionType else getattr(thing, "__module__", "")
     return str(module).partition(".")[0]
 
 
-def _place_of(thing: Any) -> tuple[str, int]:
+def _place_of(thing: Any) -> Place:
+    """Return where a function or a class is defined."""
     code = getattr(inspect.unwrap(thing), "__code__", None)
     if isinstance(code, CodeType):
         return code.co_filename, code.co_firstlineno
-    members = [each for each in vars(thing).copy().values() if type(each) is FunctionType]
-    functions = [inspect.unwrap(each) for each in members if each.__module__ == thing.__module__]
-    first = min(
-        (each.__code__ for each in functions if hasattr(each, "__code__")),
-        key=lambda each: each.co_firstlineno,
-        default=None,
-    )
-    file = getattr(sys.modules.get(thing.__module__), "__file__", None) or (first.co_filename if first else "?")
-    return file, getattr(thing, "__firstlineno__", first.co_firstlineno if first else 1)
+    # A class knows its line only since Python 3.13.  Its first method is near enough.
+    members = [member for member in vars(thing).copy().values() if type(member) is FunctionType]
+    methods = [inspect.unwrap(member) for member in members if member.__module__ == thing.__module__]
+    codes = [method.__code__ for method in methods if hasattr(method, "__code__")]
+    file, line = "?", 1
+    if codes:
+        first = min(codes, key=lambda code: code.co_firstlineno)
+        file, line = first.co_filename, first.co_firstlineno
+    module_file = getattr(sys.modules.get(thing.__module__), "__file__", None)
+    return module_file or file, getattr(thing, "__firstlineno__", line)

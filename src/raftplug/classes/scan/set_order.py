@@ -1,14 +1,26 @@
-"""Finds the places in a function where the order of a built-in set, which differs between processes, is used."""
+"""Finds the places in a function that depend on the order of a built-in set.
+
+The hashes of strings differ between processes, and so does the order of a set.  `list({"a", "b"})` would therefore give
+replicas different results.  (The sets in the state are safe: they are tracked, and iterate in a defined order.)
+
+`SetOrder` reads the instructions once.  It notes which expressions are sets, and records a *use* wherever the order of
+one shows: in a loop, in `list(…)`, in `str.join`, and so on.  A use is taken back if an enclosing expression discards
+the order again, as `sorted(x for x in names)` does.  An expression is identified by its `Start`, and all that lie
+within it start there or later.
+
+Only the thorough scan gives steps their `inputs`.  In the basic scan, every rule that needs them does nothing.
+"""
 
 from __future__ import annotations
 
+import enum
 import inspect
 import itertools
 from collections import Counter, OrderedDict, deque
 from copy import copy, deepcopy
 from functools import reduce
 from types import CodeType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug.classes.scan.steps import ATTRIBUTES, ELEMENTS, Start, Step
 
@@ -18,128 +30,202 @@ SET: Final = object()
 SETTLED: Final = (-1, 0)
 """In place of the start of a use: it lies within no expression that could discard the order."""
 
-_FUNCTIONS: Final[dict[Any, str]] = {
-    **dict.fromkeys((set, frozenset), "set"),
-    **dict.fromkeys((list, tuple, enumerate, iter), "ordered"),
-    **dict.fromkeys((sorted, len, sum, min, max, any, all), "orderless"),
+
+class _Role(enum.Enum):
+    """What an expression is, or what calling it does to the order of its argument."""
+
+    SET = "it is a set, or its call makes one"
+    ORDERED = "its result has the order of its argument"
+    ORDERLESS = "its result does not depend on that order"
+    VIEW = "its call makes a view of a dict, on which the operators of sets make a set"
+
+
+class OrderUse(NamedTuple):
+    """A place where the order of a set shows."""
+
+    start: Start
+    line: int
+
+
+_FUNCTIONS: Final[dict[Any, _Role]] = {
+    **dict.fromkeys((set, frozenset), _Role.SET),
+    **dict.fromkeys((list, tuple, enumerate, iter), _Role.ORDERED),
+    **dict.fromkeys((sorted, len, sum, min, max, any, all), _Role.ORDERLESS),
 }
-_METHODS: Final = {"join": "ordered", "fromkeys": "ordered", "keys": "view", "items": "view"}
-_OPERATIONS: Final = frozenset({"union", "intersection", "difference", "symmetric_difference", "copy"})
+_METHODS: Final = {"join": _Role.ORDERED, "fromkeys": _Role.ORDERED, "keys": _Role.VIEW, "items": _Role.VIEW}
+_SET_METHODS: Final = frozenset({"union", "intersection", "difference", "symmetric_difference", "copy"})
+_SET_OPERATORS: Final = ("|", "&", "-", "^")
+# The order of any argument shows in the results of these.
 _CONSUMERS: Final = (zip, map, filter, enumerate, dict, deque, Counter, OrderedDict, str, repr, format, reduce)
 _CONSUMING_METHODS: Final = ("fromkeys", "format", "from_iterable")
 
 
 class SetOrder:
-    """Follows the instructions of one code object.
+    """Follows the sets through the instructions of one code object.
 
     Attributes:
-        uses: where the order of a set is used, with the line.
+        uses: the uses of a set's order that were not taken back so far.
     """
 
     def __init__(self) -> None:
-        self.uses: list[tuple[Start, int]] = []
-        self._roles: dict[Start, str] = {}  # What the expression that starts there is, or calls.
+        self.uses: list[OrderUse] = []
+        self._roles: dict[Start, _Role | None] = {}  # Of the expression that starts there, as far as it was read.
 
     def step(self, step: Step, before: Any, after: Any) -> bool:
-        """Take an instruction with the values on top of the stack around it; returns whether it builds a set."""
-        start = step.start
-        name, role, was_set = step.opname, self._roles.get(start), is_unordered(before)
-        was_set &= not (name == "GET_ITER" and any(map(_is_literal_of_integers, step.inputs)))
-        is_call = name.startswith("CALL") and "INTRINSIC" not in name
-        if isinstance(step.argval, CodeType) and step.argval.co_name == "<setcomp>":
-            self._roles[start] = "set"
-        elif (isinstance(after, type) or inspect.isbuiltin(after)) and after in _FUNCTIONS:
-            self._roles[start] = _FUNCTIONS[after]
-        elif is_unordered(after):
-            self._roles[start] = "set"
-        elif name in ATTRIBUTES:
-            self._roles[start] = "set" if was_set and step.argval in _OPERATIONS else _METHODS.get(step.argval, "")
-        if step.inputs and name in (*ELEMENTS, "YIELD_VALUE", "BINARY_SUBSCR"):
+        """Take an instruction, with the values on top of the stack before and after it.  Return if it makes a set."""
+        role = self._roles.get(step.start)
+        takes_set = is_unordered(before)
+        if step.opname == "GET_ITER" and any(map(_is_literal_of_integers, step.inputs)):
+            takes_set = False
+        self._note_role(step, takes_set, after)
+
+        # An element of a comprehension, or an item, is one value that the order has picked.  Sorting cannot mend that.
+        if step.inputs and step.opname in (*ELEMENTS, "YIELD_VALUE", "BINARY_SUBSCR"):
             self._settle(step)
-        if (
-            (name == "BUILD_SET" and not step.arg)
-            or (name == "SET_ADD" and step.inputs)
-            or (is_call and role in ("set", "orderless"))
-        ):
-            self.uses = [each for each in self.uses if each[0] < start]  # They are within this expression.
-        is_ordered_call = is_call and role == "ordered" and step.arg == 1
-        is_pop = name in ATTRIBUTES and step.argval == "pop"
-        if was_set and start[1] is not None and (name in ("GET_ITER", "LIST_EXTEND") or is_ordered_call or is_pop):
-            self.uses.append((start, step.inputs[-1].line if step.inputs else step.line))
-        self.uses += [(start, each.line) for each in _consumed(step) if is_unordered(each.value)]
-        if is_call and step.inputs and _is_one_of(step.inputs[0], next, zip, enumerate, itertools.islice):
+        if _discards_order(step, role):
+            self.uses = [use for use in self.uses if use.start < step.start]
+        self._note_uses(step, role, takes_set)
+        # These pick or number items by their position.
+        if _is_call(step) and step.inputs and _is_one_of(step.inputs[0], next, zip, enumerate, itertools.islice):
             self._settle(step)
-        is_operation = name == "BINARY_OP" and step.argrepr in ("|", "&", "-", "^") and role in ("set", "view")
-        if is_operation or _passes_a_set_on(step) or (is_call and role == "set") or name in ("BUILD_SET", "SET_UPDATE"):
-            self._roles[start] = "set"
+
+        if _makes_set(step, role):
+            self._roles[step.start] = _Role.SET
             return True
         return False
 
+    def _note_role(self, step: Step, takes_set: bool, result: Any) -> None:
+        is_builtin = isinstance(result, type) or inspect.isbuiltin(result)  # Other values may not be hashable.
+        if isinstance(step.argval, CodeType) and step.argval.co_name == "<setcomp>":
+            self._roles[step.start] = _Role.SET
+        elif is_builtin and result in _FUNCTIONS:
+            self._roles[step.start] = _FUNCTIONS[result]
+        elif is_unordered(result):
+            self._roles[step.start] = _Role.SET
+        elif step.opname in ATTRIBUTES:
+            is_set_method = takes_set and step.argval in _SET_METHODS
+            self._roles[step.start] = _Role.SET if is_set_method else _METHODS.get(step.argval)
+
+    def _note_uses(self, step: Step, role: _Role | None, takes_set: bool) -> None:
+        iterates = step.opname in ("GET_ITER", "LIST_EXTEND")
+        is_ordered_call = _is_call(step) and role is _Role.ORDERED and step.arg == 1
+        is_pop = step.opname in ATTRIBUTES and step.argval == "pop"
+        has_column = step.start[1] is not None  # Without one, nothing tells whether `sorted` encloses the use.
+        if takes_set and has_column and (iterates or is_ordered_call or is_pop):
+            line = step.inputs[-1].line if step.inputs else step.line
+            self.uses.append(OrderUse(step.start, line))
+        for operand in _consumed_operands(step):
+            if is_unordered(operand.value):
+                self.uses.append(OrderUse(step.start, operand.line))
+
     def _settle(self, step: Step) -> None:
-        """The uses within a step's operands count, even if its result is sorted afterwards."""
-        if self.uses:
-            parts = list(step.inputs)
-            for each in parts:
-                parts += [one for one in each.inputs if one not in parts]
-            first = min(each.start for each in parts)
-            self.uses = [(SETTLED if start >= first else start, line) for start, line in self.uses]
+        """Make the uses within a step's operands final: they count even if its result is sorted afterwards."""
+        if not self.uses:
+            return
+        parts = list(step.inputs)
+        for part in parts:  # The list grows meanwhile.
+            parts += [operand for operand in part.inputs if operand not in parts]
+        first = min(part.start for part in parts)
+        for position, use in enumerate(self.uses):
+            if use.start >= first:
+                self.uses[position] = use._replace(start=SETTLED)
 
 
-def _consumed(step: Step) -> list[Step]:
-    """The further operands whose order shows in the result."""
-    if step.opname in ("UNPACK_EX", "FORMAT_VALUE") or (step.opname == "UNPACK_SEQUENCE" and step.arg > 1):
+def _is_call(step: Step) -> bool:
+    return step.opname.startswith("CALL") and "INTRINSIC" not in step.opname
+
+
+def _discards_order(step: Step, role: _Role | None) -> bool:
+    """Return whether the result of a step is the same in whatever order its items arrive."""
+    begins_set = step.opname == "BUILD_SET" and not step.arg
+    adds_to_set = step.opname == "SET_ADD" and bool(step.inputs)
+    return begins_set or adds_to_set or (_is_call(step) and role in (_Role.SET, _Role.ORDERLESS))
+
+
+def _makes_set(step: Step, role: _Role | None) -> bool:
+    if step.opname == "BINARY_OP" and step.argrepr in _SET_OPERATORS and role in (_Role.SET, _Role.VIEW):
+        return True
+    if _passes_a_set_on(step):
+        return True
+    return (_is_call(step) and role is _Role.SET) or step.opname in ("BUILD_SET", "SET_UPDATE")
+
+
+def _consumed_operands(step: Step) -> list[Step]:
+    """Return the operands whose order shows in the result of a step, although it has no loop."""
+    unpacks = step.opname == "UNPACK_EX" or (step.opname == "UNPACK_SEQUENCE" and step.arg > 1)
+    if unpacks or step.opname == "FORMAT_VALUE":
         return step.inputs
-    if step.opname == "BINARY_OP" and (step.argrepr == "%" or (step.argrepr == "+=" and _is_on_a_local(step))):
-        return step.inputs[1:]
-    if step.opname not in ("CALL", "CALL_FUNCTION_EX") or not step.inputs:
-        return []
-    function, *arguments = step.inputs
-    positional = arguments[: len(arguments) - len(step.keywords)]
-    if _is_one_of(function, sorted, min, max):  # These keys have ties.
-        keys = arguments[len(positional) :]
-        is_used = len(positional) == 1 and any(each.value is len or each.argval in ("count", "get") for each in keys)
-    elif step.opname == "CALL_FUNCTION_EX":
-        is_used = function.value is not print and function.argval not in _OPERATIONS
+    if step.opname == "BINARY_OP":
+        formats = step.argrepr == "%"
+        extends_list = step.argrepr == "+=" and _is_on_a_local(step)
+        return step.inputs[1:] if formats or extends_list else []
+    if step.opname in ("CALL", "CALL_FUNCTION_EX") and step.inputs:
+        return _consumed_arguments(step)
+    return []
+
+
+def _consumed_arguments(call: Step) -> list[Step]:
+    function, *arguments = call.inputs
+    positional = arguments[: len(arguments) - len(call.keywords)]
+    if _is_one_of(function, sorted, min, max):
+        # With such a `key`, different items compare equal, and the order of the set decides between them.
+        keywords = arguments[len(positional) :]
+        has_ties = any(keyword.value is len or keyword.argval in ("count", "get") for keyword in keywords)
+        shows_order = len(positional) == 1 and has_ties
+    elif call.opname == "CALL_FUNCTION_EX":  # `function(*items)`
+        shows_order = function.value is not print and function.argval not in _SET_METHODS
     else:
         is_method = function.opname in ATTRIBUTES and function.argval in _CONSUMING_METHODS
-        is_method |= function.argval in ("extend", "extendleft") and _is_on_a_local(function)
-        is_used = is_method or _is_one_of(function, *_CONSUMERS, *vars(itertools).values())
-    return positional if is_used else []
+        extends_list = function.argval in ("extend", "extendleft") and _is_on_a_local(function)
+        shows_order = is_method or extends_list or _is_one_of(function, *_CONSUMERS, *vars(itertools).values())
+    return positional if shows_order else []
 
 
 def _is_on_a_local(step: Step) -> bool:
-    """A list of the state sorts a set that extends it."""
-    return any(each.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) for each in step.inputs[:1])
+    """Return whether a step works on a local variable.  A list of the state is safe: it sorts a set that extends it."""
+    return bool(step.inputs) and step.inputs[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
 
 
 def _passes_a_set_on(step: Step) -> bool:
-    sets = [is_unordered(each.value) for each in step.inputs]
-    if step.opname == "BINARY_OP" and sets:
-        is_view = step.inputs[-1].opname == "CALL" and step.inputs[-1].inputs[0].argval in ("keys", "items")
-        are_local = "=" not in step.argrepr and all(each.opname.startswith("LOAD_FAST") for each in step.inputs)
-        is_set = sets[0] or (sets[-1] and are_local) or (is_view and step.argrepr == "&")
-        return is_set and step.argrepr.rstrip("=") in ("|", "&", "-", "^")
-    if step.opname.startswith("CALL") and sets:
-        function = step.inputs[0]
-        is_unbound = function.argval in _OPERATIONS and any(
-            _is_one_of(each, set, frozenset) for each in function.inputs
-        )
-        return is_unbound or (_is_one_of(function, copy, deepcopy) and sets[-1])
-    return step.opname == "EITHER" and any(
-        is_unordered(each.value) and not _is_literal_of_integers(each) for each in step.inputs
-    )
+    """Return whether the result of a step is a set because an operand is one."""
+    if not step.inputs:
+        return False
+    first = step.inputs[0]
+    last = step.inputs[-1]
+    if step.opname == "BINARY_OP":
+        is_view = last.opname == "CALL" and last.inputs[0].argval in ("keys", "items")
+        # The left operand decides on the type.  If it is an attribute, it may be a set of the state.
+        are_local = "=" not in step.argrepr and all(operand.opname.startswith("LOAD_FAST") for operand in step.inputs)
+        has_set = is_unordered(first.value) or (is_unordered(last.value) and are_local)
+        intersects_view = is_view and step.argrepr == "&"
+        return (has_set or intersects_view) and step.argrepr.rstrip("=") in _SET_OPERATORS
+    if step.opname.startswith("CALL"):
+        is_of_set_class = any(_is_one_of(owner, set, frozenset) for owner in first.inputs)  # `set.union(a, b)`
+        is_copy = _is_one_of(first, copy, deepcopy) and is_unordered(last.value)
+        return (first.argval in _SET_METHODS and is_of_set_class) or is_copy
+    if step.opname == "EITHER":
+        return any(is_unordered(branch.value) and not _is_literal_of_integers(branch) for branch in step.inputs)
+    return False
 
 
 def _is_literal_of_integers(step: Step) -> bool:
-    items = [each.argval if each.opname == "LOAD_CONST" else None for each in step.inputs]
-    are_integers = all(type(each) in (int, frozenset) and not is_unordered(each) for each in items)
-    return step.opname == "BUILD_SET" and bool(items) and are_integers
+    """Return whether a step builds a set such as `{1, 2, 3}`, whose order is the same in every process."""
+    if step.opname != "BUILD_SET" or not step.inputs:
+        return False
+    for item in step.inputs:
+        # Python may have folded the items into one frozenset.
+        is_integers = type(item.argval) in (int, frozenset) and not is_unordered(item.argval)
+        if item.opname != "LOAD_CONST" or not is_integers:
+            return False
+    return True
 
 
 def _is_one_of(step: Step, *values: Any) -> bool:
-    return any(step.value is each for each in values)
+    return any(step.value is value for value in values)
 
 
 def is_unordered(value: Any) -> bool:
-    """The hashes of integers are the same in every process."""
-    return value is SET or (type(value) in (set, frozenset) and any(type(each) is not int for each in value))
+    """Return whether a value is a set whose order may differ between processes.  The hashes of integers do not."""
+    if value is SET:
+        return True
+    return type(value) in (set, frozenset) and any(type(item) is not int for item in value)
