@@ -1,7 +1,15 @@
-"""`Filling`: how a state follows an edited class until its first shape, which needs protocol 4.
+"""How a state follows an edited class until its group logs a schema, which needs protocol 4.
 
-Each load adds the attributes, field defaults and timers of this replica's code, without a checksum.  Without seals,
-those of a later version are hidden until it takes effect; with seals they are early.  See `State`.
+Releases 0.3.0 and 0.4.0 log nothing about an edit.  Instead, each load adds the attributes, field defaults and timers
+that this replica's code has gained.  Replicas restart at different indexes, so no checksum may count these additions.
+While such a release is a member, this one must do the same, or the two would diverge.
+
+What a later *version* of the class adds, before that version is in effect, depends on the group's protocol:
+
+* Without seals (0.3.0) it is *hidden*: it exists so that the methods can run, but is neither compared nor stored, and
+  gets its initial value again at the upgrade.
+* With seals (0.4.0) it becomes *early* at the first entry (`keep_early`): it is stored and compared, so that writes
+  during the rollout survive.
 """
 
 from __future__ import annotations
@@ -9,28 +17,152 @@ from __future__ import annotations
 import enum
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftplug._compat.class_rules import rules_of_snapshot
-from raftplug.classes.evolution import edits
+from raftplug.classes.evolution import timer_edits
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside
+from raftplug.classes.evolution.timer_edits import call_of
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.state import State
 from raftplug.classes.timers import Timers
 from raftplug.classes.tracking.sharing import counterparts
 
-_NewTimers = tuple[dict[int, Any], dict[str, Any]]
-"""Timers by id, and the initial attributes, whose objects their arguments may share."""
+
+class _NewTimers(NamedTuple):
+    """The timers that `__init__` has gained, and the initial attributes, whose objects their arguments may share."""
+
+    by_id: dict[int, Any]
+    initial_attributes: dict[str, Any]
 
 
 class Filling:
-    """Loads and upgrades one state."""
+    """Loads and upgrades a state that has no logged schema."""
 
     def __init__(self, state: State) -> None:
         self._state = state
 
-    def _expose(self, stored: dict[str, Any]) -> None:
+    def load(self, loader: Loader) -> None:
+        """Take the state of a snapshot by the rules of its format, and add what this code's class has gained."""
+        state = self._state
+        initial, _ = state.initial()
+        self._read(loader, is_upgrade=False)
+        is_newer = state.version < state.definition.version
+        timers = self._add_attributes(initial, hides=is_newer)
+        if not is_newer:  # The timers of a later version start at its upgrade.
+            self._start_timers(timers, time_us=0)
+
+    def keep_early(self) -> None:
+        """Turn what is hidden into early attributes and fields, before an entry of a group with seals changes it."""
+        state = self._state
+        if state.commit.types.hidden:
+            self._keep_early_fields(self._by_name(state.commit.types.hidden))
+        hidden = state.commit.hidden_attributes
+        if hidden or "is_ahead" not in state.interface:
+            state.commit.hidden_attributes = frozenset()
+            early = sorted({*state.interface.get("early", ()), *hidden})
+            state.interface = {**state.interface, "early": early, "is_ahead": True}
+            self._reset(hidden)  # Replicas differ in what calls have stored there, since each restart has lost it.
+
+    def _keep_early_fields(self, hidden: dict[str, list[str]]) -> None:
+        if not hidden:
+            return
+        state = self._state
+        had = state.interface.get("early_fields", {})
+        added = {name: sorted([*fields, *had.get(name, ())]) for name, fields in hidden.items()}
+        with state.replacing(), self._uncounted():
+            state.interface = {**state.interface, "early_fields": had | added}
+            self.load(state.loader(state.capture()))  # The fields that were hidden return to their defaults.
+
+    @contextmanager
+    def upgrading(self, time_us: int) -> Iterator[None]:
+        """Let the class's version take effect.  The block runs `migrate` on a copy of the state.
+
+        What was hidden gets its initial value, and is stored and compared from now on.
+        """
+        state = self._state
+        migrates = state.definition.migrates
+        lacks_private = state.definition.interface["private"] and "private" not in state.interface
+        # A reload gives objects their new fields, and makes the copy that a failed `migrate` can leave behind.
+        needs_reload = state.types.hidden or migrates or lacks_private
+        pieces = state.capture() if needs_reload else None
+        # In release 0.3.0, `__init__` still sees the earlier version here.
+        initial, _ = state.initial(version=0 if state.rules.completes else state.version)
+        additions = None
+        if pieces is not None:
+            additions = self._read(state.loader(pieces), is_upgrade=True, migrates=migrates)
+        early = [name for name in state.interface.get("early", ()) if name in initial and migrates]
+        timers = self._add_attributes(initial, hides=False)
+        with state.setting_aside(early, lambda: self._reset(early)):
+            yield
+        if additions is not None and state.rules.completes:
+            state.atomically(additions.complete_after_migrate)
+        self._start_timers(timers, time_us)
+        if any(state.aside.names.values()):  # Only a load can give frozen objects their fields back.
+            self._read(state.loader(state.capture()), is_upgrade=True)
+
+    def _read(self, loader: Loader, *, is_upgrade: bool, migrates: bool = False) -> Additions:
+        """Take the objects, the version and the interface of a snapshot.
+
+        Args:
+            loader: of the snapshot.
+            is_upgrade: whether the class's version takes effect with this load.  The state was checked before then.
+            migrates: whether `migrate` follows, which sees no values of early fields.
+        """
+        state = self._state
+        definition = state.definition
+        version = loader.header["version"]
+        stored = loader.header["interface"]
+        is_newer = version < definition.version
+        additions = Additions(definition.types, stored, are_hidden=is_newer and not is_upgrade, is_edit=not is_newer)
+        loader.aside = Aside(early_fields(definition.types, stored, only_unknown=not migrates))
+        loader.completers = [additions]
+        if not is_upgrade:
+            for refusal in state.check_interface(version, stored).values():
+                raise refusal
+            state.follow(rules_of_snapshot(stored))
+        state.rules.limit(additions, definition.migrates and is_newer)
+        state.read(loader, stored)
+
+        table = state.timers.table
+        if not is_newer:
+            had = stored.get("timers", {})
+            ids = timer_edits.ids_to_withdraw(state.members, state.initial_timers, had, table)
+            timer_edits.withdraw(type(state.subject), ids, had, table)
+        held = timer_edits.held_methods(state.members, stored, state.timers, is_newer)
+        if held:
+            state.timers = Timers(table, held)
+        state.check_values(loader)
+        return additions
+
+    def _add_attributes(self, initial: dict[str, Any], *, hides: bool) -> _NewTimers:
+        """Add the attributes that `__init__` has gained, and return the timers that it has gained."""
+        state = self._state
+        stored = state.interface
+        hidden = state.commit.hidden_attributes
+        is_newer = state.version < state.definition.version
+        new_keys = timer_edits.new_by_key(
+            type(state.subject), list(state.initial_timers), stored.get("timers"), state.timers, is_newer
+        )
+        timers: dict[Any, Any] = {}
+        if new_keys and state.rules.completes:
+            # Run `__init__` again, with negative ids for the new timers: the state has given out the usual ones.
+            initial, timers = state.initial(dict.fromkeys(new_keys, ""))
+        old = {name: value for name, value in vars(state.subject).items() if name not in hidden}
+        had = {*stored["attributes"], *stored.get("early", ()), *old}
+        new = {name: value for name, value in initial.items() if name not in had}
+        self._adopt_own_interface(stored)
+        if hides:
+            self._hide(stored, new)
+        if new:
+            with self._uncounted():
+                shared = counterparts(initial, old) if state.rules.completes else {}
+                state.assign(new, shared)
+        return _NewTimers({id: timer for id, timer in timers.items() if id < 0}, initial)
+
+    def _adopt_own_interface(self, stored: dict[str, Any]) -> None:
+        """Give the state this code's interface, with notes on what it has beyond that.  Nothing is hidden then."""
         state = self._state
         timers = dict.fromkeys(stored.get("timers", ()), False) | dict.fromkeys(state.initial_timers, True)
         state.interface = {
@@ -38,158 +170,79 @@ class Filling:
             "attributes": state.initial_names,
             "timers": timers,
         }
-        carried = {*stored.get("early", ())}.difference(state.initial_names)
+        early = set(stored.get("early", ())).difference(state.initial_names)
         unused = {*stored.get("attributes", ()), *stored.get("unused", ())}.difference(state.initial_names)
-        for key, names in (("early", carried), ("unused", unused), ("held", state.timers.held)):
+        for key, names in (("early", early), ("unused", unused), ("held", state.timers.held)):
             if names:
                 state.interface[key] = sorted(names)
         state.types = state.commit.types = state.definition.types
-        if fields := self._named(early_fields(state.types, stored, lacking=True)):
-            state.interface["early_fields"] = fields
+        unknown_fields = self._by_name(early_fields(state.types, stored, only_unknown=True))
+        if unknown_fields:
+            state.interface["early_fields"] = unknown_fields
         state.commit.hidden_attributes = frozenset()
 
-    def _named(self, fields: Mapping[type, frozenset[str]]) -> dict[str, list[str]]:
+    def _hide(self, stored: dict[str, Any], attributes: dict[str, Any]) -> None:
+        """Keep the stored interface, and hide these new attributes and all new fields, until the upgrade."""
         state = self._state
+        state.interface = stored
+        classes = state.types.classes()
+        declared = state.definition.interface["classes"]
+        unsent = {}
+        for name, old_fields in stored["classes"].items():
+            added = frozenset(declared.get(name, ())).difference(old_fields)
+            if added:
+                unsent[classes[name]] = added
+        # Results lack all new fields, but the early ones among them are stored.
+        early = early_fields(state.types, stored)
+        unstored = {}
+        for kind, fields in unsent.items():
+            not_early = fields.difference(early.get(kind, ()))
+            if not_early:
+                unstored[kind] = not_early
+        state.types = state.types.hiding(unsent)
+        state.commit.types = state.types.hiding(unstored)
+        state.commit.hidden_attributes = frozenset(attributes)
+
+    def _reset(self, names: Container[str]) -> set[int]:
+        """Give these attributes their initial values.  Return the `id` of each stored object that they may share."""
+        state = self._state
+        initial, _ = state.initial()
+        others = {name: value for name, value in vars(state.subject).items() if name not in names}
+        shared = counterparts(initial, others)
+        new = {name: value for name, value in initial.items() if name in names}
+        if new:
+            with self._uncounted():
+                state.assign(new, shared)
+        return {id(stored) for _, stored in shared.values()}
+
+    def _start_timers(self, new: _NewTimers, time_us: int) -> None:
+        """Set the new timers of `__init__`, except those that a call or `migrate` has set already."""
+        state = self._state
+        timers = {}
+        for id, timer in new.by_id.items():
+            is_set = any(call_of(pending) == call_of(timer) for pending in state.timers.pending())
+            if not is_set:
+                timers[id] = timer_edits.counted_from(timer, time_us)
+        if timers:
+            with self._uncounted():
+                state.commit.substitute(counterparts(new.initial_attributes, vars(state.subject)))
+                state.store_initial(state.timers.table, timers)
+            state.timers = Timers(state.timers.table, state.timers.held)
+
+    def _by_name(self, fields: Mapping[type, frozenset[str]]) -> dict[str, list[str]]:
+        """Return fields as an interface lists them: sorted, under the stored names of their classes."""
         return {
             name: sorted(fields[kind])
-            for name, kind in state.types.classes().items()
+            for name, kind in self._state.types.classes().items()
             if fields.get(kind) and not issubclass(kind, enum.Enum)
         }
 
     @contextmanager
     def _uncounted(self) -> Iterator[None]:
-        """The checksums omit the changes of this block: replicas make them at different indexes."""
+        """Keep the changes of a block out of the checksums, because replicas make them at different indexes."""
         state = self._state
-        kept, state.size = (state.chain, state.effects, state.changes), None
+        checksums = (state.chain, state.effects, state.changes)
+        state.size = None
         state.enter(0)
         yield
-        state.chain, state.effects, state.changes = kept
-
-    def keep_early(self) -> None:
-        """Before an entry of a group with seals, while the class has a later version: hide nothing any more."""
-        state = self._state
-        if state.commit.types.hidden and (fields := self._named(state.commit.types.hidden)):
-            had = state.interface.get("early_fields", {})
-            fields = {name: sorted([*each, *had.get(name, ())]) for name, each in fields.items()}
-            with state.replacing(), self._uncounted():
-                state.interface = {**state.interface, "early_fields": had | fields}
-                self.load(state.loader(state.capture()))  # The fields that were hidden return to their defaults.
-        hidden = state.commit.hidden_attributes
-        if hidden or "is_ahead" not in state.interface:
-            state.commit.hidden_attributes = frozenset()
-            early = sorted({*state.interface.get("early", ()), *hidden})
-            state.interface = {**state.interface, "early": early, "is_ahead": True}
-            self._reset(hidden)  # Replicas differ in what they hid.
-
-    def _reset(self, names: Container[str]) -> set[int]:
-        """Give attributes their initial values; returns the ids of the other objects that these may share."""
-        state = self._state
-        initial, _ = state.initial()
-        shared = counterparts(initial, {name: each for name, each in vars(state.subject).items() if name not in names})
-        if new := {name: each for name, each in initial.items() if name in names}:
-            with self._uncounted():
-                state.assign(new, shared)
-        return {id(each) for _, each in shared.values()}
-
-    def load(self, loader: Loader) -> None:
-        """Take the state of a snapshot by the rules of its format, and add what this code's class has gained."""
-        state = self._state
-        initial, _ = state.initial()
-        self._read(loader, reveals=False)
-        is_behind = state.version < state.definition.version
-        timers = self._extend(initial, hides=is_behind)
-        if not is_behind:
-            self._start(timers, 0)
-
-    @contextmanager
-    def upgrading(self, time_us: int) -> Iterator[None]:
-        """Give what is hidden its initial value, and count it from now on.  The block migrates a copy of the state."""
-        state = self._state
-        lacks_private = state.definition.interface["private"] and "private" not in state.interface
-        pieces = state.capture() if state.types.hidden or state.definition.migrates or lacks_private else None
-        initial, _ = state.initial(version=0 if state.rules.completes else state.version)
-        loader = None if pieces is None else state.loader(pieces)
-        additions = None if loader is None else self._read(loader, reveals=True, migrates=state.definition.migrates)
-        early = [name for name in state.interface.get("early", ()) if name in initial and state.definition.migrates]
-        timers = self._extend(initial, hides=False)
-        with state.setting_aside(early, lambda: self._reset(early)):
-            yield
-        if additions is not None and state.rules.completes:
-            state.atomically(additions.migrated)
-        self._start(timers, time_us)
-        if any(state.aside.names.values()):  # Only a load can give frozen objects their fields back.
-            self._read(state.loader(state.capture()), reveals=True)
-
-    def _read(self, loader: Loader, *, reveals: bool, migrates: bool = False) -> Additions:
-        """Take the objects, the version and the interface of a snapshot.
-
-        Args:
-            loader: of the snapshot.
-            reveals: whether the class's version takes effect with this load.
-            migrates: whether `migrate` follows, which sees no values of early fields.
-        """
-        state = self._state
-        definition, version, stored = state.definition, loader.header["version"], loader.header["interface"]
-        is_newer = version < definition.version
-        additions = Additions(definition.types, stored, is_newer and not reveals, not is_newer)
-        loader.aside = Aside(early_fields(definition.types, stored, lacking=not migrates))
-        loader.completers = [additions]
-        if not reveals:
-            for refusal in state.check_interface(version, stored).values():
-                raise refusal
-            state.follow(rules_of_snapshot(stored))
-        state.rules.limit(additions, definition.migrates and is_newer)
-        state.read(loader, stored)
-        table, had = state.timers.table, stored.get("timers", {})
-        if not is_newer:
-            gone = edits.withdrawn(state.members, state.initial_timers, had, table)
-            edits.withdraw_timers(type(state.subject), gone, had, table)
-        if held := edits.held_timers(state.members, stored, state.timers, is_newer):
-            state.timers = Timers(table, held)
-        state.check_values(loader)
-        return additions
-
-    def _extend(self, initial: dict[str, Any], *, hides: bool) -> _NewTimers:
-        """Add the attributes that `__init__` has gained, and return the timers that it has gained."""
-        state = self._state
-        stored, hidden = state.interface, state.commit.hidden_attributes
-        is_newer = state.version < state.definition.version
-        late = edits.new_timers(
-            type(state.subject), [*state.initial_timers], stored.get("timers"), state.timers, is_newer
-        )
-        initial, timers = state.initial(dict.fromkeys(late, "")) if late and state.rules.completes else (initial, {})
-        old = {name: each for name, each in vars(state.subject).items() if name not in hidden}
-        had = {*stored["attributes"], *stored.get("early", ()), *old}
-        new = {name: each for name, each in initial.items() if name not in had}
-        self._expose(stored)
-        if hides:
-            self._hide(stored, new)
-        if new:
-            with self._uncounted():
-                state.assign(new, counterparts(initial, old) if state.rules.completes else {})
-        return {id: timer for id, timer in timers.items() if id < 0}, initial
-
-    def _start(self, new: _NewTimers, time_us: int) -> None:
-        """Set the new timers of `__init__`, except those that a call or `migrate` has set."""
-        state = self._state
-        timers = {
-            id: (time_us + timer[0], *timer[1:])
-            for id, timer in new[0].items()
-            if not any(each[1:] == timer[1:] for each in state.timers.pending())
-        }
-        if timers:
-            with self._uncounted():
-                state.commit.substitute(counterparts(new[1], vars(state.subject)))
-                state.store_initial(state.timers.table, timers)
-            state.timers = Timers(state.timers.table, state.timers.held)
-
-    def _hide(self, stored: dict[str, Any], attributes: dict[str, Any]) -> None:
-        state = self._state
-        classes, known = state.types.classes(), state.definition.interface["classes"]
-        added = {name: frozenset(known[name]) - set(old) for name, old in stored["classes"].items() if name in known}
-        state.interface = stored
-        hidden = {classes[name]: fields for name, fields in added.items() if fields}
-        state.types, early = state.types.hiding(hidden), early_fields(state.types, stored)
-        unstored = {kind: rest for kind, fields in hidden.items() if (rest := fields.difference(early.get(kind, ())))}
-        state.commit.types = state.types.hiding(unstored)
-        state.commit.hidden_attributes = frozenset(attributes)
+        state.chain, state.effects, state.changes = checksums

@@ -25,6 +25,8 @@ from raftplug._compat.class_rules import (
     rules_of_log,
 )
 from raftplug._compat.dropped_timers import dropped_timer_rows
+from raftplug._compat.filling import Filling
+from raftplug._compat.inner_defaults import defaults_from_source
 from raftplug._compat.nested import APART, Nesting
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.ledger.ledger import Ledger
@@ -52,7 +54,7 @@ __all__ = [  # noqa: RUF022
 
 def new_state(subject: Any, initialize: Callable[[], None]) -> EvolvingState:
     """Return the initial state of an object, able to load the snapshots of earlier releases too."""
-    return EvolvingState(subject, initialize)
+    return EvolvingState(subject, initialize, Filling, defaults_from_source)
 
 
 def new_ledger(store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> Ledger:

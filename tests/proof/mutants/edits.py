@@ -10,7 +10,14 @@ MUTANTS = tuple(
     for *fields, scenario in (
         ("loads change replicas, as in release 0.4.0", *OLD_RULES, "edits"),
         ("loads change stored objects, as in release 0.4.0", *OLD_RULES, "twins"),
-        ("timers: known by their place", "classes/shaper.py", "Shaper._new_timers", '"calls" in old', "False", "twins"),
+        (
+            "timers: known by their place",
+            "classes/evolution/timer_edits.py",
+            "ids_to_start",
+            '"calls" in old',
+            "False",
+            "twins",
+        ),
         (
             "removal: a removed member has shown nothing",
             SEALER,

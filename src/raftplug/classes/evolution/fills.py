@@ -1,16 +1,23 @@
-"""`Fills`: gives the objects of a load the defaults of a `ClassShape`, also for fields that this code lacks."""
+"""Gives the objects of a load the defaults that a schema has for their new fields.
+
+The values come from the schema, not from the running code.  So every replica stores the same ones, even for a field or
+a class that its own code lacks.  Each object gets its own copy, decoded from the schema's bytes.
+
+Pydantic models need more care, since they keep three things beside their fields: the names of the fields that were
+never set (UNSET), a dict of extra fields (EXTRA), and a dict of private attributes (PRIVATE).  The loader fills those
+dicts only after their model, so the work on them waits until `loaded`.
+"""
 
 from __future__ import annotations
 
 import enum
 from functools import cached_property
-from typing import Any
-from zlib import crc32
+from typing import Any, NamedTuple
 
-from raftplug.classes.evolution.shapes import Defaults
+from raftplug.classes.evolution.additions import field_tag, promote_extra_fields
+from raftplug.classes.evolution.shapes import PRIVATE_PREFIX, Defaults
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.tracking.containers import TrackedDict
-from raftplug.classes.tracking.current import MASK
 from raftplug.classes.tracking.records import Record
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape
 from raftplug.typed.types import Types
@@ -21,72 +28,95 @@ class Use(enum.Enum):
 
     STORED = "they become a part of the state; the loader's `extend` adds them"
     SHOWN = "`migrate` sees them in place of stored values"
-    PROVISIONAL = "they are no part of the state"
+    PROVISIONAL = "only this replica's code has their fields, so they are no part of the state"
+
+
+class _PrivateAttributes(NamedTuple):
+    """A model that still needs the defaults of its private attributes."""
+
+    target: Any  # The dict that the model has.
+    stored: Any  # The dict from the snapshot; often the same one.
+    defaults: dict[str, bytes]
 
 
 class Fills:
-    """A completer of a `Loader`.
+    """Adds defaults to each object that a `Loader` makes.
 
     Args:
         use: of the defaults.
         defaults: for the fields that objects may lack.
-        fields: the `field_names` of their shape.
+        fields: by class, the `field_names` in the schema that has those defaults.
         loader, subject, types: those of the load.
 
     Attributes:
-        takes_extra: whether a new field of a model takes the value of an extra one with its name.
+        takes_extra: whether a new field of a model takes the value of an extra field with its name.
     """
 
     def __init__(
         self, use: Use, defaults: Defaults, fields: dict[str, list[str]], loader: Loader, subject: Any, types: Types
     ) -> None:
-        self._defaults, self._fields, self._loader, self._subject = defaults, fields, loader, subject
-        self._types, self._use, self.takes_extra = types, use, False
-        self._extended: list[tuple[Record, list[str]]] = []
-        self._private: list[tuple[Any, Any, dict[str, bytes]]] = []  # A model's dict, the stored one, and the defaults.
+        self._use = use
+        self._defaults = defaults
+        self._fields = fields
+        self._loader = loader
+        self._subject = subject
+        self._types = types
+        self.takes_extra = False
+        self._with_extra: list[tuple[Record, list[str]]] = []  # Models with extra fields, and their new fields.
+        self._with_private: list[_PrivateAttributes] = []
 
     @cached_property
     def _decoder(self) -> Loader:
         return self._loader.nested(is_whole=self._use is not Use.STORED)
 
     def completed(self, shape: Shape, fields: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
+        """Add the defaults that snapshots must not keep.  The loader has already noted what the object stores."""
         if self._use is not Use.STORED:
             self.extend(self._types.name_of(shape.kind) or "", fields, record)
         return fields
 
     def extend(self, name: str, fields: dict[str, Any], record: Record | None) -> None:
-        """Add the defaults to the fields of an object whose class has this name."""
+        """Add the defaults to the fields of an object whose class has this name.  A frozen one has no `record`."""
         if name not in self._defaults:
             return
-        defaults, tag = self._defaults[name], 0 if record is None else record._tag_
-        private = {key[1:]: body for key, body in defaults.items() if key.startswith("~_")}
-        lacking = [key for key in defaults if key not in fields and not key.startswith("~_")]
-        if lacking and record is not None and EXTRA in fields and self.takes_extra:
-            self._extended.append((record, lacking))
-        fields.update({key: self._value(defaults[key], tag, key) for key in lacking})
-        if UNSET in self._fields[name] and (unset := {*lacking} - {EXTRA, PRIVATE}):
+        defaults = self._defaults[name]
+        tag = 0 if record is None else record._tag_
+        missing = [field for field in defaults if field not in fields and not field.startswith(PRIVATE_PREFIX)]
+        if missing and record is not None and EXTRA in fields and self.takes_extra:
+            self._with_extra.append((record, missing))
+        for field in missing:
+            fields[field] = self._decode(defaults[field], tag, field)
+
+        unset = set(missing) - {EXTRA, PRIVATE}
+        if UNSET in self._fields[name] and unset:  # For pydantic, a field that has its default was never set.
             fields[UNSET] = tuple(sorted(unset.union(fields.get(UNSET, ()))))
+
+        private = {key.removeprefix("~"): body for key, body in defaults.items() if key.startswith(PRIVATE_PREFIX)}
         if private:
             stored = fields.get(PRIVATE, {})
+            # Provisional attributes go into a dict of their own, because snapshots write the stored one again.
             if self._use is Use.PROVISIONAL or PRIVATE not in fields:
                 fields[PRIVATE] = TrackedDict.empty(self._tag(tag, PRIVATE))
-            self._private.append((fields[PRIVATE], stored, private))
+            self._with_private.append(_PrivateAttributes(fields[PRIVATE], stored, private))
 
     def loaded(self) -> None:
-        """All objects are filled, and so the dicts of private attributes and extra fields."""
-        for record, names in self._extended:  # After a rollback, pydantic takes a field for an extra one.
-            fields = record._content_()
-            record._fill_(fields | {name: dict.pop(fields[EXTRA], name) for name in names if name in fields[EXTRA]})
-        for held, stored, defaults in self._private:
-            tag = getattr(held, "_tag_", None)
-            added = {key: self._value(body, tag, key) for key, body in defaults.items() if key not in stored}
-            dict.update(held, {**stored, **added})
-        self._extended, self._private = [], []
+        """Finish the models, now that their dicts of extra fields and private attributes are filled."""
+        for record, names in self._with_extra:
+            promote_extra_fields(record, names)
+        for target, stored, defaults in self._with_private:
+            tag = getattr(target, "_tag_", None)
+            added = {name: self._decode(body, tag, name) for name, body in defaults.items() if name not in stored}
+            dict.update(target, {**stored, **added})
+        self._with_extra = []
+        self._with_private = []
 
-    def _tag(self, holder: int | None, name: str) -> int | None:
-        origin, path = divmod(holder or 0, MASK + 1)
-        return None if self._use is Use.PROVISIONAL else origin << 32 | crc32(name.encode(), path)
+    def _tag(self, holder_tag: int | None, name: str) -> int | None:
+        """Return the tag of a new value.  A provisional one has none, so that no checksum counts its changes."""
+        if self._use is Use.PROVISIONAL:
+            return None
+        return field_tag(holder_tag, name)
 
-    def _value(self, body: bytes, holder: int | None, name: str) -> Any:
-        (value,) = self._decoder.part(body, self._subject, self._tag(holder, name))[0].values()
+    def _decode(self, body: bytes, holder_tag: int | None, name: str) -> Any:
+        attributes, _ = self._decoder.part(body, self._subject, self._tag(holder_tag, name))
+        (value,) = attributes.values()
         return value

@@ -1,9 +1,12 @@
 """What a state remembers of its class's edits, so that a rename is noticed even if it takes several deployments.
 
-A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the machine's object.
-Two keys of the interface hold the record.  Shapes before protocol 5 have neither.
+An edit that adds `accounts`, and a later one that drops `balances`, are harmless one by one.  Together they may be a
+rename that never moved the values.  `losses.py` can refuse that only if the state knows when each name came and went.
 
-usage    describes the code of a shape:
+A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the machine's object.
+Two keys of the interface hold the record.  Schemas before protocol 5 have neither.
+
+usage    describes the code of a schema:
          assigned  the names that its methods assign
          idle      the places that no method mentions
          migrated  the places that `migrate` mentions
@@ -13,7 +16,7 @@ history  belongs to the state:
          since     for each place, the number of the edit that added it; 0 if the state began with it
          moved     the places that a `migrate` has mentioned
          dropped   the places that edits, other than rollbacks, have removed since the version last rose
-         earlier   the `identity` of the last few shapes, which tells a rollback from a new edit
+         earlier   the `identity` of the last few schemas, which tells a rollback from a new edit
          awaited   while a later version waits to take effect: its number, and the places that its `migrate` mentions
 """
 
@@ -32,6 +35,8 @@ Interface = dict[str, Any]
 
 USAGE: Final = "usage"
 HISTORY: Final = "history"
+MACHINE_OWNER: Final = ""
+"""The owner in a place of the machine's own object."""
 _MOST_EARLIER: Final = 8
 
 
@@ -41,16 +46,18 @@ def place_of(owner: str, field: str) -> str:
 
 
 def owner_of(place: str) -> str:
+    """Return the stored name of the class to which a place belongs."""
     return place.rpartition(".")[0]
 
 
 def name_of(place: str) -> str:
+    """Return the name of the attribute or field in a place."""
     return place.rpartition(".")[2]
 
 
 def places_of(interface: Interface) -> list[str]:
     """Return the attributes and fields that an interface declares."""
-    places = [place_of("", name) for name in interface.get("attributes", ())]
+    places = [place_of(MACHINE_OWNER, name) for name in interface.get("attributes", ())]
     for owner, fields in interface.get("fields", {}).items():
         places += [place_of(owner, field) for field in fields if field not in (EXTRA, PRIVATE, UNSET)]
     return places + _plain_places(plain_attributes(interface))
@@ -66,7 +73,7 @@ def _plain_places(attributes: dict[str, list[str]]) -> list[str]:
 
 
 def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[str, Any]:
-    """Return the key `usage` for the interface of a shape."""
+    """Return the key `usage` for the interface of a schema."""
     classes = types.classes()
     plain = {
         name: sorted(constructed_attributes(classes[name]))
@@ -74,49 +81,60 @@ def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[st
         if is_plain(classes[name])
     }
     places = sorted([*places_of(interface), *_plain_places(plain)])
+    flags = {}
+    for name, kind in sorted(classes.items()):
+        if issubclass(kind, enum.Flag):
+            flags[name] = {member: flag.value for member, flag in kind.__members__.items()}
     return {
         "plain": plain,
         "assigned": sorted(usage.assigned),
         "idle": [place for place in places if not usage.uses(name_of(place))],
         "migrated": [place for place in places if usage.migrates(name_of(place))],
-        "flags": {
-            name: {member: flag.value for member, flag in kind.__members__.items()}
-            for name, kind in sorted(classes.items())
-            if issubclass(kind, enum.Flag)
-        },
+        "flags": flags,
     }
 
 
 def identity(interface: Interface) -> int:
-    """Return a checksum of a shape's version, places, and public methods and properties."""
+    """Return a checksum of a schema's version, places, and public methods and properties."""
     methods = [sorted(interface["writes"]), sorted(interface["reads"])]
-    return crc32(repr([interface.get("shape"), *methods, *sorted(_plain_places(plain_attributes(interface)))]).encode())
+    plain_places = sorted(_plain_places(plain_attributes(interface)))
+    return crc32(repr([interface.get("shape"), *methods, *plain_places]).encode())
 
 
 def is_rollback(old: Interface, new: Interface) -> bool:
-    """Whether a state with the interface `old` has had the shape `new` before its present one."""
+    """Return whether a state with the interface `old` has had the schema `new` before its present one."""
     return HISTORY in old and identity(new) != identity(old) and identity(new) in old[HISTORY]["earlier"]
 
 
 def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
-    """Return the keys `usage` and `history` of a state whose interface was `old`, and that takes the shape `new`."""
+    """Return the keys `usage` and `history` of a state whose interface was `old`, and that takes the schema `new`."""
     if USAGE not in new:
         return {}
     places = sorted(places_of(new))
-    history = history_of(old) if "shape" in old else _first_history(places)
-    had = history["since"]
+    had_schema = "shape" in old
+    history = history_of(old) if had_schema else _first_history(places)
+
+    since = history["since"]
     if USAGE not in old:  # The attributes of plain classes were not recorded, so none is known to be new.
-        had = dict.fromkeys(_plain_places(plain_attributes(new)), 0) | had
-    edit = max(had.values(), default=0) + 1
-    dropped = set() if is_upgrade else set(history["dropped"])
-    if not is_upgrade and not is_rollback(old, new):
-        dropped.update(had)
+        since = dict.fromkeys(_plain_places(plain_attributes(new)), 0) | since
+    this_edit = max(since.values(), default=0) + 1
+
+    # At an upgrade, `migrate` has had its say on all dropped places.  A rollback only drops what is likely to return.
+    dropped: set[str] = set()
+    if not is_upgrade:
+        dropped.update(history["dropped"])
+        if not is_rollback(old, new):
+            dropped.update(since)
+
     earlier = history["earlier"]
-    if "shape" in old and identity(old) != identity(new):
-        earlier = [*dict.fromkeys([identity(old), *earlier])][:_MOST_EARLIER]
+    if had_schema and identity(old) != identity(new):
+        latest_first = dict.fromkeys([identity(old), *earlier])
+        earlier = list(latest_first)[:_MOST_EARLIER]
+
+    moved = {*history["moved"], *new[USAGE]["migrated"]}
     history = {
-        "since": {place: had.get(place, edit) for place in places},
-        "moved": sorted({*history["moved"], *new[USAGE]["migrated"]}.intersection(places)),
+        "since": {place: since.get(place, this_edit) for place in places},
+        "moved": sorted(moved.intersection(places)),
         "dropped": sorted(dropped.difference(places)),
         "earlier": earlier,
     }
@@ -124,7 +142,10 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
 
 
 def awaiting(old: Interface, new: Interface, version: int) -> Interface:
-    """Return the key `history` of a state that takes the shape `new` of a version that is not in effect yet."""
+    """Return the key `history` of a state that takes the schema `new` of a version that is not in effect yet.
+
+    If a still later version arrives first, `losses.check_steps` can then tell whether it has kept this `migrate`.
+    """
     if USAGE not in new or "shape" not in old:
         return {}
     return {HISTORY: history_of(old) | {"awaited": [version, new[USAGE]["migrated"]]}}
@@ -134,7 +155,9 @@ def history_of(interface: Interface) -> dict[str, Any]:
     """Return the history of a state; one without a record seems to have begun with its present places."""
     if HISTORY in interface:
         return dict(interface[HISTORY])
-    early = {place_of(owner, field) for owner, fields in interface.get("early_fields", {}).items() for field in fields}
+    early: set[str] = set()
+    for owner, fields in interface.get("early_fields", {}).items():
+        early.update(place_of(owner, field) for field in fields)
     return _first_history([place for place in places_of(interface) if place not in early])
 
 

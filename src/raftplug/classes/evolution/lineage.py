@@ -1,18 +1,26 @@
-"""Follows the timers of `__init__` through edits.  Their keys only count those of a method, so they may pass on."""
+"""Matches the timers that `__init__` sets across edits of the class, to tell which of them are new.
+
+A running state must get each timer of `__init__` once: a second copy of a periodic timer would double its work, and a
+timer that has already run must not run again.  The *key* of a timer, such as "expire 2" for the second timer of the
+method `expire`, cannot decide that.  It is positional, so an edit that reorders or inserts timers gives it to another
+one.  Therefore the interface lists each timer with checksums of its arguments and its delay, under "calls".
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import Any, Final, NamedTuple
 
-_MOST_FORMER: Final = 100
+_MOST_FORMER: Final = 100  # Timers of earlier schemas that an interface remembers; it must not grow with every edit.
 
 
-class Origin(NamedTuple):
-    """A timer of an `__init__` that a state has had; the "calls" of its interface list these.
+class KnownTimer(NamedTuple):
+    """A timer of an `__init__` that a state has had.  An interface stores it as a list.
 
     Attributes:
-        arguments, time: checksums.  The first is 0 without arguments, and None if only a key is known.
+        method: the name of the method that it calls.
+        arguments: their checksum; 0 without arguments, and None if only the timer's key is known.
+        time: a checksum of its delay, or of its time on the wall clock.
         id: in this state.
         is_set: whether the present `__init__` sets it.
     """
@@ -24,58 +32,113 @@ class Origin(NamedTuple):
     is_set: bool
 
 
-class Lineage(NamedTuple):
-    """The timers of a shape beside those of a state.
+class TimerMatch(NamedTuple):
+    """The result of matching the timers of a schema with those of a state.
 
     Attributes:
-        calls: those of the state with that shape.  They begin with the shape's, in its order.
+        timers: those that the state knows once it has the schema.  They begin with the schema's, in its order.
         added: the keys of those that the state has not had.
-        dropped: the methods of those that its `__init__` has set, and that of the shape does not.
+        dropped: the methods of those that its last `__init__` has set, and that of the schema does not.
     """
 
-    calls: list[list[Any]]
+    timers: list[KnownTimer]
     added: list[str]
     dropped: list[str]
 
+    def stored_form(self) -> list[list[Any]]:
+        """Return the value of "calls" for the new interface."""
+        return [list(timer) for timer in self.timers]
+
+
+def known_timers(interface: dict[str, Any]) -> list[KnownTimer]:
+    """Return the timers that an interface lists."""
+    return [KnownTimer(*stored) for stored in interface.get("calls", ())]
+
+
+def method_of(key: str) -> str:
+    """Return the method in a timer's key."""
+    return key.split()[0]
+
 
 def identities(interface: dict[str, Any]) -> list[list[Any]]:
-    """Return the methods and arguments of a shape's timers."""
-    return sorted(each[:2] for each in interface.get("calls", ()))
+    """Return the method and arguments of each timer of a schema.  A new order or delay makes no new timer."""
+    return sorted([timer.method, timer.arguments] for timer in known_timers(interface))
 
 
-def id_texts(calls: list[list[Any]]) -> list[str]:
-    """Return the texts that give timers their ids in a running state.  They ignore order and, if possible, time."""
-    alike, seen, texts = Counter((each[0], each[1]) for each in calls), Counter[str](), []
-    for method, arguments, time, *_ in calls:
-        detail = f" {arguments} {time}" if alike[method, arguments] > 1 else f" {arguments}" if arguments else ""
-        seen[method + detail] += 1
-        texts.append(f"{method} {seen[method + detail]}{detail}")
+def id_texts(timers: list[KnownTimer]) -> list[str]:
+    """Return, for each timer, the text whose checksum becomes its id in a running state.
+
+    The id should survive edits.  So the text ignores the order, and has the delay only if two timers differ in no more.
+    """
+    alike = Counter((timer.method, timer.arguments) for timer in timers)
+    seen = Counter[str]()
+    texts = []
+    for timer in timers:
+        detail = ""
+        if alike[timer.method, timer.arguments] > 1:
+            detail = f" {timer.arguments} {timer.time}"
+        elif timer.arguments:
+            detail = f" {timer.arguments}"
+        seen[timer.method + detail] += 1
+        texts.append(f"{timer.method} {seen[timer.method + detail]}{detail}")
     return texts
 
 
-def traced(old: dict[str, Any], new: dict[str, Any], timer_ids: dict[str, list[int]]) -> Lineage:
-    """Compare the interface of a state with the interface and the `timer_ids` of a shape."""
-    own = {key: Origin(*each) for key, each in zip(timer_ids, new.get("calls", ()), strict=True)}
+def match(old: dict[str, Any], new: dict[str, Any], timer_ids: dict[str, list[int]]) -> TimerMatch:
+    """Match the timers in the interface of a state with those in the interface and the `timer_ids` of a schema."""
+    wanted = dict(zip(timer_ids, known_timers(new), strict=True))
     if "calls" in old:
-        left, ids = [Origin(*each) for each in old["calls"]], dict[str, int]()
-        for size in (3, 2, 1):  # Equal in all, in all but the time, or in the method if no more is known.
-            for key, timer in own.items():
-                same = (each for each in left if each[:size] == timer[:size] and (size > 1 or each.arguments is None))
-                if key not in ids and (found := next(same, None)):
-                    left.remove(found)
-                    ids[key] = found.id
-    else:
-        had = old.get("timers", own)
-        left = [Origin(key.split()[0], None, 0, 0, False) for key in sorted(had) if key not in own]
-        ids = {key: each.id for key, each in own.items() if key in had}
-    calls = [[*each._replace(id=ids.get(key, timer_ids[key][1]))] for key, each in own.items()]
-    calls += [[*each._replace(is_set=False)] for each in left[:_MOST_FORMER]]
-    return Lineage(calls, [key for key in own if key not in ids], [each.method for each in left if each.is_set])
+        matched_ids, former = _match_by_content(wanted, known_timers(old))
+    else:  # The state has recorded only keys, or nothing at all.  Then it seems to have had every timer.
+        had = old.get("timers", wanted)
+        matched_ids = {key: timer.id for key, timer in wanted.items() if key in had}
+        former = [KnownTimer(method_of(key), None, 0, 0, False) for key in sorted(had) if key not in wanted]
+    timers = []
+    for key, timer in wanted.items():
+        _, late_id = timer_ids[key]
+        timers.append(timer._replace(id=matched_ids.get(key, late_id)))
+    timers += [timer._replace(is_set=False) for timer in former[:_MOST_FORMER]]
+    added = [key for key in wanted if key not in matched_ids]
+    dropped = [timer.method for timer in former if timer.is_set]
+    return TimerMatch(timers, added, dropped)
 
 
-def forget(interface: dict[str, Any], withdrawn: list[int]) -> None:
-    """Let the return of their `__init__` set these timers again; a method's only one may have had another id."""
-    if withdrawn and "calls" in interface:
-        counts = Counter(each[0] for each in interface["calls"])
-        gone = {method for method, count in counts.items() if count == 1 and f"{method} 1" not in interface["timers"]}
-        interface["calls"] = [each for each in interface["calls"] if each[3] not in withdrawn and each[0] not in gone]
+def _match_by_content(
+    wanted: dict[str, KnownTimer], known: list[KnownTimer]
+) -> tuple[dict[str, int], list[KnownTimer]]:
+    """Return the state's id for each wanted timer that it knows, by key, and the known timers that are left over."""
+    matched_ids: dict[str, int] = {}
+    left = list(known)
+    # Exact matches come first, so that a timer with an edited delay cannot take the place of an unchanged one.
+    for is_match in (_is_equal, _is_same_call, _may_be_same_call):
+        for key, timer in wanted.items():
+            if key in matched_ids:
+                continue
+            found = next((candidate for candidate in left if is_match(candidate, timer)), None)
+            if found is not None:
+                left.remove(found)
+                matched_ids[key] = found.id
+    return matched_ids, left
+
+
+def _is_equal(known: KnownTimer, wanted: KnownTimer) -> bool:
+    return _is_same_call(known, wanted) and known.time == wanted.time
+
+
+def _is_same_call(known: KnownTimer, wanted: KnownTimer) -> bool:
+    return known.method == wanted.method and known.arguments == wanted.arguments
+
+
+def _may_be_same_call(known: KnownTimer, wanted: KnownTimer) -> bool:
+    return known.method == wanted.method and known.arguments is None
+
+
+def forget(interface: dict[str, Any], withdrawn_ids: list[int]) -> None:
+    """Remove the timers that a rollback has cancelled from an interface, so that they are new if their code returns."""
+    if not withdrawn_ids or "calls" not in interface:
+        return
+    timers = known_timers(interface)
+    # A timer that has set itself again has another id by now.  If it is its method's only one, its key tells.
+    counts = Counter(timer.method for timer in timers)
+    gone = {method for method, count in counts.items() if count == 1 and f"{method} 1" not in interface["timers"]}
+    interface["calls"] = [list(timer) for timer in timers if timer.id not in withdrawn_ids and timer.method not in gone]

@@ -1,7 +1,8 @@
-"""Compares shapes apart from the classes that only other packages declare.
+"""Compares schemas apart from the classes that only other packages declare.
 
-Equal code may find different ones: a metrics library names a record of its own only once it is configured.  A replica
-that took this for an edit would reshape its state alone, and diverge.
+A schema lists every class that the code could store, also in the libraries that it calls.  Equal code may find
+different ones: a metrics library names a record of its own only once it is configured.  A replica that took this for an
+edit would apply its own schema alone, and diverge.
 """
 
 from __future__ import annotations
@@ -15,32 +16,32 @@ from raftplug.classes.evolution.shapes import ClassShape, Interface, outline
 if TYPE_CHECKING:
     from raftplug.classes.state import State
 
-_BY_CLASS: Final = ("classes", "fields", "required", "private")
+_BY_CLASS: Final = ("classes", "fields", "required", "private")  # The keys of an interface that list classes.
 
 
 def without_classes(interface: Interface, names: Container[str]) -> Interface:
     """Return an interface that says nothing of the classes with these names."""
-    kept = {
-        key: {name: fields for name, fields in interface[key].items() if name not in names}
-        for key in _BY_CLASS
-        if key in interface
-    }
-    return interface | kept
+    reduced = dict(interface)
+    for key in _BY_CLASS:
+        if key in interface:
+            reduced[key] = {name: fields for name, fields in interface[key].items() if name not in names}
+    return reduced
 
 
 def differs_in_other_classes_only(own: ClassShape, stored: Interface, version: int, state: State) -> bool:
-    """Whether an interface of some version is this code's, except for classes that only one of the two declares.
-
-    A class of the own packages that it lacks is a real difference.
-    """
+    """Return whether a stored interface and version are this code's, except for classes that only one side declares."""
     if not state.rules.declares_everywhere or version != own.version or "shape" not in stored:
         return False
     added = own.interface["classes"].keys() - stored["classes"].keys()
     absent = stored["classes"].keys() - own.interface["classes"].keys()
     packages = own_packages(type(state.subject))
     classes = state.definition.types.classes()
-    if any(name not in classes or classes[name].__module__.partition(".")[0] in packages for name in added):
-        return False
+    for name in added:
+        if name not in classes or classes[name].__module__.partition(".")[0] in packages:
+            return False  # A new class in the user's own packages is a real edit.
     uncommon = added | absent
-    outlines = [outline(own.version, without_classes(interface, uncommon)) for interface in (own.interface, stored)]
-    return bool(uncommon) and outlines[0] == outlines[1]
+    if not uncommon:
+        return False
+    own_outline = outline(version, without_classes(own.interface, uncommon))
+    stored_outline = outline(version, without_classes(stored, uncommon))
+    return own_outline == stored_outline

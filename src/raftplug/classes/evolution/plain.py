@@ -1,6 +1,6 @@
-"""The attributes of plain classes, which include the classes of attrs that are not frozen.
+"""Finds the attributes of *plain* classes: those without declared fields, and attrs classes that are not frozen.
 
-An instance is stored with whatever attributes it has, and a shape declares no fields for it and gives it no defaults.
+An instance is stored with whatever attributes it has, and a schema declares no fields for it and gives it no defaults.
 To notice an edit of such a class, a state records which attributes its constructor assigns (see `history.py`).
 """
 
@@ -20,7 +20,7 @@ _CONSTRUCTORS: Final = ("__init__", "__attrs_post_init__")
 
 
 def is_plain(kind: type) -> bool:
-    """Whether a declared class has no declared fields, and is no nested `Replicated` class either."""
+    """Return whether a declared class has no declared fields, and is no nested `Replicated` class either."""
     return not has_fields(kind) and not hasattr(kind, MACHINE)
 
 
@@ -36,11 +36,17 @@ def constructed_attributes(kind: type) -> frozenset[str]:
     return frozenset(name for name in names if not _has_setter(kind, name))
 
 
+def has_instance_dict(kind: type) -> bool:
+    """Return whether the stored objects of a class have room for attributes that it does not declare."""
+    return bool(kind.__dictoffset__) and not issubclass(kind, tuple)
+
+
 def slots_of(kind: type) -> set[str]:
     """Return the names of the slots of a class and its bases."""
-    return {
-        name for base in kind.__mro__ for name, member in vars(base).items() if type(member) is MemberDescriptorType
-    }
+    slots: set[str] = set()
+    for base in kind.__mro__:
+        slots.update(name for name, member in vars(base).items() if type(member) is MemberDescriptorType)
+    return slots
 
 
 def _assigned_to_self(method: FunctionType) -> set[str]:
@@ -49,7 +55,8 @@ def _assigned_to_self(method: FunctionType) -> set[str]:
     instructions = [step for step in dis.get_instructions(method) if step.opname != "EXTENDED_ARG"]
     names = set()
     for load, store in pairwise(instructions):
-        if store.opname == "STORE_ATTR" and ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF"):
+        loads_variable = "LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF"
+        if loads_variable and store.opname == "STORE_ATTR":
             # Since Python 3.13, one instruction may handle two variables.
             variables = load.argval if isinstance(load.argval, tuple) else (load.argval,)
             if variables[-1:] == receiver:
@@ -58,6 +65,6 @@ def _assigned_to_self(method: FunctionType) -> set[str]:
 
 
 def _has_setter(kind: type, name: str) -> bool:
-    """Whether an assignment goes to a property or a similar descriptor, which decides what is stored."""
+    """Return whether an assignment goes to a property or a similar descriptor, which decides what is stored."""
     member = inspect.getattr_static(kind, name, None)
     return inspect.isdatadescriptor(member) and not isinstance(member, MemberDescriptorType)

@@ -70,7 +70,7 @@ class EditCheck:
         headers = map(self._editions.header, [self._group.initial[0], *in_use])
         stored = [(header["version"], header["interface"] | usage) for header in headers]
         stored += [(step.shape.version, step.shape.interface) for step in steps.after(0)]
-        return any(state.shaper.could_lose_values(version, interface) for version, interface in stored)
+        return any(state.shaper.guard.could_lose_values(version, interface) for version, interface in stored)
 
     def check_editions(self, in_use: list[int]) -> None:
         """Refuse what is wrong for all objects of an edition alike, such as a new field without a default."""

@@ -142,7 +142,7 @@ class Editions:
             state.load(state.capture(), by_shapes=self._steps.count > 0)
         if outline is None or len(self._fitting_outlines) >= _MOST_OUTLINES:
             return
-        if not state.shaper.could_lose_values(state.version, state.interface):  # Else nested objects matter too.
+        if not state.shaper.guard.could_lose_values(state.version, state.interface):  # Else nested objects matter too.
             self._fitting_outlines.add(outline)
 
     def check_header(self, edition: int) -> None:

@@ -42,7 +42,7 @@ class InspectedMachine(KeyedMachine):
         """Return a migrated copy of an object, which no replica drives."""
         machine = ReplicatedMachine.around(type(self.subject), (), {})
         with self._carrying(key, at):
-            machine.state.shaper.reuse_analysis(self.state.shaper)  # It costs several times as much as the copy.
+            machine.state.shaper.code.reuse(self.state.shaper.code)  # It costs several times as much as the copy.
             machine.load_snapshot(at.index, 0, self.state.capture())
         machine.detach(at)
         local_keys.assign(machine.subject, key)

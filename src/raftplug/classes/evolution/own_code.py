@@ -1,0 +1,208 @@
+"""Computes the schema of the running code, by running its `__init__` and dumping the result.
+
+A schema holds initial values as bodies of snapshots, so that replicas with other code can load them.  Only a `State`
+can track and dump values.  So the work is done in the real state, inside a block that restores it afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+from zlib import crc32
+
+from raftplug._machine.failures import stops
+from raftplug.classes.evolution import history, lineage, shapes
+from raftplug.classes.evolution.additions import is_pure
+from raftplug.classes.evolution.inner import InnerClass
+from raftplug.classes.evolution.lineage import KnownTimer
+from raftplug.classes.evolution.other_classes import without_classes
+from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.evolution.usage import Usage
+from raftplug.classes.rules import PRESENT, Rules
+from raftplug.classes.tracking.nested import MACHINE, TIMER
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape
+from raftplug.typed.types import Types
+
+if TYPE_CHECKING:
+    from raftplug.classes.state import State
+
+NestedDefaults = Callable[[type, Types], dict[str, Any]]
+"""Returns the defaults for the attributes of a nested `Replicated` class."""
+
+
+class OwnCode:
+    """What this replica's class would give to a new state, and which names it uses.  Each part is computed once.
+
+    Args:
+        state: that of an instance of the class.
+        earlier_defaults: finds the defaults of a nested class under the rules before protocol 5.
+
+    Attributes:
+        kind: the class.
+        layouts: the fields of its declared classes, by their stored names.
+    """
+
+    def __init__(self, state: State, earlier_defaults: NestedDefaults) -> None:
+        self._state = state
+        self._earlier_defaults = earlier_defaults
+        self._types = state.definition.types
+        self.kind = type(state.subject)
+        self.layouts = shapes.record_shapes(self._types)
+        self._schemas: dict[bool, ClassShape | None] = {}  # By `Rules.guards_values`.
+
+    @cached_property
+    def usage(self) -> Usage:
+        """The attribute names that the methods and `migrate` mention."""
+        return Usage(self.kind, [layout.kind for layout in self.layouts.values()])
+
+    @cached_property
+    def nested(self) -> dict[str, InnerClass]:
+        """The `Replicated` classes whose objects can be stored inside the state, by name."""
+        return {
+            name: InnerClass(layout.kind, self._state.subject, self._types)
+            for name, layout in self.layouts.items()
+            if not layout.names and hasattr(layout.kind, MACHINE)
+        }
+
+    def reuse(self, other: OwnCode) -> None:
+        """Take the results that were computed for another instance of the same class."""
+        self._schemas = dict(other._schemas)
+        self.usage = other.usage
+
+    def schema(self, rules: Rules) -> ClassShape | None:
+        """Return the schema under a group's rules; None if no snapshot could hold the initial state."""
+        if rules.guards_values not in self._schemas:
+            # Schemas exist since protocol 4.  These two rules, which came together, are all that has changed them.
+            relevant = replace(
+                PRESENT, guards_values=rules.guards_values, declares_everywhere=rules.declares_everywhere
+            )
+            self._schemas[rules.guards_values] = self._try_build(relevant)
+        return self._schemas[rules.guards_values]
+
+    def _try_build(self, rules: Rules) -> ClassShape | None:
+        try:
+            with self._state.replacing(returns=True):
+                self._state.follow(rules)
+                return self._build()
+        except Exception as raised:
+            if stops(raised):
+                raise
+            return None
+
+    def _build(self) -> ClassShape:
+        """Compute the schema.  Each step overwrites the state, and the last one leaves the initial state in it."""
+        state = self._state
+        # Under earlier rules, unchanged code must have the schema that it had in the earlier release.
+        left_out = self._types.known().keys() - state.rules.accepted(self._types).known().keys()
+        layouts = {name: layout for name, layout in self.layouts.items() if name not in left_out}
+        defaults = {name: self._dump_defaults(name, layout) for name, layout in layouts.items()}
+
+        known_timers = self._describe_timers()
+        late_body = self._dump_for_running_state(known_timers)
+        late_ids = state.initial_timers
+
+        attributes, timers = state.initial()
+        state.begin(attributes, state.definition.version, timers)
+        interface = self._interface(list(attributes), layouts, known_timers, left_out)
+        timer_ids = {key: [id, late_ids[key]] for key, id in state.initial_timers.items()}
+        return ClassShape(
+            version=state.version,
+            interface=interface,
+            methods=self._timer_methods(),
+            chain=state.chain,
+            initial=state.dump(),
+            late=late_body,
+            timer_ids=timer_ids,
+            defaults=defaults,
+        )
+
+    def _dump_defaults(self, name: str, layout: Shape) -> dict[str, bytes]:
+        """Return the defaults of one class that are equal on every replica, by their `field_names`."""
+        values = layout.defaults({}, (), is_pure)
+        values.pop(UNSET, None)  # It differs between objects, so `Fills` computes it.
+        for key in (EXTRA, PRIVATE):
+            if key in shapes.field_names(layout):
+                values[key] = {}
+        for attribute, value in layout.private_defaults((), is_pure).items():
+            values[f"~{attribute}"] = value
+        if name in self.nested:
+            values.update(self._nested_defaults(name))
+        bodies = {field: self._dump_value(value) for field, value in values.items()}
+        return {field: body for field, body in bodies.items() if body}
+
+    def _nested_defaults(self, name: str) -> dict[str, Any]:
+        if self._state.rules.guards_values:
+            return self.nested[name].defaults
+        return self._earlier_defaults(self.layouts[name].kind, self._types)
+
+    def _dump_value(self, value: Any) -> bytes:
+        """Return the body of a snapshot whose only attribute is this value, or nothing if it cannot be stored.
+
+        Such a default is no error, since calls may always pass another value.
+        """
+        try:
+            self._state.begin({"": value}, self._state.definition.version, {})
+            return self._state.dump()
+        except Exception as raised:
+            if stops(raised):
+                raise
+            return b""
+
+    def _describe_timers(self) -> list[KnownTimer]:
+        """Return the timers that `__init__` sets, with the checksums by which later edits recognize them."""
+        if not self._state.initial_timers:
+            return []
+        _, timers = self._state.initial()
+        described = []
+        for id in self._state.initial_timers.values():
+            due_us, method, args, kwargs, *wall_us = timers[id]
+            arguments = 0
+            if args or kwargs:
+                # The timer of a nested object passes that object first.  An edit of its class makes no new timer.
+                own_args = args[1:] if method == TIMER else args
+                arguments = crc32(self._dump_value((own_args, kwargs)))
+            time = crc32(repr([due_us, *wall_us]).encode())
+            described.append(KnownTimer(method, arguments, time, id, is_set=True))
+        return described
+
+    def _dump_for_running_state(self, known_timers: list[KnownTimer]) -> bytes:
+        """Return the initial state with negative ids for its timers.  A running state has given out the usual ones.
+
+        `__init__` runs again for that, because it may store the ids in attributes.
+        """
+        if not known_timers:
+            return b""
+        state = self._state
+        id_texts = dict(zip(state.initial_timers, lineage.id_texts(known_timers), strict=True))
+        attributes, timers = state.initial(id_texts)
+        state.begin(attributes, state.definition.version, timers)
+        return state.dump()
+
+    def _interface(
+        self, attributes: list[str], layouts: dict[str, Shape], known_timers: list[KnownTimer], left_out: set[str]
+    ) -> Interface:
+        """Return the interface of the schema, while the state is the initial one."""
+        state = self._state
+        fields = {name: shapes.field_names(layout) for name, layout in layouts.items()}
+        fields |= {name: inner.names for name, inner in self.nested.items()}
+        interface = {**state.interface, "given": attributes, "fields": fields}
+        if known_timers:
+            interface["calls"] = [list(timer) for timer in known_timers]
+        interface = without_classes(interface, left_out)
+        interface["shape"] = shapes.outline(state.version, interface)
+        if state.rules.guards_values:
+            interface[history.USAGE] = history.described_usage(self.usage, interface, self._types)
+        return interface
+
+    def _timer_methods(self) -> list[str]:
+        """Return the names that a timer could call."""
+        methods = []
+        for name in sorted(self._state.members):
+            is_internal = name.endswith("__") or name.startswith("_raftplug")
+            if callable(getattr(self.kind, name, None)) and not is_internal:
+                methods.append(name)
+        if self.nested:
+            methods.append(TIMER)
+        return methods

@@ -1,0 +1,147 @@
+"""Decides which timers of `__init__` an edit starts, cancels or holds in a running state.
+
+* A timer that `__init__` has gained is *started* once.  If it may be an old timer in a new form, it is not, and the
+  user is warned: a second copy of a periodic timer would run for ever.
+* After a rollback, a timer of the later `__init__` may call a method that is gone.  It is *withdrawn* (cancelled),
+  since otherwise the earlier code would be refused.  It starts again if its code returns.
+* A timer whose method only a later version has is *held*: it stays in the state, and waits for that version.
+
+The *key* of a timer of `__init__` is its method and its number among the timers of that method: "expire 1".
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable
+from typing import Any
+
+from raftplug.classes.evolution import lineage
+from raftplug.classes.evolution.lineage import method_of
+from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.timers import Timers
+from raftplug.classes.tracking.current import warn
+
+Timer = tuple[Any, ...]
+"""A value in `Timers.table`: the logged time, the method, its arguments and keywords, and perhaps a wall-clock time."""
+
+
+def call_of(timer: Timer) -> Timer:
+    """Return all of a timer but its logged time.  Two timers with equal calls are taken for the same one."""
+    return timer[1:]
+
+
+def method_called_by(timer: Timer) -> str:
+    """Return the name of the method that a timer calls."""
+    method: str = timer[1]
+    return method
+
+
+def counted_from(timer: Timer, time_us: int) -> Timer:
+    """Return a timer of `__init__`, whose time is a delay, as it is set at this logged time."""
+    delay_us, *call = timer
+    return (time_us + delay_us, *call)
+
+
+def ids_to_start(kind: type, schema: ClassShape, old: Interface, timers: Timers, is_upgrade: bool) -> list[int]:
+    """Return the ids, in `schema.late`, of the timers that are new to a state with the interface `old`."""
+    if "calls" in old:
+        matched = lineage.match(old, schema.interface, schema.timer_ids)
+        keys = _surely_new(kind, matched, timers)
+    else:
+        keys = new_by_key(kind, list(schema.timer_ids), old.get("timers"), timers, is_upgrade)
+    late_ids = {key: late_id for key, (_, late_id) in schema.timer_ids.items()}
+    return [late_ids[key] for key in keys]
+
+
+def _surely_new(kind: type, matched: lineage.TimerMatch, timers: Timers) -> list[str]:
+    """Return the keys of the added timers, except those that may be a dropped timer in another form."""
+    gained = Counter(method_of(key) for key in matched.added)
+    # A method that has both gained and lost a timer may only have got other arguments.
+    for method in sorted(gained.keys() & matched.dropped):
+        warn("cannot tell which timer %s.%s of __init__ is new, if any: set it in migrate", kind.__name__, method)
+    others = [key for key in matched.added if method_of(key) not in matched.dropped]
+    may_be_renamed = bool(Counter(matched.dropped) - gained)
+    if may_be_renamed:
+        _warn_of_doubt(kind, others, timers)
+        return []
+    return others
+
+
+def new_by_key(kind: type, keys: list[str], had: dict[str, bool] | None, timers: Timers, is_newer: bool) -> list[str]:
+    """Return the keys of the timers that `__init__` has gained, for a state that has recorded no more than keys.
+
+    Args:
+        kind, keys: the class, and the keys of the timers that its `__init__` sets.
+        had: by each key that the state ever got, whether the snapshot's class sets it; None from release 0.3.0.
+        timers: the stored ones.
+        is_newer: whether the class has a later version than the state.
+    """
+    if had is None:
+        if not is_newer:
+            return []  # Nothing shows that the class was edited at all.
+        added = list(keys)
+        is_unsure = bool(timers.table)  # The state has had timers, and any of them may have been this one.
+    else:
+        added = [key for key in keys if key not in had]
+        is_unsure = any(is_set and key not in keys for key, is_set in had.items())  # It may have been renamed.
+    if is_unsure:
+        _warn_of_doubt(kind, added, timers)
+        return []
+    return added
+
+
+def _warn_of_doubt(kind: type, keys: list[str], timers: Timers) -> None:
+    """Warn that these timers are not started, unless their methods have pending timers anyway."""
+    pending = {method_called_by(timer) for timer in timers.pending()}
+    for method in sorted({method_of(key) for key in keys} - pending):
+        warn(
+            "__init__ sets the timer %s.%s, which the group may have had already, perhaps under another name: if it is "
+            "new, set it in migrate",
+            kind.__name__,
+            method,
+        )
+
+
+def ids_to_withdraw(
+    methods: Container[str], keys: Iterable[str], had: dict[str, bool], table: dict[Any, Any]
+) -> list[int]:
+    """After a rollback, return the ids of the timers of a later `__init__` whose methods are gone.
+
+    Args:
+        methods, keys: the methods of the class, and the keys of the timers that its `__init__` sets.
+        had: the keys that the state ever got.
+        table: the stored timers.
+    """
+    if any(key not in had for key in keys):
+        return []  # A class that adds a timer is no rollback: it may have renamed the method.
+    gone = {method_of(key) for key in had if method_of(key) not in methods}
+    if not gone:
+        return []
+    ids = []
+    for id, timer in table.items():
+        if not id:
+            continue  # Key 0 holds the last id that was given.
+        _, method, args, kwargs, *_ = timer
+        if method in gone and not (args or kwargs):  # Arguments are stored data, which must not be lost.
+            ids.append(id)
+    return ids
+
+
+def withdraw(kind: type, ids: list[int], had: dict[str, bool], table: dict[Any, Any]) -> None:
+    """Cancel these timers, and remove their keys from `had`, so that they are new if their `__init__` returns."""
+    for id in ids:
+        method = method_called_by(dict.pop(table, id))
+        warn("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, method)
+        had.pop(f"{method} 1", None)
+
+
+def held_methods(methods: Container[str], stored: Interface, timers: Timers, is_newer: bool) -> list[str]:
+    """Return the methods of pending timers that a class lacks because a later version has set those timers.
+
+    Any other missing method is an error in the edit, which `edits.check_timers` reports.
+    """
+    lacking = {method for method in map(method_called_by, timers.pending()) if method not in methods}
+    later_version_has_run = stored.get("is_ahead") and not is_newer
+    if later_version_has_run:
+        return sorted(lacking)
+    return sorted(lacking.intersection(stored.get("held", ())))
