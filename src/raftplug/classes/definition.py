@@ -1,11 +1,15 @@
-"""`Definition`: the methods, types and version of a `Replicated` class, after its code was checked."""
+"""Works out, once for each `Replicated` class, what raftplug needs to know of it, and checks the class.
+
+That is which methods are writes (marked with `@replicated`) and which are reads, which classes its state may hold, and
+which values of the class body each instance gets.  Nodes and callers use the same `Definition`.
+"""
 
 from __future__ import annotations
 
 import enum
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final
@@ -22,24 +26,29 @@ from raftplug.classes.scan.safety import require_safe
 from raftplug.classes.scan.scan import Scan
 from raftplug.errors import InvalidArgument
 from raftplug.typed.machine import DECLARED
-from raftplug.typed.shapes import annotated, shape_of
+from raftplug.typed.shapes import Shape, annotated, shape_of
 from raftplug.typed.types import Types
 
 MIGRATE: Final = "migrate"
+# raftplug calls these itself, so they are no reads.
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
 OPERATORS: Final = ("__getitem__", "__len__", "__contains__", "__iter__")
 """The special methods that are reads."""
-_OWN: Final = "_raftplug_definition"
+_OWN: Final = "_raftplug_definition"  # The member that caches the definition.  Every `Replicated` class has its own.
+
+_logger = logging.getLogger("raftplug")
 
 
 def marked(kind: type) -> list[str]:
-    """The names of the replicated methods; an override of one is replicated as well."""
-    names = {name for base in kind.__mro__ for name, each in vars(base).copy().items() if is_marked(each)}
+    """Return the names of the replicated methods.  An override of one is replicated as well."""
+    names: set[str] = set()
+    for base in kind.__mro__:
+        names.update(name for name, member in vars(base).copy().items() if is_marked(member))
     return sorted(name for name in names if callable(getattr(kind, name, None)))
 
 
 def is_marked(member: object) -> bool:
-    """Whether a member of a class has the mark."""
+    """Return whether a member of a class is decorated with `@replicated`."""
     return inspect.getattr_static(member, MARK, False) is True
 
 
@@ -48,6 +57,7 @@ class Definition:
 
     Attributes:
         version: the class's.
+        migrates: whether it has a method `migrate`.
         writes, reads: the methods that callers may call, by name, with their signatures without `self`.
         arities: of those; see `arity_of`.
         properties: the reads that are properties.
@@ -63,12 +73,7 @@ class Definition:
     """
 
     def __init__(self, kind: type) -> None:
-        self.version = getattr(kind, "version", 1)
-        if type(self.version) is not int or not 1 <= self.version < NO_MACHINE_VERSION - 1:
-            raise InvalidArgument(
-                f"{kind.__name__}.version must be a whole number from 1 on, not {short(self.version)}: it counts the "
-                "versions of the class; give another attribute another name, or assign it in __init__"
-            )
+        self.version = _checked_version(kind)
         self.writes = {name: signature_in(kind, name) for name in marked(kind)}
         self.functions = {name: getattr(kind, name)._raftplug_method for name in self.writes}
         public = [name for name in dir(kind) if not name.startswith("_") and name not in (*_HOOKS, *self.writes)]
@@ -76,14 +81,18 @@ class Definition:
         self.migrates = MIGRATE not in self.writes and _is_method(kind, MIGRATE)
         if self.migrates and self.version == 1:
             raise InvalidArgument(f"{kind.__name__}.migrate would never be called: set version = 2 in the class")
-        given: Types = getattr(kind, DECLARED, None) or Types()
         methods = [*self.writes, *self.reads, MIGRATE]
+
         self.properties = [name for name in public if isinstance(inspect.getattr_static(kind, name, None), property)]
         operators = [name for name in OPERATORS if name not in self.writes and _is_method(kind, name)]
         self.reads.update(dict.fromkeys(self.properties, inspect.Signature()))
         self.reads.update({name: signature_in(kind, name) for name in operators})
-        self.arities = {name: arity_of(each) for name, each in (self.reads | self.writes).items()}
-        self.types = declared_types(kind, given, methods, [*self.properties, *operators], _nested)
+        self.arities = {name: arity_of(signature) for name, signature in (self.reads | self.writes).items()}
+
+        accessors = [*self.properties, *operators]
+        self.types = declared_types(kind, _given_types(kind), methods, accessors, _nested)
+
+        # Only the code that changes the state must be deterministic.  A read may use a clock.
         scan = Scan(kind, [*self.writes, MIGRATE], earlier_types(self.types).classes().values())
         require_safe(kind, scan, self.types.classes().values())
         self.constants = list(scan.containers.values())
@@ -93,40 +102,76 @@ class Definition:
                 scan = scan.following(is_own_in_040)
         self.constants_in_050 = list(scan.containers.values())
         self.defaults = {
-            name: each
-            for name, each in bare.class_body(kind).items()
-            if not (name.startswith("__") or name.isupper() or callable(each) or hasattr(each, "__get__"))
-            and (isinstance(each, bare.CONTAINERS) or (name in scan.assigned and name != "version"))
+            name: value for name, value in bare.class_body(kind).items() if _is_state(name, value, scan.assigned)
         }
-        shapes = {
-            name: shape_of(each)
-            for name, each in self.types.classes().items()
-            if not issubclass(each, enum.Enum | Exception)
+
+        layouts = {
+            name: shape_of(declared)
+            for name, declared in self.types.classes().items()
+            if not issubclass(declared, enum.Enum | Exception)
         }
-        mutable = {each.kind for each in shapes.values() if not each.is_frozen}
-        for name, each in bare.class_body(kind).items():
-            if type(each) in mutable and not (name.isupper() or name in self.defaults or hasattr(each, "__get__")):
-                logging.getLogger("raftplug").warning(
+        self._warn_of_shared_records(kind, layouts.values())
+        self.interface = {
+            "writes": {name: list(signature.parameters) for name, signature in self.writes.items()},
+            "reads": {name: list(signature.parameters) for name, signature in self.reads.items()},
+            "classes": self.types.known(),
+            "required": {name: layout.required for name, layout in layouts.items() if layout.required},
+            "private": {name: list(layout.private) for name, layout in layouts.items() if layout.private},
+        }
+
+    def _warn_of_shared_records(self, kind: type, layouts: Iterable[Shape]) -> None:
+        """Warn of mutable objects in the class body that look like state, but are in no snapshot."""
+        mutable = {layout.kind for layout in layouts if not layout.is_frozen}
+        for name, value in bare.class_body(kind).items():
+            if type(value) not in mutable or name in self.defaults:
+                continue
+            if not name.isupper() and not hasattr(value, "__get__"):
+                _logger.warning(
                     "%s.%s is not a part of the state, so a restart loses its changes: assign it in __init__, or name "
                     "a constant in capitals",
-                    *(kind.__name__, name),
+                    kind.__name__,
+                    name,
                 )
-        self.interface = {
-            "writes": {name: list(each.parameters) for name, each in self.writes.items()},
-            "reads": {name: list(each.parameters) for name, each in self.reads.items()},
-            "classes": self.types.known(),
-            "required": {name: each.required for name, each in shapes.items() if each.required},
-            "private": {name: list(each.private) for name, each in shapes.items() if each.private},
-        }
+
+
+def _checked_version(kind: type) -> int:
+    version = getattr(kind, "version", 1)
+    # The log has the version plus one, which must stay below the number that stands for "none".
+    if type(version) is not int or not 1 <= version < NO_MACHINE_VERSION - 1:
+        raise InvalidArgument(
+            f"{kind.__name__}.version must be a whole number from 1 on, not {short(version)}: it counts the "
+            "versions of the class; give another attribute another name, or assign it in __init__"
+        )
+    return version
+
+
+def _is_state(name: str, value: object, assigned: Container[str]) -> bool:
+    """Return whether a value in the class body is an initial value, of which each instance needs a copy.
+
+    That is a container, which would otherwise be changed outside the state, or a value whose name a method assigns.
+    """
+    is_constant = name.startswith("__") or name.isupper()
+    if is_constant or callable(value) or hasattr(value, "__get__"):
+        return False
+    return isinstance(value, bare.CONTAINERS) or (name in assigned and name != "version")
+
+
+def _given_types(kind: type) -> Types:
+    """Return the types that a class lists itself."""
+    return getattr(kind, DECLARED, None) or Types()
+
+
+def _is_replicated(kind: type) -> bool:
+    return _OWN in vars(kind)
 
 
 def _nested(classes: list[type]) -> list[type]:
-    """The `Replicated` classes among these, and the classes that those declare."""
-    found = [each for each in dict.fromkeys(classes) if _OWN in vars(each)]
-    for kind in filter(lambda each: _OWN in vars(each), found):  # It grows meanwhile.
-        given = (getattr(kind, DECLARED, None) or Types()).given()
-        inner = [each for each in annotated(kind) if _OWN in vars(each)]
-        found += [each for each in dict.fromkeys([*given, *inner]) if each not in found]
+    """Return the `Replicated` classes among these, and the classes that those declare in turn."""
+    found = [kind for kind in dict.fromkeys(classes) if _is_replicated(kind)]
+    for kind in found:  # The list grows meanwhile.
+        if _is_replicated(kind):
+            declared = [*_given_types(kind).given(), *filter(_is_replicated, annotated(kind))]
+            found += [inner for inner in dict.fromkeys(declared) if inner not in found]
     return found
 
 
@@ -136,7 +181,7 @@ def reserve(kind: type) -> None:
 
 
 def definition_of(kind: type) -> Definition:
-    """The definition of a class.  It is made at the first use, when the class's module is complete."""
+    """Return the definition of a class.  It is made at the first use, when the class's module is complete."""
     found: Definition | None = vars(kind).get(_OWN)
     if found is None:
         found = Definition(kind)
@@ -145,13 +190,14 @@ def definition_of(kind: type) -> Definition:
 
 
 def _is_method(kind: type, name: str) -> bool:
+    """Return whether a member of a class is a method that callers may call."""
     member = inspect.getattr_static(kind, name, None)
     if getattr(member, "__module__", None) == bare.__name__:
-        return False  # A base class with bare marks was given it.
+        return False  # raftplug has added it to a base class that has `@replicated` methods but no `Replicated` base.
     if not isinstance(member, staticmethod | classmethod):
         return inspect.isfunction(member)
     if is_marked(member.__func__):
-        logging.getLogger("raftplug").warning(
+        _logger.warning(
             "%s.%s is not replicated: a staticmethod or classmethod cannot be, in either order", kind.__name__, name
         )
         return False
@@ -160,11 +206,13 @@ def _is_method(kind: type, name: str) -> bool:
 
 @cache
 def signature_in(kind: Any, name: str) -> inspect.Signature:
-    """The signature of a method as its caller sees it."""
+    """Return the signature of a method as its caller sees it, without `self`."""
     method: Callable[..., Any] = getattr(kind, name)
     signature = signature_of(method)
     if isinstance(inspect.getattr_static(kind, name), staticmethod | classmethod):
         return signature
     parameters = list(signature.parameters.values())
     has_self = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL
-    return signature.replace(parameters=parameters[has_self:])
+    if has_self:
+        del parameters[0]
+    return signature.replace(parameters=parameters)

@@ -1,4 +1,7 @@
-"""`InnerClass`: the attributes of a nested `Replicated` class, which count as its fields, and their defaults.
+"""Finds the attributes of a nested `Replicated` class, which count as its fields, and their defaults.
+
+Such a class declares no fields; its `__init__` assigns them.  If an edit adds one, the objects that are stored already
+need a value for it, and it must be the one that `__init__` would have given them.
 
 A stored object has no record of the arguments and the time with which it was made.  So the real `__init__` runs with
 unknown ones (see `unknown.py`), and an attribute has a default if it ends up with the same value on every path.
@@ -64,7 +67,7 @@ class InnerClass:
         return found | stated
 
     def doubt_about(self, name: str, had: Container[str]) -> str | None:
-        """Return why objects with the attributes `had` cannot be given this new one without the user's help, if so."""
+        """Return why objects with the attributes `had` can get no default for this new one; None if they can."""
         if hasattr(self._kind, name):
             return None
         if self._with_default_arguments is None:
@@ -81,26 +84,29 @@ class InnerClass:
     def _parameters(self) -> list[inspect.Parameter]:
         if self._kind.__init__ is object.__init__:  # type: ignore[misc]
             return []
-        parameters = signature_in(self._kind, "__init__").parameters.values()
-        return list(parameters)
+        return list(signature_in(self._kind, "__init__").parameters.values())
 
     @cached_property
     def _required(self) -> list[str]:
+        """The parameters of `__init__` without a default."""
         return [parameter.name for parameter in self._parameters if parameter.default is parameter.empty]
 
     @cached_property
     def _with_default_arguments(self) -> dict[str, Any] | None:
+        """The attributes that are equal for all objects that were made without optional arguments; None if unknown."""
         return self._constant_attributes(self._required)
 
     @cached_property
     def _relying_on(self) -> dict[str, set[str]]:
         """By optional parameter, the attributes that may get another value if a caller passes it."""
         constant = self._with_default_arguments
+        if not constant:
+            return {}
         relying = {}
-        for parameter in self._parameters if constant else ():
+        for parameter in self._parameters:
             if parameter.name not in self._required:
                 independent = self._constant_attributes([*self._required, parameter.name]) or {}
-                relying[parameter.name] = set(constant or ()).difference(independent)
+                relying[parameter.name] = set(constant).difference(independent)
         return relying
 
     def _constant_attributes(self, unknown_parameters: list[str]) -> dict[str, Any] | None:
@@ -117,11 +123,14 @@ class InnerClass:
             with suppress(NeedsValue):
                 objects += all_results(partial(construct, parameter))
         first, *others = [self._encoded(attributes) for attributes in objects]
-        equal = {name: objects[0][name] for name, form in first.items() if all(o.get(name) == form for o in others)}
+        equal = {}
+        for name, form in first.items():
+            if all(other.get(name) == form for other in others):
+                equal[name] = objects[0][name]
         return _unshared(equal)
 
     def _construct(self, unknown_parameters: list[str], none_for: str | None, unknown: Unknown) -> dict[str, Any]:
-        """Run `__init__` on a scratch object, and return its attributes."""
+        """Run `__init__` on a scratch object, and return its attributes.  The parameter `none_for` gets None."""
         args = []
         kwargs = {}
         for parameter in self._parameters:
@@ -145,7 +154,8 @@ class InnerClass:
         def unknown_id(*arguments: Any) -> Any:
             return unknown
 
-        state, key = here.state, here.key
+        outer_state = here.state
+        outer_key = here.key
         here.key = unknown
         here.state = SimpleNamespace(
             at=unknown,
@@ -163,7 +173,8 @@ class InnerClass:
         try:
             fresh().run(work)
         finally:
-            here.state, here.key = state, key
+            here.state = outer_state
+            here.key = outer_key
 
     def _encoded(self, attributes: Mapping[str, Any]) -> dict[str, bytes]:
         """Return comparable forms of those attributes that hold nothing unknown."""
@@ -181,14 +192,15 @@ class InnerClass:
 
 def _unshared(attributes: dict[str, Any]) -> dict[str, Any]:
     """Leave out attributes that share a mutable object: each default is a copy, which would not follow the other."""
-    parts = {}
+    mutable_ids = {}
     for name, value in attributes.items():
-        parts[name] = [key for key, part in reached([value], ()).items() if type(part).__hash__ is None]
-    holders = Counter(key for keys in parts.values() for key in keys)
-    return {name: value for name, value in attributes.items() if all(holders[key] == 1 for key in parts[name])}
+        mutable_ids[name] = [id for id, part in reached([value], ()).items() if type(part).__hash__ is None]
+    holders = Counter(id for ids in mutable_ids.values() for id in ids)
+    return {name: value for name, value in attributes.items() if all(holders[id] == 1 for id in mutable_ids[name])}
 
 
 def _assigned_by_constructors(kind: type) -> set[str]:
+    """Return the attributes that the `__init__` of a class or of a base assigns, to whichever object."""
     names: set[str] = set()
     for base in kind.__mro__:
         constructor = inspect.unwrap(vars(base).get("__init__", object))

@@ -138,7 +138,7 @@ def forget(interface: dict[str, Any], withdrawn_ids: list[int]) -> None:
     if not withdrawn_ids or "calls" not in interface:
         return
     timers = known_timers(interface)
-    # A timer that has set itself again has another id by now.  If it is its method's only one, its key tells.
+    # The state may have had a timer under another id than the listed one.  For a method's only timer, the key tells.
     counts = Counter(timer.method for timer in timers)
     gone = {method for method, count in counts.items() if count == 1 and f"{method} 1" not in interface["timers"]}
     interface["calls"] = [list(timer) for timer in timers if timer.id not in withdrawn_ids and timer.method not in gone]

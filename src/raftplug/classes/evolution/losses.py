@@ -1,10 +1,19 @@
-"""`LossCheck`: refuses an edit after which a value that the state really holds would be out of reach, or differ.
+"""Refuses an edit after which a value that the state really holds would be out of reach, or differ.
 
 Only stored data counts as stored data.  A property, a method or a constant of the same name holds no stored value.
 
 An edit that only drops an attribute is accepted, because a rollback is such an edit, and the values stay in the state.
 An edit that also has a new place for values looks like a rename, and nothing tells whether it is one.  So it is refused
 until `migrate` mentions the old name: to move the values, or to delete them.
+
+A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the machine's object.
+`LossCheck` works in three steps:
+
+1. It compares the places that this code declares or assigns with the history of the state (`history.py`).  Most loads
+   end here, since nothing differs.
+2. During the load, it notes which fields the stored objects really have.
+3. It judges each place that holds a value.  One that this code neither declares nor mentions is *abandoned*, and is
+   refused if some other place may have been meant to replace it.
 """
 
 from __future__ import annotations
@@ -15,8 +24,17 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from raftplug.classes.evolution import history
-from raftplug.classes.evolution.history import USAGE, Interface, name_of, owner_of, place_of, plain_attributes
+from raftplug.classes.evolution.history import (
+    MACHINE_OWNER,
+    USAGE,
+    Interface,
+    name_of,
+    owner_of,
+    place_of,
+    plain_attributes,
+)
 from raftplug.classes.evolution.inner import InnerClass
+from raftplug.classes.evolution.plain import has_instance_dict
 from raftplug.classes.evolution.shapes import ClassShape, fields_of
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.tracking.current import warn
@@ -29,11 +47,11 @@ _ABSENT: Final = object()
 class LossCheck:
     """Compares this code with the class of one stored state.
 
-    Every refusal needs a difference between the two, so code is never refused for a state that it has shaped itself.
+    Every refusal needs a difference between the two, so code is never refused for a state that has its own schema.
 
     Args:
         classes: this code's classes by their stored names; the machine's own has the empty name.
-        own, usage: the shape of this code, and the names that it mentions.
+        own, usage: the schema of this code, and the names that it mentions.
         stored: the interface of the state.
         is_newer: whether the class has a later version than the state.
     """
@@ -48,19 +66,20 @@ class LossCheck:
         self._is_newer = is_newer
         self._history = history.history_of({**stored, "fields": fields_of(stored)})
         self._declared = set(history.places_of(own.interface))
+        # The names that the stored class's methods assign; None if the state predates that record.
         self._was_assigned = set(stored[USAGE]["assigned"]) if USAGE in stored else None
         self._removed = {place for place in self._history["since"] if place not in self._declared}
         self._added = self._new_places()
         self._held: dict[str, set[str]] = {}  # By class, the fields that its stored objects have.
         self._common: dict[str, set[str]] = {}  # Those that all of them have.
-        self._model_dicts: list[tuple[str, str, Mapping[str, Any]]] = []
+        self._model_dicts: list[tuple[str, str, Mapping[str, Any]]] = []  # The class, EXTRA or PRIVATE, and that dict.
 
     def _new_places(self) -> list[str]:
         """Return the attributes and fields that the stored class lacked, also those that only a method assigns."""
         had = self._history["since"]
         # A new class needs a place itself, so its fields do not count.
         fields = fields_of(self._stored)
-        owners = {"", *fields}
+        owners = {MACHINE_OWNER, *fields}
         if USAGE not in self._stored:  # Nothing records which attributes a plain class had.
             owners -= {owner for owner in plain_attributes(self._own) if not fields.get(owner)}
         added = sorted(place for place in self._declared.difference(had) if owner_of(place) in owners)
@@ -68,23 +87,30 @@ class LossCheck:
             return added
         known = self._was_assigned.union(map(name_of, [*had, *self._declared]))
         for name in sorted(self._usage.assigned - known):
-            if not any(isinstance(self._member(place_of(owner, name)), property) for owner in self._classes):
-                added.append(place_of("", name))
+            # An assignment to a property stores nothing under that name.
+            is_property = any(isinstance(self._member(place_of(owner, name)), property) for owner in self._classes)
+            if not is_property:
+                added.append(place_of(MACHINE_OWNER, name))
         return added
 
     def is_needed(self) -> bool:
-        """Whether this code differs from the stored class in a way that could lose a value."""
-        if self._stored.get("shape") == self._own["shape"] and USAGE not in self._stored:
-            return False
+        """Return whether this code differs from the stored class in a way that could lose a value."""
+        has_same_outline = self._stored.get("shape") == self._own["shape"]
+        if has_same_outline and USAGE not in self._stored:
+            return False  # Nothing else is recorded that could differ.
         if history.is_rollback(self._stored, self._own):
-            return False  # A rollback: the state keeps what the later code has added.
+            return False  # A rollback must always be possible.  The state keeps what the later code has added.
         has_lost_names = bool(self._was_assigned and self._was_assigned - self._usage.assigned)
-        has_other_fields = self._stored.get("shape") != self._own["shape"] and "shape" in self._stored
+        has_other_fields = "shape" in self._stored and not has_same_outline
+        # A new method may have the name of an attribute that an earlier version has dropped.
         has_new_methods = "unused" in self._stored and self._methods(self._own) - self._methods(self._stored)
         return bool(self._added or self._removed or has_lost_names or has_other_fields or has_new_methods)
 
     def could_refuse(self, nested: Mapping[str, InnerClass], may_be_migrated: bool) -> bool:
-        """Without a load: whether a state would be refused that held every place which the stored class could fill."""
+        """Return whether a state would be refused that held a value in every place which the stored class could fill.
+
+        If not, a start with edited code need not load millions of keyed objects to check them.
+        """
         if not self.is_needed():
             return False
         if self._was_assigned is None:
@@ -102,7 +128,7 @@ class LossCheck:
         return False
 
     def note(self, owner: str, fields: dict[str, Any], record: object = None) -> None:
-        """Note the stored fields of one object, during the load."""
+        """Note the stored fields of one object of the class `owner`, during the load."""
         self._held.setdefault(owner, set()).update(fields)
         self._common.setdefault(owner, set(fields)).intersection_update(fields)
         for key in (EXTRA, PRIVATE):
@@ -111,7 +137,7 @@ class LossCheck:
 
     def finish(self, attributes: set[str]) -> None:
         """After the load of a state with these attributes, raise InvalidArgument if a value would be lost."""
-        held = {place_of("", name) for name in attributes}
+        held = {place_of(MACHINE_OWNER, name) for name in attributes}
         for owner, key, values in self._model_dicts:
             if owner in self._classes and values:
                 self._check_model(owner, key, values)
@@ -121,8 +147,8 @@ class LossCheck:
             if owner in self._classes:
                 held.update(place_of(owner, name) for name in fields if not name.startswith("~"))
         for place in sorted(held):
-            if self._is_newer and self._usage.migrates(name_of(place)):
-                continue
+            if self._will_migrate(name_of(place)):
+                continue  # The user has said what becomes of these values.
             if place in self._declared:
                 self._check_kept(place)
             elif self._is_abandoned(place):
@@ -137,11 +163,13 @@ class LossCheck:
             for name in inner.names:
                 if name in had or not self._stays_missing(owner, name):
                     continue
-                if (doubt := inner.doubt_about(name, had)) is not None:
+                doubt = inner.doubt_about(name, had)
+                if doubt is not None:
                     raise InvalidArgument(
                         f"stored objects lack {owner}.{name}, and {doubt}: give it a default in the class body, or "
                         "raise the version and assign it in migrate"
                     )
+        # The objects of a plain class get no defaults, so only a value in the class body can stand in.
         for place in self._added:
             owner = owner_of(place)
             is_missing = owner in plain_attributes(self._own) and self._stays_missing(owner, name_of(place))
@@ -149,11 +177,16 @@ class LossCheck:
                 raise self._lacking(place)
 
     def _stays_missing(self, owner: str, name: str) -> bool:
-        """Whether a stored object lacks an attribute, and `migrate` will not assign it."""
+        """Return whether a stored object lacks an attribute, and `migrate` will not assign it."""
         is_lacking = owner in self._held and name not in self._common.get(owner, ())
-        return is_lacking and not (self._is_newer and self._usage.migrates(name))
+        return is_lacking and not self._will_migrate(name)
+
+    def _will_migrate(self, name: str) -> bool:
+        """Return whether `migrate` has yet to run on this state, and mentions this name."""
+        return self._is_newer and self._usage.migrates(name)
 
     def _lacking(self, place: str) -> InvalidArgument:
+        """Return the error for a new attribute of a plain class."""
         kind = self._classes[owner_of(place)]
         remedy = "raise the version and assign it in migrate"
         # Slots leave no room for a value in the class body, and attrs moves it into the constructor.
@@ -162,45 +195,54 @@ class LossCheck:
         return InvalidArgument(f"stored objects lack {place}, which only a new object gets from __init__: {remedy}")
 
     def _check_model(self, owner: str, key: str, values: Mapping[str, Any]) -> None:
-        """A pydantic model holds its extra fields and private attributes where no other kind of class looks."""
-        shape = shape_of(self._classes[owner])
+        """Refuse to turn a model with extra fields or private attributes into a class that cannot read them."""
+        layout = shape_of(self._classes[owner])
         had_them = key in fields_of(self._stored).get(owner, ())
-        if had_them and not hasattr(shape.kind, "model_fields"):
+        if had_them and not hasattr(layout.kind, "model_fields"):
             raise InvalidArgument(
                 f"stored objects of {owner} have {next(iter(values))}, which only a pydantic model can read: keep the "
                 "model, raise the version, and convert its objects to a class with another name in migrate"
             )
 
     def _check_kept(self, place: str) -> None:
-        """The class still declares this place.  Raise if the methods have left it for a new one."""
+        """Refuse an edit that still declares this place, but whose methods have left it for a new one."""
+        if place in self._added:
+            return
         for new in self._added:
-            if owner_of(new) != owner_of(place) or place in self._added:
+            if owner_of(new) != owner_of(place):
                 continue
-            is_left = not owner_of(place) and is_newly_idle(place, self._own, self._stored)
+            # Only for the machine's own attributes: callers may read a field that no method mentions.
+            is_left = owner_of(place) == MACHINE_OWNER and is_newly_idle(place, self._own, self._stored)
+            # The methods choose by the version, as in a proper rename, but `migrate` does not fill the new place.
             is_switched = self._is_newer and self._usage.switches(name_of(place), name_of(new))
             if is_left or (is_switched and not self._usage.migrates(name_of(new))):
                 raise self._renamed(place, new)
 
     def _is_abandoned(self, place: str) -> bool:
-        """Whether this code has no use for a stored place that it does not declare."""
+        """Return whether this code has no use for a stored place that it does not declare."""
         name = name_of(place)
-        if place in self._removed:
+        if place in self._removed:  # This very edit removes it.
             is_constant = self._member(place) is not _ABSENT and not self._is_computed(place)
             return not (is_constant and self._usage.uses(name))  # The stored value takes precedence over a constant.
+
         was_assigned = name in (self._was_assigned or ())
         if place not in self._history["dropped"]:
-            if owner_of(place) and not was_assigned:
+            is_field = owner_of(place) != MACHINE_OWNER
+            if is_field and not was_assigned:
                 return False  # A field that an earlier version has dropped.
-            if not owner_of(place) and name in (*self._stored.get("unused", ()), *self._stored.get("early", ())):
+            is_of_other_version = name in (*self._stored.get("unused", ()), *self._stored.get("early", ()))
+            if not is_field and is_of_other_version:
                 return self._hides_new_method(place)
+
         # Only a method or `migrate` has assigned it, or an earlier edit has dropped it.
         if self._is_computed(place):
+            # If the methods still assign it and there is no new place, the descriptor stores under its own name.
             return was_assigned and (name not in self._usage.assigned or bool(self._added))
-        may_be_computed_name = self._usage.is_dynamic and not was_assigned
-        return not (self._usage.uses(name) or may_be_computed_name)
+        may_come_from_setattr = self._usage.is_dynamic and not was_assigned
+        return not (self._usage.uses(name) or may_come_from_setattr)
 
     def _hides_new_method(self, place: str) -> bool:
-        """Whether this code adds a public method under the name of an attribute that an earlier version has dropped."""
+        """Return whether this code adds a public method under the name of an attribute that was dropped earlier."""
         name = name_of(place)
         is_new = name in self._methods(self._own) and name not in self._methods(self._stored)
         return is_new and inspect.isfunction(self._member(place))
@@ -210,6 +252,8 @@ class LossCheck:
         return {*interface["reads"], *interface["writes"]}
 
     def _check_abandoned(self, place: str) -> None:
+        """Refuse to abandon the values in a place, if the user may expect them elsewhere."""
+        # This edit adds a place, which may be the new name.  An earlier `migrate` excuses only an unrelated one.
         if self._added:
             related = [new for new in self._added if _are_related(place, new)]
             is_moved = self._is_newer and place in self._history["moved"] and place in self._removed
@@ -224,6 +268,7 @@ class LossCheck:
                     "is not the stored value: give that another name, or raise the version, and move the values "
                     "and delete the attribute in migrate"
                 )
+        # An earlier edit may have added the new name, in a rename that takes two deployments.
         if place in self._removed and place not in self._history["moved"]:
             since = self._history["since"]
             for new in sorted(self._declared):
@@ -236,13 +281,15 @@ class LossCheck:
         return _ABSENT if isinstance(member, MemberDescriptorType) else member  # A slot is stored data.
 
     def _is_computed(self, place: str) -> bool:
-        """Whether the class has a property, a method or another descriptor of this name."""
+        """Return whether the class has a property, a method or another descriptor of this name."""
         return hasattr(type(self._member(place)), "__get__")
 
     def _title(self, place: str) -> str:
-        return place if owner_of(place) else self._classes[""].__name__ + place
+        """Return a place as messages name it, with the name of its class."""
+        return place if owner_of(place) else self._classes[MACHINE_OWNER].__name__ + place
 
     def _renamed(self, old: str, new: str) -> InvalidArgument:
+        """Return the error for what looks like a rename from one place to another."""
         name = name_of(old)
         title = name_of(new) if owner_of(new) == owner_of(old) else self._title(new)
         return InvalidArgument(
@@ -253,21 +300,22 @@ class LossCheck:
 
 
 def is_newly_idle(place: str, own: Interface, stored: Interface) -> bool:
-    """Whether the methods of the stored class mentioned a place, and those of this code do not."""
+    """Return whether the methods of the stored class mentioned a place, and those of this code do not."""
     if USAGE not in stored or place not in history.history_of(stored)["since"]:
         return False
     return place in own[USAGE]["idle"] and place not in stored[USAGE]["idle"]
 
 
 def needs_migrated_state(usage: Usage, stored: Interface) -> bool:
-    """Whether `migrate` has yet to move values from a place that the stored class used, and these methods do not."""
+    """Return whether `migrate` has yet to move values out of a place that these methods have just stopped using."""
     if not usage.migrated_only:
         return False
     record = history.history_of(stored)
-    places = {*record["since"], *record["dropped"]}.difference(stored[USAGE]["idle"])
-    names = {*map(name_of, places), *stored[USAGE]["assigned"]}
+    places_in_use = {*record["since"], *record["dropped"]}.difference(stored[USAGE]["idle"])
+    names_in_use = {*map(name_of, places_in_use), *stored[USAGE]["assigned"]}
     # A class keeps the earlier steps of `migrate`, whose work is done.
-    return not usage.migrated_only.isdisjoint(names.difference(map(name_of, record["moved"])))
+    not_moved = names_in_use.difference(map(name_of, record["moved"]))
+    return not usage.migrated_only.isdisjoint(not_moved)
 
 
 def hidden_methods(subject: object, own: Interface) -> list[str]:
@@ -280,13 +328,14 @@ def fields_turned_methods(records: Mapping[str, Shape], own: Interface, stored: 
     """Return the class and the name of each stored field that is a method now, and would hide that method."""
     found = []
     for place in history.history_of(stored)["since"]:
-        owner, name = owner_of(place), name_of(place)
-        shape = records.get(owner)
-        if shape is None or name in own["fields"].get(owner, [name]):
+        owner = owner_of(place)
+        name = name_of(place)
+        layout = records.get(owner)
+        if layout is None or owner not in own["fields"] or name in own["fields"][owner]:
             continue
-        keeps_dropped_fields = shape.kind.__dictoffset__ and not issubclass(shape.kind, tuple)
-        if keeps_dropped_fields and inspect.isfunction(inspect.getattr_static(shape.kind, name, None)):
-            found.append((shape.kind, name))
+        # Only an object with a dict keeps a dropped field where Python would find it.
+        if has_instance_dict(layout.kind) and inspect.isfunction(inspect.getattr_static(layout.kind, name, None)):
+            found.append((layout.kind, name))
     return found
 
 
@@ -310,10 +359,15 @@ def check_steps(title: str, own: ClassShape, stored: Interface, stored_version: 
     # An old backup has never met the skipped version, so nothing tells whether that had a step.
     fields = fields_of(stored)
     had = history.places_of({**stored, "fields": fields})
-    if new := [name_of(place) for place in untouched if place not in had and owner_of(place) in ("", *fields)]:
+    owners = (MACHINE_OWNER, *fields)
+    new = [name_of(place) for place in untouched if place not in had and owner_of(place) in owners]
+    if new:
         warn(
             "the state skips from version %s to %s, and %s.migrate does not assign %s: if a step did, put it back",
-            *(str(stored_version), str(own.version), title, ", ".join(new)),
+            str(stored_version),
+            str(own.version),
+            title,
+            ", ".join(new),
         )
 
 
@@ -333,12 +387,12 @@ def check_flags(own: Interface, stored: Interface) -> None:
 
 
 def _automatic_numbers(members: list[str], numbers: dict[str, int]) -> dict[str, int]:
-    """Before protocol 5 only the order of the members is known.  It tells their numbers if auto() gave them."""
+    """Guess the stored numbers of a Flag from its order, all that was recorded before protocol 5, if it uses auto()."""
     if [*numbers.values()] != [1 << position for position in range(len(numbers))]:
         return {}
     return {member: 1 << position for position, member in enumerate(members)}
 
 
 def _are_related(old: str, new: str) -> bool:
-    """Whether two places belong to one class, or have the same name in two."""
+    """Return whether two places belong to one class, or have the same name in two."""
     return owner_of(old) == owner_of(new) or name_of(old).lstrip("_") == name_of(new).lstrip("_")

@@ -1,8 +1,11 @@
 """Refuses an edit after which a stored timer would pass its arguments to other parameters.
 
-A timer stores its positional arguments without names.  A replica's timers fit its own code, which has either set or
-checked them.  So a snapshot records the parameters of the code that *wrote* it, and the next code compares its own
-with those.  The logged shape would not do: a canary, or a version that is not in effect, sets timers too.
+A timer stores its positional arguments without names.  If `pay(self, source, target)` became
+`pay(self, target, source)`, a pending timer would still run, and pay in the wrong direction.
+
+A replica's timers fit its own code, which has either set or checked them.  So a snapshot records the parameters of the
+code that *wrote* it, and the next code compares its own with those.  The logged schema would not do: a canary, or a
+version that is not in effect, sets timers too.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ Parameters = dict[str, list[str]]
 """By method, the names of its parameters.  That of a nested class follows the stored name of the class and a dot."""
 
 TimerCall = tuple[str, int, tuple[str, ...]]
-"""See `edits.timer_calls`."""
+"""The method of a timer, the number of its positional arguments, and the names of its keyword arguments."""
 
 PARAMETERS: Final = "parameters"
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -33,7 +36,7 @@ def own_parameters(kind: type) -> Parameters:
 
 
 def public_parameters(interface: Mapping[str, Any]) -> Parameters:
-    """Return what an interface tells.  Snapshots of earlier releases have no other record of parameters."""
+    """Return the parameters of the public methods in an interface.  Snapshots of earlier releases record no others."""
     if interface.get("is_ahead"):  # The interface describes an earlier version than the one that ran.
         return {}
     return {**(interface.get("reads") or {}), **(interface.get("writes") or {})}
@@ -55,7 +58,9 @@ def check_parameters(kind: type, calls: Iterable[TimerCall], stored: Parameters)
         signature = signatures.get(method)
         if signature is None:
             held[method] = old  # The timer waits for a later version.
-        elif change := _moved_argument(old, signature, count) or _lost_keyword(old, signature, keywords):
+            continue
+        change = _moved_argument(old, signature, count) or _lost_keyword(old, signature, keywords)
+        if change:
             title = name if "." in name else f"{kind.__name__}.{name}"
             raise InvalidArgument(
                 f"pending timers call {title}({', '.join(old)}), and {change}: keep that method and its parameters "
@@ -69,6 +74,7 @@ def _moved_argument(old: list[str], signature: Signature, count: int) -> str | N
     """Describe the first of `count` positional arguments that would change its meaning, if any."""
     new = [*signature.parameters]
     for position, (was, now) in enumerate(zip(old[:count], new, strict=False)):
+        # Another name in the same position is a harmless rename, unless one of the two has moved.
         if was != now and (was in new or now in old):
             return f"their argument for {was} would go to {now}"
         if signature.parameters[now].kind is Parameter.VAR_POSITIONAL:
@@ -95,6 +101,7 @@ def _lost_keyword(old: list[str], signature: Signature, keywords: Iterable[str])
 
 @cache
 def _signatures(kind: type) -> dict[str, Signature]:
+    """Return the signatures of all methods that a timer could call, by their keys in `Parameters`."""
     owners = {"": kind} | {f"{name}.": nested for name, nested in _nested_classes(kind).items()}
     signatures = {}
     for prefix, owner in sorted(owners.items()):
@@ -109,6 +116,7 @@ def _signatures(kind: type) -> dict[str, Signature]:
 
 
 def _nested_classes(kind: type) -> dict[str, type]:
+    """Return the `Replicated` classes whose objects can be stored inside the state, by their stored names."""
     return {name: stored for name, stored in definition_of(kind).types.classes().items() if hasattr(stored, MACHINE)}
 
 

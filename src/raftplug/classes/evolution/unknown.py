@@ -1,5 +1,7 @@
 """Runs a function on unknown values, along every path that it could take.
 
+`inner.py` uses this to learn what `__init__` gives to every object of a class, whatever its arguments were.
+
 An `Unknown` stands for any value.  Arithmetic on it, its attributes and items are unknown too.  If the function asks
 whether it is true, the function is run once for each answer.  Anything else, such as `str` or a loop over it, would
 need the real value, and ends the attempt.  So a result that all paths share holds for every real value.
@@ -37,6 +39,7 @@ class Unknown:
     _was_printed: bool
 
     def __init__(self, answers: list[bool]) -> None:
+        # Ordinary assignment is one of the operations that raise `NeedsValue`.
         vars(self).update(_answers=answers, _asked=0, _was_printed=False)
 
     def __bool__(self) -> bool:
@@ -57,7 +60,7 @@ class Unknown:
         return self
 
     def __repr__(self) -> str:
-        """The text is wrong, so it may serve only in the message of an exception that ends the run."""
+        """Return a placeholder.  It is wrong, so the run counts only if it was for the message of an exception."""
         vars(self)["_was_printed"] = True
         return "?"
 
@@ -77,6 +80,7 @@ def _need_value(self: Unknown, *operands: Any) -> NoReturn:
     raise NeedsValue
 
 
+# Python looks up special methods in the class, past `__getattr__`.
 for _name in (*_BINARY, *(f"r{name}" for name in _BINARY), *_OTHER_OPERATORS):
     setattr(Unknown, f"__{_name}__", _stay_unknown)
 for _name in _CONVERSIONS:
@@ -113,7 +117,7 @@ def all_results(function: Callable[[Unknown], T]) -> list[T]:
 
 
 def _is_from_raise_statement(raised: Exception) -> bool:
-    """Whether Python code has raised an exception on purpose, by `raise` or `assert`."""
+    """Return whether Python code has raised an exception on purpose, by `raise` or `assert`."""
     last = raised.__traceback__
     while last is not None and last.tb_next is not None:
         last = last.tb_next

@@ -1,7 +1,10 @@
-"""Which attribute names the compiled code of a class mentions.
+"""Finds the attribute names that the compiled code of a class mentions, so that `losses.py` can recognize a rename.
 
 `__init__` can be run to see what it assigns, but the other methods cannot.  Their code objects list every name that
 they could read or assign, unless they compute it.  A stored value whose name is not among these is out of their reach.
+
+The types of variables are unknown, so `row.note` mentions the name `note` for every class.  That errs on the side of
+accepting an edit.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ _ACCESSES: Final = _READS | {"STORE_ATTR", "DELETE_ATTR"}
 _RUNS_TEXT: Final = frozenset({"exec", "eval"})
 _ASSIGNS_BY_NAME: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
 _READS_BY_NAME: Final = frozenset({"getattr", "hasattr", "delattr", "attrgetter"})
+# Their functions are not read: they handle any attribute by name, and would seem to use all.
 _FRAMEWORKS: Final = frozenset({"raftplug", "pydantic", "attr", "attrs", *sys.stdlib_module_names})
 
 
@@ -42,7 +46,7 @@ class Mentions(NamedTuple):
     globals: frozenset[str]
 
     def checks_version(self) -> bool:
-        """Whether it calls `logged.version`."""
+        """Return whether it calls `logged.version`."""
         return {"logged", "version"} <= self.globals
 
 
@@ -64,7 +68,7 @@ class Usage:
 
     def __init__(self, kind: type, records: Iterable[type]) -> None:
         self._packages = {_package(base.__module__) for base in kind.__mro__} - _FRAMEWORKS
-        self._members: dict[str, list[Any]] = {}
+        self._members: dict[str, list[Any]] = {}  # By name, those of all classes and their bases.
         for owner in (kind, *records):
             self._add_members(owner, is_machine=owner is kind)
         migration = self._reached([MIGRATE])
@@ -79,19 +83,20 @@ class Usage:
         self.is_dynamic = any(mentions.globals & (_RUNS_TEXT | _ASSIGNS_BY_NAME) for mentions in self.methods)
 
     def migrates(self, name: str) -> bool:
-        """Whether `migrate` may read, assign or delete this attribute."""
+        """Return whether `migrate` may read, assign or delete this attribute."""
         return name in self.migrated or ANY in self.migrated
 
     def uses(self, name: str) -> bool:
-        """Whether a method may read, assign or delete this attribute."""
+        """Return whether a method may read, assign or delete this attribute."""
         return name in self.used or ANY in self.used
 
     def switches(self, old: str, new: str) -> bool:
-        """Whether each method that uses one attribute also uses the other, and chooses by `logged.version`."""
+        """Return whether each method that uses `old` also uses `new`, and chooses between them by `logged.version`."""
         users = [mentions for mentions in self.methods if old in mentions.names]
         return bool(users) and all(new in mentions.names and mentions.checks_version() for mentions in users)
 
     def _add_members(self, owner: type, is_machine: bool) -> None:
+        """Collect the members of a class.  `__init__` does not count: to create an attribute is not to use it."""
         for base in owner.__mro__:
             for name, member in vars(base).copy().items():
                 # The special methods of a record are mostly generated, and mention every field.
@@ -99,9 +104,12 @@ class Usage:
                 if name != "__init__" and not is_generated:
                     self._members.setdefault(name, []).append(member)
 
+    def _members_named(self, names: Iterable[str]) -> list[Any]:
+        return [member for name in names for member in self._members.get(name, ())]
+
     def _reached(self, names: Iterable[str]) -> list[Mentions]:
         """Return the mentions of these members, and of the members and functions that they name."""
-        pending = [member for name in names for member in self._members.get(name, ())]
+        pending = self._members_named(names)
         seen: dict[int, Any] = {}
         found = []
         while pending:
@@ -117,13 +125,14 @@ class Usage:
                 continue
             mentions = _mentions_of(value.__code__)
             found.append(mentions)
-            pending += [member for name in mentions.names for member in self._members.get(name, ())]
+            pending += self._members_named(mentions.names)
             if package in self._packages:  # Of another package only the functions count that this one calls.
                 pending += _functions_named(value, mentions.globals)
         return found
 
 
 def _mentions_of(code: CodeType) -> Mentions:
+    """Return what a code object mentions, with the functions and comprehensions inside it."""
     names: set[str] = set()
     read: set[str] = set()
     assigned: set[str] = set()
@@ -146,6 +155,7 @@ def _mentions_of(code: CodeType) -> Mentions:
                     assigned.add(instruction.argval)
                 elif instruction.opname in _READS:
                     read.add(instruction.argval)
+    # In a function that uses `getattr` or the like, any string constant may be the name of an attribute.
     if identifiers & (_READS_BY_NAME | _ASSIGNS_BY_NAME):
         names |= texts
         read |= texts

@@ -1,7 +1,14 @@
-"""`EditCheck`: refuses edited code at its first start, if stored objects are known not to fit it.
+"""Refuses edited code at its first start, if stored keyed objects are known not to fit it.
 
 A refusal here costs one node of a rollout, and no request.  What passes is no promise: each object is checked again
 when it is loaded, and then fails alone.
+
+A group may have millions of objects, so they are loaded only if the verdict depends on what they hold.  Otherwise it is
+enough to check the few *schema versions* that they share: each row has the number of one, which stands for the version
+and the interface of the class as the row was last written.
+
+Two kinds of step appear here.  The group's `Steps` are the logged schemas and upgrades that a row catches up on when it
+is loaded.  A step of `migrate` is the code of that method for one value of `old_version`.
 """
 
 from __future__ import annotations
@@ -36,13 +43,13 @@ _UNTIL_MIGRATED: Final = "until raftplug_machine_objects_migrating is 0"
 def record_kinds(types: Types) -> dict[str, list[bool]]:
     """Return, by the name of each stored class, the traits beside its fields that decide which objects it can load."""
     return {
-        name: [shape.is_frozen, issubclass(shape.kind, tuple), bool(shape.kind.__dictoffset__)]
-        for name, shape in record_shapes(types).items()
+        name: [layout.is_frozen, issubclass(layout.kind, tuple), bool(layout.kind.__dictoffset__)]
+        for name, layout in record_shapes(types).items()
     }
 
 
 class EditCheck:
-    """Compares the code of a machine with the rows that it has just taken.  Each method raises for a misfit."""
+    """Compares the code of a machine with the rows of a snapshot that it loads.  Each check raises to refuse it."""
 
     def __init__(self, machine: KeyedMachine) -> None:
         self._machine = machine
@@ -51,21 +58,22 @@ class EditCheck:
         self._editions = machine._editions
 
     def needs_objects(self, in_use: list[int], kinds: dict[str, list[bool]]) -> bool:
-        """Whether the verdict on this edit depends on what the objects hold, so that all must be loaded.
+        """Return whether the verdict on this edit depends on what the objects hold, so that all must be loaded.
 
         Args:
-            in_use: the editions that rows have.
+            in_use: the schema versions that rows have.
             kinds: the `record_kinds` of the previous code.
         """
-        state, steps = self._machine.state, self._steps
+        state = self._machine.state
+        steps = self._steps
         own_kinds = record_kinds(state.definition.types)
         if any(own_kinds.get(name, kind) != kind for name, kind in kinds.items()):
-            return True
+            return True  # For example, a class is frozen now.  That matters only if some row has an object of it.
         if self._editions.is_anything_dropped():
             return True
         if not steps.count:
-            return False
-        # A row has what its edition and its pending steps give it, and what the methods of the last shape assign.
+            return False  # Before the first schema, loads of keyed objects are not checked for lost values.
+        # A row has what its schema version and its pending steps give it, and what the last schema's methods assign.
         usage = {USAGE: steps.common[USAGE]} if USAGE in steps.common else {}
         headers = map(self._editions.header, [self._group.initial[0], *in_use])
         stored = [(header["version"], header["interface"] | usage) for header in headers]
@@ -73,26 +81,27 @@ class EditCheck:
         return any(state.shaper.guard.could_lose_values(version, interface) for version, interface in stored)
 
     def check_editions(self, in_use: list[int]) -> None:
-        """Refuse what is wrong for all objects of an edition alike, such as a new field without a default."""
+        """Refuse what is wrong for all objects of a schema version alike, such as a new field without a default."""
         # Rows that lack a step have the interface of a new object once they have caught up.
-        editions = [self._group.initial[0], *in_use] if self._steps.count else in_use
-        for edition in editions:
-            header = self._editions.header(edition)
+        numbers = [self._group.initial[0], *in_use] if self._steps.count else in_use
+        for number in numbers:
+            header = self._editions.header(number)
             if header["steps"] == self._steps.count and header["version"] == self._group.version:
-                self._editions.check_header(edition)
+                self._editions.check_header(number)
 
     def check_timers(self, keys: Iterable[str], stored: Parameters | None) -> Parameters:
-        """Like `check_parameters`.  The objects are loaded only if the edit concerns a call that some timer has had.
+        """Refuse code to whose parameters the arguments of a stored timer do not fit.  Return those to record.
+
+        The objects are loaded only if the edit concerns a call that some timer has ever had.
 
         Args:
             keys: those of the objects that this code has not seen.
             stored: the parameters of the previous code; None if an earlier release ran it.
         """
-        state, shape = self._machine.state, self._steps.shape
+        state = self._machine.state
         kind = type(state.subject)
         if stored is None:
-            interface = shape.interface if shape else self._editions.header(self._group.initial[0])["interface"]
-            stored = public_parameters(interface)
+            stored = public_parameters(self._last_interface())
         if self._group.version < state.definition.version and stored != own_parameters(kind):
             self.check_object("", stored)  # Until the upgrade, new objects get the timers of the earlier `__init__`.
         with suppress(InvalidArgument):  # Those timers may all have run.
@@ -100,6 +109,14 @@ class EditCheck:
         for key in keys:
             self.check_object(key, stored)
         return stored | own_parameters(kind)
+
+    def _last_interface(self) -> dict[str, Any]:
+        """Return the interface of the last logged schema, or else that of a new object."""
+        schema = self._steps.shape
+        if schema is not None:
+            return schema.interface
+        interface: dict[str, Any] = self._editions.header(self._group.initial[0])["interface"]
+        return interface
 
     def check_object(self, key: str, parameters: Parameters | None = None) -> None:
         """Refuse code that could not run this object; the key "" stands for a new one.
@@ -122,18 +139,21 @@ class EditCheck:
             here.key = None
 
     def _load(self, key: str, row: Row | None) -> None:
-        """Put an object into the carrier as a call would find it, or else as it is before its failed migration."""
+        """Make an object the machine's state as a call would find it, or else as it is before its failed migration.
+
+        A failed migration refuses no code, since that object fails alone, and the group goes on.
+        """
         machine = self._machine
-        edition, body = self._group.initial if row is None else (row.tag, row.body)
+        number, body = self._group.initial if row is None else (row.tag, row.body)
         if not self._steps.count:
-            self._editions.load(edition, 0, body[PREFIX.size :])
+            self._editions.load(number, 0, body[PREFIX.size :])
             return
         with suppress(MigrationFailed):
             machine._load(key, row, 0)
             return
-        machine._read_body(edition, body)
+        machine._read_body(number, body)
         if not self._group.upgrades:
-            steps = self._steps.after(self._editions.header(edition)["steps"])
+            steps = self._steps.after(self._editions.header(number)["steps"])
             for step in takewhile(lambda step: not step.upgrade, steps):
                 machine.state.shaper.reshape(step.shape, step.time_us)
 
@@ -141,17 +161,19 @@ class EditCheck:
         """Refuse code that could not migrate the rows of an earlier version as the other rows were migrated.
 
         Args:
-            in_use: the editions that rows have.
+            in_use: the schema versions that rows have.
             needed_steps: the versions and fingerprints of the steps of `migrate`, as the previous code had them.
         """
-        lowest = min(self._editions.header(edition)["version"] for edition in in_use)
+        lowest = min(self._editions.header(number)["version"] for number in in_use)
         for old_version, fingerprint in needed_steps:
             if old_version >= lowest:
                 self._check_step(old_version, fingerprint)
                 self._check_fields_of_step(old_version)
 
     def _check_step(self, old_version: int, recorded: str | None) -> None:
-        machine, group = self._machine, self._group
+        """Refuse a changed step of `migrate`, unless it is a correction.  None stands for code without source."""
+        machine = self._machine
+        group = self._group
         own = machine._migration_steps.fingerprint(old_version)
         if own is None or recorded is None or own == recorded:
             return
@@ -174,7 +196,8 @@ class EditCheck:
             if not step.upgrade or step.shape.version <= old_version:
                 continue
             for name, fields in step.shape.interface["classes"].items():
-                if dropped := used.intersection(fields).difference(classes.get(name, fields)):
+                dropped = used.intersection(fields).difference(classes.get(name, fields))
+                if dropped:
                     raise InvalidArgument(
                         f"some objects are not migrated yet, and {type_name(machine)}.migrate uses "
                         f"{name}.{min(dropped)}: keep that field {_UNTIL_MIGRATED}"

@@ -1,4 +1,8 @@
-"""`InspectedMachine`: keyed objects that are loaded and migrated singly, so that one failure hides no other object."""
+"""Looks into a backup of keyed objects, for `raftplug rehearse` and `open_backup`.
+
+A node refuses edited code at the first stored object that does not fit it.  Someone who tests an edit wants to hear of
+all such objects, and to read the others.  So here each object is loaded and migrated on its own, and only in memory.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +18,42 @@ from raftplug.classes.tracking.current import here
 
 
 class InspectedMachine(KeyedMachine):
-    """Its methods change no row.  Their argument `at` is the entry at which the class's version would take effect."""
+    """A `KeyedMachine` that shows its objects as the running code would find them after a rollout.  No row changes.
+
+    The argument `at` of its methods is the entry at which the class's version would take effect.
+    """
 
     def _check_objects(self, keys: Iterable[str]) -> None:
         """Refuse no object at the start: the caller tries each, and hears of all that fail."""
 
     @contextmanager
-    def _carrying(self, key: str, at: ApplyContext) -> Iterator[None]:
-        outer, here.key = here.key, key
+    def _migrated(self, key: str, at: ApplyContext) -> Iterator[None]:
+        """Within the block, the machine's state is this object, with this code's schema and version."""
+        outer_key = here.key
+        here.key = key
         try:
             self._load(key, self._table.get(key), 0)
             self._editions.check_loaded()
-            if (shape := self.state.shaper.own) is not None and self.state.has_shape():
-                self.state.shaper.reshape(shape, at.time_us)
-                self._shape = shape
+            schema = self.state.shaper.own
+            if schema is not None and self.state.has_shape():  # In a rollout, the new leader would have logged it.
+                self.state.shaper.reshape(schema, at.time_us)
+                self._shape = schema
             self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, b"", self.version)
             yield
         finally:
-            here.key = outer
+            here.key = outer_key
 
     def rehearse(self, key: str, at: ApplyContext) -> None:
-        """Load an object, migrate it, encode it and load it again."""
-        with self._carrying(key, at):
+        """Load an object, migrate it, encode it and load it again, as a node would.  Raise if any step fails."""
+        with self._migrated(key, at):
             self.state.load(self.state.capture(), by_shapes=self.state.has_shape())
 
     def copy(self, key: str, at: ApplyContext) -> Any:
         """Return a migrated copy of an object, which no replica drives."""
         machine = ReplicatedMachine.around(type(self.subject), (), {})
-        with self._carrying(key, at):
-            machine.state.shaper.code.reuse(self.state.shaper.code)  # It costs several times as much as the copy.
+        with self._migrated(key, at):
+            # To analyze the class again would cost several times as much as the copy.
+            machine.state.shaper.code.reuse(self.state.shaper.code)
             machine.load_snapshot(at.index, 0, self.state.capture())
         machine.detach(at)
         local_keys.assign(machine.subject, key)

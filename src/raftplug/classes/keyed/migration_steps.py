@@ -1,4 +1,4 @@
-"""`MigrationSteps`: tells whether a release has kept the steps of `migrate` that stored objects still need.
+"""Tells whether a release has kept the steps of `migrate` that stored objects still need.
 
 Keyed objects are migrated lazily, so a release may meet objects that an earlier release has left at an earlier version.
 If it had dropped their step, they would reach the new version unconverted, and nothing would fail.  The earlier code is
@@ -35,16 +35,20 @@ class MigrationSteps:
         while pending:
             function = pending.pop()
             if function not in self._trees:
-                tree = self._trees[function] = _parsed(function)
-                pending += self._named_in(tree.body, function) if tree else []
+                tree = _parsed(function)
+                self._trees[function] = tree
+                if tree is not None:
+                    pending += self._named_in(tree.body, function)
 
     def fingerprint(self, old_version: int) -> str | None:
         """Return the fingerprint of the step from this version to the next; None if `migrate` has no source."""
         statements = self._statements(old_version)
         if statements is None:
             return None
-        texts = [ast.unparse(statement) for statement in statements]
-        return blake2b(ascii(texts).encode(), digest_size=8).hexdigest() if texts else EMPTY
+        if not statements:
+            return EMPTY
+        texts = [ast.unparse(statement) for statement in statements]  # Without comments and formatting.
+        return blake2b(ascii(texts).encode(), digest_size=8).hexdigest()
 
     def attribute_names(self, old_version: int) -> set[str]:
         """Return the names of the attributes that a step uses, of whichever object."""
@@ -52,9 +56,10 @@ class MigrationSteps:
         return {node.attr for node in nodes if isinstance(node, ast.Attribute)}
 
     def _statements(self, old_version: int) -> list[ast.stmt] | None:
-        """Return the statements of a step, and then those of the functions that it names."""
+        """Return the statements of a step, and then those of the functions that it names; None if they are unknown."""
         if self._migrate is None:
-            return None if getattr(self._kind, MIGRATE, None) else []
+            is_other_callable = getattr(self._kind, MIGRATE, None)
+            return None if is_other_callable else []
         if self._trees[self._migrate] is None:
             return None
         statements: list[ast.stmt] = []
@@ -87,7 +92,8 @@ class MigrationSteps:
                         value = function.__globals__.get(name)
                         if type(value) is FunctionType and value.__module__ == function.__module__:
                             members.append(value)
-        return [found for member in members if (found := _function_in(member))]
+        functions = map(_function_in, members)
+        return [found for found in functions if found is not None]
 
 
 def _function_in(member: Any) -> FunctionType | None:
@@ -115,9 +121,11 @@ def _parsed(function: FunctionType) -> ast.FunctionDef | None:
 def _step_of(migrate: ast.FunctionDef, old_version: int) -> list[ast.stmt]:
     """Return the statements of `migrate` that can run for this version."""
     parameters = [*migrate.args.posonlyargs, *migrate.args.args]
-    specializer = _Specializer(parameters[1].arg if len(parameters) > 1 else "", old_version)
+    version_parameter = parameters[1].arg if len(parameters) > 1 else ""
+    specialized = _Specializer(version_parameter, old_version).visit(deepcopy(migrate))
     statements = []
-    for statement in _without_idle(specializer.visit(deepcopy(migrate)).body):
+    for statement in _without_idle(specialized.body):
+        # Nothing after a `return` belongs to the step, and a bare one equals the end of the function.
         if isinstance(statement, ast.Return) and statement.value is None:
             break
         statements.append(statement)
