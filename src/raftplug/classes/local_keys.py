@@ -1,4 +1,8 @@
-"""The keys of objects that no replica drives.  Their reads are ordinary method calls, so the stack tells whose runs."""
+"""Tells the key of an object that no replica drives, as in a unit test of a keyed class.
+
+On a node, the machine sets `here.key` around each request.  But a read of a local object is an ordinary method call,
+which nothing announces.  So this module keeps the keys by object, and finds the running object on the call stack.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +15,32 @@ from raftplug._machine.adapters import HOOK
 from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.records import Record
 
-_keys: Final[dict[int, str]] = {}
+_keys: Final[dict[int, str]] = {}  # By id, since the user's class may have an `__eq__` and no hash.
 
 
 def assign(subject: object, key: str) -> None:
     """Give an object a key for its lifetime."""
     _keys[id(subject)] = key
-    weakref.finalize(subject, _keys.pop, id(subject), None)
+    weakref.finalize(subject, _keys.pop, id(subject), None)  # A later object may get the same id.
 
 
 def current() -> str:
-    """The key of the innermost object whose method runs; empty if it has none."""
+    """Return the key of the innermost object whose method runs; empty if it has none."""
     if here.state is not None:
         return _keys.get(id(here.state.subject), "")
-    return _keys.get(id(reading_subject()), "") if _keys else ""
+    if not _keys:
+        return ""  # This spares the search of the stack.
+    return _keys.get(id(reading_subject()), "")
 
 
 def reading_subject() -> Any:
     """Return the innermost object with a machine whose method runs in this thread; None if there is none."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        first = frame.f_locals.get(frame.f_code.co_varnames[0]) if frame.f_code.co_argcount else None
-        if hasattr(type(first), HOOK) and not isinstance(first, Record):  # A nested object has the outer one's key.
-            return first
+        code = frame.f_code
+        if not code.co_argcount:
+            continue
+        first_argument = frame.f_locals.get(code.co_varnames[0])
+        # A `Replicated` object inside another is a `Record`, and has the outer one's key.
+        if hasattr(type(first_argument), HOOK) and not isinstance(first_argument, Record):
+            return first_argument
     return None

@@ -1,4 +1,11 @@
-"""The names under which a snapshot refers to the class's code: factories of defaultdicts, and frozen constants."""
+"""Names for the parts of a state that belong to the class's code, so that a snapshot can refer to them.
+
+A snapshot holds no code, and another process must be able to load it.  Two kinds of values need a name for that:
+
+* The factory of a `defaultdict`, which may be a lambda.  See `Factories`.
+* A frozen object that the code has as a constant.  Code may compare it with `is`, so a load must give back the
+  constant, not an equal copy.  See `frozen_constants`.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +25,13 @@ from raftplug.typed.sets import in_order
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import Types
 
-_MOST_ITEMS: Final = 1_000  # Of a container that is searched for constants.
+# The search for constants is bounded, since a module may hold large data.
+_MOST_ITEMS: Final = 1_000  # Of one container.
 _MOST_SEARCHED: Final = 100_000
 
 
 class _Absent(NamedTuple):
-    """Stands for the factory of an attribute that the class lacks after a rollback."""
+    """Stands for the factory of an attribute that the class lacks after a rollback.  It can be stored, but not used."""
 
     name: str
 
@@ -32,7 +40,10 @@ class _Absent(NamedTuple):
 
 
 class Factories:
-    """A class has its own name, and a function that of the attribute whose defaultdict `__init__` gives it.
+    """Translates between the factories of defaultdicts and their names in a snapshot.
+
+    A class, such as `list`, goes by its own name.  A function has no stable name, so it goes by the attribute whose
+    defaultdict `__init__` makes with it: after `self.stock = defaultdict(lambda: 5)`, that lambda is ".stock".
 
     Args:
         types: the declared classes.
@@ -40,16 +51,17 @@ class Factories:
     """
 
     def __init__(self, types: Types, attributes: dict[str, Any]) -> None:
-        self._types, self._attributes = types, set(attributes)
-        self._named = {
-            f".{name}": each.default_factory for name, each in attributes.items() if type(each) is defaultdict
+        self._types = types
+        self._attribute_names = set(attributes)
+        self._by_name = {
+            f".{name}": value.default_factory for name, value in attributes.items() if type(value) is defaultdict
         }
 
     def accepts(self, factory: Any) -> bool:
-        """Whether a call may store a defaultdict with this factory."""
+        """Return whether a call may store a defaultdict with this factory."""
         if self._types.factory_name(factory):
             return True
-        return any(_code(each) == _code(factory) for each in self._named.values())
+        return any(_code(known) == _code(factory) for known in self._by_name.values())
 
     def name_of(self, factory: Any) -> str:
         """Return the name that `named` turns into an equal factory.
@@ -59,24 +71,39 @@ class Factories:
         """
         if type(factory) is _Absent:
             return factory.name
-        if (name := self._types.factory_name(factory)) and self._types.factory(name) is factory:
-            return name
-        same = (name for name, each in self._named.items() if each is factory)
-        equal = (name for name, each in self._named.items() if _behavior(each) == _behavior(factory))
-        if (name := next(same, None) or next(equal, None)) is None:
-            raise InvalidTransition(
-                f"a defaultdict of {short(factory)} cannot be stored: create one with an equal factory in __init__"
-            )
-        return name
+        class_name = self._types.factory_name(factory)
+        if class_name and self._types.factory(class_name) is factory:
+            return class_name
+        for name, known in self._by_name.items():
+            if known is factory:
+                return name
+        # Each run of `__init__` makes new functions, so the state may hold those of an earlier run.
+        for name, known in self._by_name.items():
+            if _behavior(known) == _behavior(factory):
+                return name
+        raise InvalidTransition(
+            f"a defaultdict of {short(factory)} cannot be stored: create one with an equal factory in __init__"
+        )
 
     def named(self, name: str, may_be_rollback: bool) -> Any:
-        """The inverse of `name_of`."""
+        """Return the factory that a snapshot names.
+
+        Args:
+            name: a result of `name_of`.
+            may_be_rollback: whether later code may have made the snapshot.  An attribute that this code lacks
+                altogether then keeps its data, so that the later code can return.
+
+        Raises:
+            InvalidArgument: `__init__` no longer makes that defaultdict.
+        """
         if not name.startswith("."):
             return self._types.factory(name)
-        if name in self._named:
-            return self._named[name]
+        if name in self._by_name:
+            return self._by_name[name]
         absent = _Absent(name)
-        return absent if may_be_rollback and name[1:] not in self._attributes else absent()
+        if may_be_rollback and name.removeprefix(".") not in self._attribute_names:
+            return absent
+        return absent()  # It raises.
 
 
 def _code(factory: Any) -> Any:
@@ -84,7 +111,10 @@ def _code(factory: Any) -> Any:
 
 
 def _behavior(value: Any, depth: int = 8) -> Any:
-    """The code of a factory and the values that are bound to it, equal for each run of `__init__`."""
+    """Describe a factory by its code and the values that are bound to it, alike for each run of `__init__`.
+
+    `depth` ends the recursion where a closure refers to itself.
+    """
     kind: Any = type(value)
     parts: Any
     if kind is FunctionType:
@@ -93,37 +123,54 @@ def _behavior(value: Any, depth: int = 8) -> Any:
         parts = value.func, value.args, value.keywords
     elif kind in (MethodType, BuiltinMethodType, MethodWrapperType):
         parts = value.__name__, value.__self__
-    elif kind in (tuple, list, set, dict):
-        parts = value.items() if kind is dict else in_order(value)
+    elif kind is dict:
+        parts = value.items()
+    elif kind in (tuple, list, set):
+        parts = in_order(value)
+    elif kind.__eq__ is not object.__eq__ or issubclass(kind, type | enum.Enum):
+        return kind, value
     else:
-        is_value = kind.__eq__ is not object.__eq__ or issubclass(kind, type | enum.Enum)
-        return kind, value if is_value else None
-    return kind, [_behavior(each, depth - 1) for each in parts] if depth else None
+        return kind, None  # It equals only itself, and each run makes another.
+    if not depth:
+        return kind, None
+    return kind, [_behavior(part, depth - 1) for part in parts]
 
 
 def frozen_constants(machine: type, types: Types) -> dict[str, Any]:
-    """By path, the frozen objects in the bodies, closures and modules of a class and of its declared classes."""
-    classes = [each for each in types.classes().values() if not issubclass(each, enum.Enum | Exception)]
-    frozen = {each for each in classes if shape_of(each).is_frozen}
-    owners = [*machine.__mro__[:-1], *classes] if frozen else []
-    pending: list[tuple[str, Any]] = []
-    for module in dict.fromkeys(each.__module__ for each in owners):
-        pending += getattr(sys.modules.get(module), "__dict__", {}).copy().items()
-    for owner in owners:
-        for name, each in vars(owner).copy().items():
-            pending.append((f"{owner.__name__}.{name}", each))
-            if type(each) is FunctionType and type(inner := inspect.unwrap(each)) is FunctionType:
-                pending += closure_of(inner).items()
+    """Return the frozen objects that the code of a class and of its declared classes can reach, by a path to each."""
+    classes = [kind for kind in types.classes().values() if not issubclass(kind, enum.Enum | Exception)]
+    frozen_classes = {kind for kind in classes if shape_of(kind).is_frozen}
+    if not frozen_classes:
+        return {}
+    pending = _named_values([*machine.__mro__[:-1], *classes])
     found: dict[str, Any] = {}
     searched: set[int] = set()
     for path, value in islice(pending, _MOST_SEARCHED):  # It grows meanwhile.
-        parts: dict[Any, Any] = {}
-        if type(value) in frozen:
+        kind = type(value)
+        if kind in frozen_classes:
             while found.setdefault(path, value) is not value:
-                path += "'"
-            parts = shape_of(type(value)).read(value)
-        elif type(value) in (dict, list, tuple) and len(value) <= _MOST_ITEMS and id(value) not in searched:
+                path += "'"  # Two modules or closures may use one name for different objects.
+            parts = shape_of(kind).read(value)
+        elif kind in (dict, list, tuple) and len(value) <= _MOST_ITEMS and id(value) not in searched:
             searched.add(id(value))
-            parts = value.copy() if type(value) is dict else dict(enumerate(value))
-        pending += [(f"{path}[{short(key)}]", each) for key, each in parts.items()]
+            parts = value.copy() if kind is dict else dict(enumerate(value))
+        else:
+            continue
+        pending += [(f"{path}[{short(key)}]", part) for key, part in parts.items()]
     return found
+
+
+def _named_values(owners: list[type]) -> list[tuple[str, Any]]:
+    """Return the names and values in the modules of these classes, in their bodies, and in their methods' closures."""
+    values: list[tuple[str, Any]] = []
+    # Each namespace is copied first, since another thread may add to it.
+    for module_name in dict.fromkeys(owner.__module__ for owner in owners):
+        values += getattr(sys.modules.get(module_name), "__dict__", {}).copy().items()
+    for owner in owners:
+        for name, member in vars(owner).copy().items():
+            values.append((f"{owner.__name__}.{name}", member))
+            if type(member) is FunctionType:
+                undecorated = inspect.unwrap(member)
+                if type(undecorated) is FunctionType:
+                    values += closure_of(undecorated).items()
+    return values

@@ -1,62 +1,43 @@
-"""The caller's side of a plain class: objects whose methods run on the nodes, and waiting for their answers."""
+"""Proxies: objects with the methods of a user's class, which run on the nodes.
+
+`proxy` and `async_proxy` make one.  Its methods hand each call to a `Calls`, which sends it (see proxy_requests.py).
+The other public functions take a proxy or one of its methods: `idempotent` adds an idempotency key, `getter` turns a
+property into a method, and `wait` and `watch` follow the answer of a read.
+
+A *bare* class has replicated methods, but lacks the base class `Replicated`.  Its proxy sends only plain data.
+"""
 
 from __future__ import annotations
 
 import inspect
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from contextlib import suppress
-from contextvars import ContextVar
-from functools import cache, cached_property, wraps
+from functools import cache, wraps
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
-from raftplug import codec, core
 from raftplug._base.constants import LINEARIZABLE, Consistency
-from raftplug._compat import keywords
-from raftplug._compat.class_rules import (
-    awaiting_seals,
-    awaiting_shapes,
-    awaiting_transactions,
-    lacking_feature,
-    lacks_reserve,
-)
-from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, finite, seconds
-from raftplug.classes import bare
+from raftplug.classes import bare, legacy
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import (
-    ATOMICALLY,
-    CALL,
-    HANDLING,
-    MARKS,
-    ONCE,
-    TYPED,
-    VERSION,
     WAIT,
     checked_key,
     request_of,
 )
 from raftplug.classes.decorators import ORDER
 from raftplug.classes.definition import OPERATORS, definition_of
-from raftplug.classes.ledger.marks import marks_of
+from raftplug.classes.proxy_requests import Calls as Calls
+from raftplug.classes.proxy_requests import Route
 from raftplug.errors import (
     InvalidArgument,
-    InvalidTransition,
     QueryFailed,
-    QuotaExceeded,
-    TransitionFailed,
     Unavailable,
     Unconfirmed,
-    UpgradePending,
 )
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.typed.client import TypedClient
-from raftplug.typed.earlier import tolerant
-from raftplug.typed.types import ATOMS
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -67,8 +48,6 @@ R = TypeVar("R")
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")
 
-handled: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
-"""The id of the message that this thread or task has received last, until it acknowledges that."""
 _ORIGIN: Final = "_raftplug_origin"
 """The attribute of a proxy's method that holds the proxy's `Calls` and the method's name."""
 
@@ -121,178 +100,9 @@ def async_proxy(
     return cast("AsyncProxy[T]", proxy_class(AsyncProxy, machine)(calls))
 
 
-class Route:
-    """The arguments of `proxy`, which the proxies of all keyed objects and idempotency keys share."""
-
-    def __init__(self, machine: type, client: Any, timeout: Any, consistency: Any, group: str | None) -> None:
-        self.machine, self.definition = machine, definition_of(machine)
-        self.target, self.group = client, group
-        self.client = TypedClient(self.definition.types, client, group=group)
-        self.timeout, self.consistency = seconds(timeout), consistency
-        check_consistency(consistency)
-
-    @cached_property
-    def tolerant_client(self) -> TypedClient:
-        """For calls with an idempotency key: a kept result may be older than its classes."""
-        return TypedClient(tolerant(self.definition.types, substitutes=True), self.target, group=self.group)
-
-
-class Calls:
-    """Turns calls into requests.
-
-    Attributes:
-        key: that of the object, in a group of keyed objects.
-        once: the idempotency key of the calls, and its seconds.
-        keeps_bugs: whether that key keeps the exception of a bug.
-    """
-
-    __slots__ = ("client", "definition", "keeps_bugs", "key", "once", "route")
-
-    def __init__(
-        self, route: Route, key: str | None = None, once: tuple[str, float] | None = None, keeps_bugs: bool = True
-    ) -> None:
-        self.route, self.key, self.once, self.keeps_bugs = route, key, once, keeps_bugs
-        self.definition, self.client = route.definition, route.client if once is None else route.tolerant_client
-
-    def addressed(self, request: Any) -> Any:
-        return request if self.key is None else {"key": self.key, "call": request}
-
-    def propose(self, request: Any) -> Steps[Any]:
-        return self.in_version(self._proposing, self.addressed(request), self.route.timeout)
-
-    def _proposing(self, request: Any, timeout: float | None) -> Steps[Any]:
-        id = handled.get()
-        return self.client.proposing(request, timeout) if id is None else self._handling(id, request, timeout)
-
-    def _handling(self, id: str, request: Any, timeout: float | None) -> Steps[Any]:
-        """If a request lacks room while this caller handles a message, send it again for the reserve of handlers."""
-        left = self.countdown(timeout)
-        try:
-            return (yield from self.client.proposing(request, timeout))
-        except QuotaExceeded as error:
-            refusal = error
-        try:
-            return (yield from self.client.proposing({HANDLING: [id, request]}, left()))
-        except TransitionFailed as error:
-            raise refusal if lacks_reserve(error) else error from None
-
-    def read(self, request: Any) -> Steps[Any]:
-        return self.in_version(self._reading, self.addressed(request), self.route.timeout)
-
-    def _reading(self, request: Any, timeout: float | None) -> Steps[Any]:
-        return self.client.reading(request, timeout, self.route.consistency)
-
-    def wait(self, request: Any, timeout: float | None) -> Steps[Any]:
-        return self.in_version(self.client.waiting, self.addressed(request), timeout)
-
-    def countdown(self, timeout: float | None) -> Callable[[], float | None]:
-        """A function that returns the rest of a timeout."""
-        clock = threads.clock_of(self.route.target)
-        began = clock()
-        return lambda: None if timeout is None else max(0.0, began + timeout - clock())
-
-    def request(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        request: Any = [name, *args]
-        if kwargs or len(args) not in self.definition.arities[name]:
-            request = request_of(name, self.definition.writes.get(name) or self.definition.reads[name], args, kwargs)
-        if type(request) is list and _are_scalars(request):
-            return request
-        encode = self.client.types.encode
-        _, values, named = request[CALL] if type(request) is dict else (name, request[1:], {})
-        call: list[Any] = [name, encode(values), {key: encode(each) for key, each in named.items()}]
-        return request if _is_plain(request) and call[1:] == [values, named] else {TYPED: call}
-
-    def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
-        request = self.request(name, args, kwargs)
-        try:
-            if name in self.definition.writes:
-                return (yield from self.propose(self.with_once(request)))
-            return (yield from self.read(request))
-        except InvalidTransition:
-            _blame_argument(request)
-            raise
-
-    def atomically(self, requests: list[Any]) -> Steps[Any]:
-        """Propose calls of several keyed objects; `key` is any of theirs."""
-
-        def steps(whole: Any, timeout: float | None) -> Steps[Any]:
-            left = self.countdown(timeout)
-            try:
-                return (yield from self._proposing(whole, timeout))
-            except TransitionFailed as error:
-                if not (yield from awaiting_transactions(error, self.client.waiting, left)):
-                    raise
-            return (yield from self._proposing(whole, left()))
-
-        try:
-            return (yield from self.in_version(steps, self.with_once({ATOMICALLY: requests}), self.route.timeout))
-        except InvalidTransition:
-            for each in requests:
-                _blame_argument(each.get("call"))
-            raise
-
-    def with_once(self, request: Any) -> Any:
-        if self.once is None:
-            return request
-        once = [*self.once, request] if self.keeps_bugs else [*self.once, request, False]
-        return {ONCE: once, MARKS: marks_of(request, self.definition)}
-
-    def in_version(
-        self, steps: Callable[[Any, float | None], Steps[Any]], request: Any, timeout: float | None
-    ) -> Steps[Any]:
-        """Run a request; if it needs the class's version or raftplug's, once more when that is in effect."""
-        left = self.countdown(timeout)
-        try:
-            return (yield from steps(request, timeout))
-        except (TransitionFailed, QueryFailed) as error:
-            is_ready = False
-            if feature := lacking_feature(error, self.keeps_bugs):
-                is_ready = yield from awaiting_shapes(feature, self.client.waiting, left, self.key)
-            elif error.kind == UpgradePending.__name__:
-                with suppress(QueryFailed):  # A member without the base class does not know the query.
-                    version = max(self.definition.version, _version_needed(error.message))
-                    is_ready = yield from self.client.waiting(self.addressed({VERSION: version}), left())
-            elif self.key is None:
-                is_ready = yield from awaiting_seals(error, self.once is not None, self.client.waiting, left)
-            if not is_ready:
-                raise
-        return (yield from steps(request, left()))
-
-
-def _version_needed(refusal: str) -> int:
-    """Return the version that an `UpgradePending` names, or 0.  It may be later than that of the caller's class."""
-    found = re.search(r" needs version (\d+) of ", refusal)
-    return int(found[1]) if found else 0
-
-
-def _are_scalars(values: list[Any]) -> bool:
-    for each in values:  # noqa: SIM110
-        if type(each) not in ATOMS and (type(each) is not int or abs(each) >> 63):
-            return False
-    return True
-
-
-def _is_plain(request: Any) -> bool:
-    try:
-        core.encode(request)
-    except InvalidTransition:
-        return False
-    return True
-
-
-def _blame_argument(request: Any) -> None:
-    """Raise InvalidTransition for the first argument of a call that cannot be sent, if there is one."""
-    if type(request) is list:
-        request = {TYPED: [request[0], request[1:], {}]}
-    name, args, kwargs = request[TYPED] if type(request) is dict and TYPED in request else ("", [], {})
-    for place, each in (*enumerate(args, 1), *kwargs.items()):
-        try:
-            codec.encode(each)
-        except InvalidTransition as error:
-            raise InvalidTransition(f"argument {place} of {name}: {error}") from None
-
-
 class _NoAttributes:
+    """Refuses assignments, which would change only the proxy while the user expects the replicated object to."""
+
     __slots__ = ()
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -356,22 +166,32 @@ _method_of = cache(_Method)
 
 @cache
 def proxy_class(base: type[Proxy], machine: type) -> Callable[[Calls], Any]:
-    """The class of a machine's proxies.  Python looks for special methods there; of those, only `[]` can be awaited."""
+    """Return the class of a machine's proxies.  Each machine needs its own: Python finds operators only in a class."""
     definition = definition_of(machine)
-    wanted = ("__getitem__",) if issubclass(base, AsyncProxy) else (*OPERATORS, "__setitem__", "__delitem__")
-    names = [name for name in definition.arities if name in wanted or not name.startswith("_")]
+    operators: tuple[str, ...] = (*OPERATORS, "__setitem__", "__delitem__")
+    if issubclass(base, AsyncProxy):
+        operators = ("__getitem__",)  # No other one can return something to await.
+    names = [name for name in definition.arities if name in operators or not name.startswith("_")]
     members: dict[str, Any] = {
         name: _method_of(base._form, machine, name) for name in names if name not in definition.properties
     }
-    if not set(wanted).isdisjoint(names):
-        members["__iter__"] = (lambda self: iter(self._method("__iter__")())) if "__iter__" in names else None
-    return type(base.__name__, (base,), {**members, "__bool__": lambda _: True})
+    if "__iter__" in names:
+        members["__iter__"] = _iterate
+    elif not set(operators).isdisjoint(names):
+        members["__iter__"] = None  # Otherwise `for` would call `proxy[0]`, `proxy[1]` and so on.
+    members["__bool__"] = lambda _: True  # Otherwise `if proxy:` would call `__len__` on the nodes.
+    return type(base.__name__, (base,), members)
+
+
+def _iterate(proxy: Proxy) -> Iterator[Any]:
+    """Return an iterator over the items that the class's `__iter__` gives.  They arrive all at once."""
+    return iter(proxy._method("__iter__")())
 
 
 class Proxy(_NoAttributes):
-    """Has the methods and properties of a `Replicated` class."""
+    """Has the methods and properties of a `Replicated` class, and blocks until the nodes have answered."""
 
-    _form: Any = staticmethod(sync)
+    _form: Any = staticmethod(sync)  # Turns a generator of steps into a blocking function or a coroutine function.
     _calls: Calls
 
     def __init__(self, calls: Calls, form: Callable[..., Any] | None = None) -> None:
@@ -386,7 +206,7 @@ class Proxy(_NoAttributes):
         return vars(self).setdefault(name, method)
 
     def _method(self, name: str) -> Callable[..., Any]:
-        if name == "_calls":  # As in a copy that is being made.
+        if name == "_calls":  # A copy that is being made lacks it, and looking for it again would never end.
             raise _no_method(type(self), name)
         return _method_of(self._form, self._calls.route.machine, name).function_for(self._calls)
 
@@ -416,13 +236,15 @@ class AsyncProxy(Proxy, Generic[T]):
 
 
 class Keyed:
-    """The base of a group's keyed objects."""
+    """The base of `Objects` and `AsyncObjects`, by which this module recognizes them without importing them."""
 
     def __init__(self, group: Calls) -> None:
         self._calls = group
 
 
 class _BareProxy(_NoAttributes):
+    """The proxy of a class without the base class.  Its nodes may be of a release that takes no keyword arguments."""
+
     def __init__(self, machine: type, client: Any, timeout: float | None, consistency: Consistency) -> None:
         self._machine = machine
         self._client = client
@@ -433,40 +255,43 @@ class _BareProxy(_NoAttributes):
         method = getattr(self._machine, name, None)
         if name.startswith("_") or not inspect.isfunction(method):
             raise _no_method(self._machine, name)
-        ask = self._propose if name in getattr(self._machine, bare.NAMES) else self._read
+        is_replicated = name in getattr(self._machine, bare.NAMES)
+        send = self._propose if is_replicated else self._read
         is_static = isinstance(inspect.getattr_static(self._machine, name), staticmethod)
         signature = signature_of(method if is_static else MethodType(method, self))
 
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
             request = request_of(name, signature, args, kwargs)
-            return ask(request, keywords.as_list(name, signature, args, kwargs) if kwargs else None)
+            as_list = legacy.keywords.as_list(name, signature, args, kwargs) if kwargs else None
+            return send(request, as_list)
 
         return call
 
     def _read(self, request: Any, as_list: list[Any] | None) -> Any:
-        """Make a read.  If it has keywords, `as_list` is its form for a node that takes none, if it has one."""
+        """Make a read.  `as_list` is the same call without keywords, if it can be written so, for an older node."""
         if as_list is None:
             return self._client.read(request, self._timeout, **self._options)
         left = _countdown(self._timeout)
         try:
             return self._client.read(request, self._timeout, **self._options)
         except QueryFailed as error:
-            if not keywords.has_refused_keywords(error):
+            if not legacy.keywords.has_refused_keywords(error):
                 raise
         return self._client.read(as_list, left(), **self._options)
 
     def _propose(self, request: Any, as_list: list[Any] | None) -> Any:
-        """Make a write.  If it has keywords, `as_list` is its form for a group that takes none, if it has one."""
+        """Make a write.  `as_list` is the same call without keywords, if it can be written so, for an older group."""
         if type(request) is list:
             return self._client.propose(request, self._timeout)
         left = _countdown(self._timeout)
         if as_list is None:
+            # Only keywords can express this call, so every member must understand them before it is logged.
             try:
                 self._client.upgrade_protocol(self._timeout)
             except Unconfirmed as error:  # The call itself was not sent.
                 raise Unavailable(str(error)) from None
-        elif bare.reads_own_requests(self._machine) or not keywords.takes_keywords(self._client, left):
+        elif bare.reads_own_requests(self._machine) or not legacy.keywords.takes_keywords(self._client, left):
             request = as_list
         return self._client.propose(request, left())
 
@@ -483,7 +308,7 @@ def _no_method(machine: type, name: str) -> AttributeError:
 
 
 def calls_of(source: object) -> Calls:
-    """The calls of a proxy, or of a group's keyed objects."""
+    """Return the `Calls` of a proxy, or of a group's keyed objects."""
     calls = getattr(source, "_calls", None)
     if not isinstance(calls, Calls):
         raise InvalidArgument(f"expected a proxy of a Replicated class, or its objects, not {short(source)}")
@@ -521,16 +346,17 @@ def getter(target: Any, member: Any, /) -> Any:
         target: a proxy of a `Replicated` class or of a keyed object, blocking or for asyncio.
         member: the property of the class, as in `raftplug.watch(raftplug.getter(cart, Cart.total))`.
     """
-    for name in target._calls.definition.properties if isinstance(target, Proxy) else ():
-        if isinstance(member, property) and any(
-            vars(each).get(name) is member for each in target._calls.route.machine.__mro__
-        ):
-            return target._method(name)
+    if isinstance(target, Proxy) and isinstance(member, property):
+        # A property does not know its name, so search the class for it.
+        classes = target._calls.route.machine.__mro__
+        for name in target._calls.definition.properties:
+            if any(vars(owner).get(name) is member for owner in classes):
+                return target._method(name)
     raise InvalidArgument("expected a proxy and a public property of its class, as in getter(cart, Cart.total)")
 
 
 def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
-    """The calls of the proxy that a read method belongs to, and the request for these arguments."""
+    """Return the `Calls` of the proxy that a read method belongs to, and the request for these arguments."""
     # A decorator of the caller's may wrap it.
     function = inspect.unwrap(method, stop=lambda wrapper: hasattr(wrapper, _ORIGIN)) if callable(method) else None
     calls, name = getattr(function, _ORIGIN, (None, ""))
@@ -543,10 +369,12 @@ def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
 
 
 def _waiting(calls: Calls, request: Any, seen: bytes | None, timeout: float | None) -> Steps[Any]:
+    """Wait for an answer whose digest differs from `seen`; if that is None, for a true answer."""
     return calls.wait({WAIT: [request, seen]}, timeout)
 
 
-_wait, _wait_async = sync(_waiting), coroutine(_waiting)
+_wait = sync(_waiting)
+_wait_async = coroutine(_waiting)
 
 
 @overload
@@ -568,22 +396,27 @@ def wait(method: Any, /, *args: *Ts, timeout: float | None = 10.0) -> Any:
 
 
 class Changes(Iterator[R], AsyncIterator[R]):
-    """The answers of a method that reads, for `for` or `async for`; `watch` makes it."""
+    """Iterates over the changing answers of a read method, with `for` or `async for`; `watch` makes it."""
 
     def __init__(self, calls: Calls, request: Any, timeout: float | None) -> None:
-        self._call, self._timeout, self._seen = (calls, request), timeout, b""
+        self._calls = calls
+        self._request = request
+        self._timeout = timeout
+        self._seen = b""  # The digest of the last answer.  No digest is empty, so the first answer comes at once.
 
     def __next__(self) -> R:
-        return self._take(_wait(*self._call, self._seen, self._timeout), StopIteration)
+        reply = _wait(self._calls, self._request, self._seen, self._timeout)
+        return self._take(reply, StopIteration)
 
     async def __anext__(self) -> R:
-        return self._take(await _wait_async(*self._call, self._seen, self._timeout), StopAsyncIteration)
+        reply = await _wait_async(self._calls, self._request, self._seen, self._timeout)
+        return self._take(reply, StopAsyncIteration)
 
-    def _take(self, answer: Any, end: type[Exception]) -> R:
-        if answer is None:
+    def _take(self, reply: Any, end: type[Exception]) -> R:
+        if reply is None:  # The timeout has passed without a change.
             raise end
-        self._seen = answer[0]
-        return answer[1]  # type: ignore[no-any-return]
+        self._seen, answer = reply
+        return answer  # type: ignore[no-any-return]
 
 
 @overload

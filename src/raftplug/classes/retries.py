@@ -1,4 +1,9 @@
-"""Executes the requests that retry or discard failed timers.  ledger/failed_timers.py says how those are kept."""
+"""Executes an operator's requests to retry or discard failed timers.
+
+A timer whose method raises stays in its object, marked as failed, and is listed in an index that spans all objects (see
+ledger/failed_timers.py).  A request names one failure, or a range of them.  A range may cover many keyed objects, so
+one entry handles only a part, and returns the position from which the caller continues.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +19,13 @@ from raftplug.errors import InvalidArgument
 if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine
 
+# The bounds of one entry's work, so that the calls behind it do not wait for long.
 _TIMERS_AT_ONCE: Final = 250
 _BYTES_AT_ONCE: Final = 256 << 10
 
 
 class Resolution:
-    """One request to retry or to discard failed timers.
+    """Executes one request to retry or to discard failed timers.
 
     A retry only makes a timer due.  The next tick runs it, within the bounds and by the rules of any other timer.
     """
@@ -31,7 +37,7 @@ class Resolution:
         self._count = 0  # Of the timers that were retried or discarded.
 
     def execute(self, at: ApplyContext) -> Any:
-        """Return the result that calls.py describes."""
+        """Return whether a single timer was found; for a range, the number handled and where to continue."""
         match self._selection:
             case str(id):
                 if (failure := self._failed_timers.get(id)) is not None:
@@ -39,18 +45,19 @@ class Resolution:
                 return bool(self._count)
             case [str(after), str(last)]:
                 if self._action == calls.DISCARD_TIMERS and not after:
+                    # To discard all also clears the reports of timers that earlier releases dropped when they failed.
                     self._machine.ledger.dropped_timers.clear()
-                position = self._resolve_some(after, last, at)
+                position = self._resolve_range(after, last, at)
                 return [self._count, position]
         raise InvalidArgument(f"expected the id of a failed timer, or [AFTER, LAST], not {short(self._selection)}")
 
-    def _resolve_some(self, after: str, last: str, at: ApplyContext) -> str | None:
-        """Handle as much of a range as one entry may.  Return the id after which to go on, or None at its end."""
+    def _resolve_range(self, after: str, last: str, at: ApplyContext) -> str | None:
+        """Handle the first failures with ids in (after, last].  Return the id after which to go on, or None."""
         position = None
         sizes: dict[str, int] = {}  # Of the objects that this has loaded.
         for failure in self._failed_timers.page(after, _TIMERS_AT_ONCE):
             if failure.id > last:
-                return None
+                return None  # It came after the request began.  A timer that fails anew must not be retried for ever.
             position = failure.id
             try:
                 sizes[failure.key] = self._machine.change_object(failure.key, at, self._resolve, failure)
@@ -61,9 +68,10 @@ class Resolution:
         return None if position == last else position
 
     def _resolve(self, failure: Failure, at: ApplyContext) -> None:
-        """Retry or discard a timer of the present object."""
+        """Retry or discard one timer of the loaded object, and remove it from the index of failures."""
         state = self._machine.state
         if state.timers.has_failed(failure.timer):  # Otherwise a migration has just cancelled it.
+            # Change the state as a call would, so that the checksums and the quota see it.
             state.at = at
             if state.version < state.definition.version:
                 state.keep_early()

@@ -8,6 +8,9 @@ assignments from those of the method:
 
 An attribute that the decorator adds is state if it can be stored.  Any other is *scratch*, and is deleted when the call
 ends.  Each call thus begins alike on all replicas, whether or not they have restarted.
+
+The *mark* is `@raftplug.replicated`; a decorator may stand above or below it.  A *bare* object is one whose class has
+marked methods, but lacks the base class `Replicated`.
 """
 
 from __future__ import annotations
@@ -26,14 +29,19 @@ from raftplug.errors import InvalidTransition
 WRAPT_LOCK: Final = "_synchronized_lock"
 """The attribute in which `wrapt.synchronized` keeps the lock of an object or a class."""
 PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)
-"""The types of the attributes of a class without the base class."""
+"""The types that the attributes of a bare object may have."""
 in_bare_request: Final = ContextVar("raftplug_bare_request", default=False)
-"""Whether an object without the base class is executing a transition or a query."""
+"""Whether a bare object is executing a transition or a query."""
 
 
 @dataclass(slots=True)
 class _Decorated:
-    """The object of a call whose decorator runs, and the names of the attributes that the decorator did not add."""
+    """A call whose decorator is running.
+
+    Attributes:
+        subject: the object whose method is called.
+        own_names: its attributes that are not the decorator's: those from before the call, and the method's.
+    """
 
     subject: Any
     own_names: set[str]
@@ -78,7 +86,10 @@ def around_decorator(method: Any, *, is_above_mark: bool) -> Callable[..., Any]:
 
 
 def below_mark(member: Any) -> Callable[..., Any]:
-    """Return a method of wrapt between both wrappers.  Above the mark, the mark itself is the inner one."""
+    """Put both wrappers around the wrapt decorators below a mark, and return the resulting method.
+
+    Decorators above the mark need only `around_decorator`, since the mark itself calls `run_method`.
+    """
     innermost = layers_of(member)[-1]
     function = innermost.__wrapped__
 
@@ -92,16 +103,17 @@ def below_mark(member: Any) -> Callable[..., Any]:
 
 
 def given_its_object(read: Any) -> Callable[..., Any]:
-    """Return a read as a function of `self`.  A decorator of wrapt is told the object only if it was bound to it."""
+    """Return a function that binds a read method before it calls it: only then does wrapt pass it the object."""
     layers = layers_of(read)
     # A read cannot assign, so `wrapt.synchronized` is left unbound: it then keeps its lock on the function.
-    if not layers or any(type(layer).__qualname__.startswith("synchronized.") for layer in layers):
+    is_synchronized = any(type(layer).__qualname__.startswith("synchronized.") for layer in layers)
+    if not layers or is_synchronized:
         return read  # type: ignore[no-any-return]
     return lambda self, /, *args, **kwargs: read.__get__(self, type(self))(*args, **kwargs)
 
 
 def run_method(method: Callable[[], Any]) -> Any:
-    """Call a method for its decorator.  Whatever the method assigns is state, under the usual rules."""
+    """Call a method from within its decorator.  Whatever the method assigns is state, under the usual rules."""
     decorated = _decorated.get()
     if decorated is None:
         return method()
@@ -115,7 +127,7 @@ def run_method(method: Callable[[], Any]) -> Any:
 
 
 def is_decorators(name: str) -> bool:
-    """Return whether this assignment to a class is a decorator's own, which a call may make."""
+    """Return whether a decorator is assigning this attribute of a class.  Calls may assign no others."""
     return _decorated.get() is not None or is_unneeded_lock(name)
 
 
@@ -128,6 +140,7 @@ def is_unneeded_lock(name: str) -> bool:
 
 
 def _drops_scratch(is_above_mark: bool) -> bool:
+    """Return whether the present call deletes scratch.  A replayed entry must keep the outcome that it had."""
     if here.state is None:
         return in_bare_request.get()  # Otherwise this is a direct call of an ordinary object.
     # Before protocol 4, a decorator above the mark did not run, so its lock failed no call either.
@@ -136,8 +149,9 @@ def _drops_scratch(is_above_mark: bool) -> bool:
 
 
 def _is_scratch(name: str, value: Any) -> bool:
+    """Return whether an attribute that a decorator has added must be deleted, because it cannot be stored."""
     if here.state is None:
-        # An object without the base class may be shared by threads.  It keeps this lock, which its snapshots omit.
+        # A bare object may be shared by threads.  It keeps this lock, which its snapshots omit.
         return name != WRAPT_LOCK and type(value) not in PLAIN
     try:
         here.state.types.encode(value)

@@ -1,4 +1,12 @@
-"""The application's side of a class's side effects: its messages, and its timers that failed."""
+"""The outbox: how an application's workers carry out the side effects of a replicated class.
+
+A method runs on every replica, so it must not send an email itself.  It stores a message with `logged.emit` instead.  A
+worker *receives* the message, which leases it for some seconds, acts, and then *acknowledges* it.  If the worker dies,
+the lease ends and another one gets the message, so each is delivered at least once.
+
+The outbox also lists, retries and discards failed timers; see failed_timer_calls.py.  Each operation is written once,
+as a generator of steps (see facade.py), which `Outbox` runs blocking and `AsyncOutbox` under asyncio.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +24,13 @@ from raftplug.classes import calls
 from raftplug.classes.failed_timer_calls import FailedTimer as FailedTimer
 from raftplug.classes.failed_timer_calls import FailedTimerSteps
 from raftplug.classes.keyed.proxies import AsyncObjects
-from raftplug.classes.proxies import AsyncProxy, Calls, calls_of, handled
+from raftplug.classes.proxies import AsyncProxy, calls_of
+from raftplug.classes.proxy_requests import Calls, message_in_progress
 from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.earlier import tolerant
 
-_AT_ONCE_S: Final = 1e-6
+_AT_ONCE_S: Final = 1e-6  # Stands for a delay of 0, since a lease must have a positive length.
 
 
 @dataclass(frozen=True)
@@ -63,64 +72,81 @@ class OutboxBacklog(NamedTuple):
     oldest: Message | None
 
 
-class _Steps(FailedTimerSteps):
+class _OutboxSteps(FailedTimerSteps):
+    """The operations that `Outbox` and `AsyncOutbox` share."""
+
     def __init__(self, group: Calls, lease: float) -> None:
-        self._group, self._lease = group, finite(lease, "lease")
+        self._group = group
+        self._lease = finite(lease, "lease")
 
     def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Steps[Message]:
+        """Return a delivery as a `Message`, also if this code cannot decode its body."""
         types = self._group.definition.types
         with suppress(Exception):  # `Message.body` raises it, so that the worker can still give the message up.
             value = tolerant(types, substitutes=False).decode(codec.decode(body))
-            return Message(id, attempt, key, _time(wall_us), lambda: value)
+            return Message(id, attempt, key, _utc_time(wall_us), lambda: value)
         # This code may lack a class.  If the nodes have it, a newer worker will get the message; if not, none will.
         awaited = None
         with suppress(RaftplugError):  # Nodes of release 0.5.0 do not know the query.
             awaited = yield from self._group.read({calls.CLASSES: None})
         reader = tolerant(types, substitutes=awaited is not None, awaited=awaited)
-        return Message(id, attempt, key, _time(wall_us), lambda: reader.decode(codec.decode(body)))
+        return Message(id, attempt, key, _utc_time(wall_us), lambda: reader.decode(codec.decode(body)))
 
     def _receive(self, timeout: float | None = None) -> Steps[Message | None]:
         """Wait for a message and lease it; return None after `timeout` seconds.  None waits through outages, too."""
-        group, left = self._group, self._group.countdown(seconds(timeout))
-        while (yield from group.read({calls.READY: None}) if left() == 0 else group.wait({calls.READY: None}, left())):
-            with suppress(*(OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()):
-                if found := (yield from group.propose({calls.RECEIVE: self._lease})):
-                    handled.set(found[0])
-                    return (yield from self._message(*found))
+        time_left = self._group.countdown(seconds(timeout))
+        # To go on after an unknown outcome is safe: a message that it has leased returns when that lease ends.
+        outages = (OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()
+        # Waiting is a read, so idle workers add nothing to the log.
+        while (yield from self._await_message(time_left)):
+            with suppress(*outages):
+                delivery = yield from self._group.propose({calls.RECEIVE: self._lease})
+                if delivery:  # Otherwise another worker was faster.
+                    message_id, *_ = delivery
+                    message_in_progress.set(message_id)
+                    return (yield from self._message(*delivery))
         return None
+
+    def _await_message(self, time_left: Callable[[], float | None]) -> Steps[Any]:
+        """Return whether a message can be received, after waiting for one while time is left."""
+        if time_left() == 0:
+            return self._group.read({calls.READY: None})  # Even `timeout=0` gets a message that is there.
+        return self._group.wait({calls.READY: None}, time_left())
 
     def _ack(self, message: Message | str) -> Steps[bool]:
         """Remove a message, given as an object or an id, also after its lease.  Return False if it is gone already."""
-        id = message if isinstance(message, str) else _checked(message).id
-        if handled.get() == id:
-            handled.set(None)
+        id = message if isinstance(message, str) else _checked_message(message).id
+        if message_in_progress.get() == id:
+            message_in_progress.set(None)
         return self._group.propose({calls.ACKNOWLEDGE: id})
 
     def _defer(self, message: Message, delay: float) -> Steps[bool]:
         """End a message's lease in `delay` seconds, to retry then or to work longer.  Return False if it has ended."""
         delay = _AT_ONCE_S if delay == 0 else finite(delay, "delay")
-        return self._group.propose({calls.DEFER: [_checked(message).id, message.attempt, delay]})
+        return self._group.propose({calls.DEFER: [_checked_message(message).id, message.attempt, delay]})
 
     def _backlog(self) -> Steps[OutboxBacklog]:
         """Return the number and the size of the unacknowledged messages, and the oldest one."""
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
-        message = (yield from self._message(*oldest[0])) if oldest else None
+        message = None
+        if oldest:
+            message = yield from self._message(*oldest[0])
         return OutboxBacklog(messages, leased, size, message)
 
 
-class Outbox(_Steps):
+class Outbox(_OutboxSteps):
     """The messages of a group, for a worker; `raftplug.outbox` makes it.  `for` receives them without end."""
 
-    receive = sync(_Steps._receive)
-    ack = sync(_Steps._ack)
-    defer = sync(_Steps._defer)
-    backlog = sync(_Steps._backlog)
-    failed_timers = sync(_Steps._failed_timers)
-    timer_arguments = sync(_Steps._timer_arguments)
-    retry_timer = sync(_Steps._retry_timer)
-    discard_timer = sync(_Steps._discard_timer)
-    retry_failed_timers = sync(_Steps._retry_failed_timers)
-    discard_failed_timers = sync(_Steps._discard_failed_timers)
+    receive = sync(_OutboxSteps._receive)
+    ack = sync(_OutboxSteps._ack)
+    defer = sync(_OutboxSteps._defer)
+    backlog = sync(_OutboxSteps._backlog)
+    failed_timers = sync(_OutboxSteps._failed_timers)
+    timer_arguments = sync(_OutboxSteps._timer_arguments)
+    retry_timer = sync(_OutboxSteps._retry_timer)
+    discard_timer = sync(_OutboxSteps._discard_timer)
+    retry_failed_timers = sync(_OutboxSteps._retry_failed_timers)
+    discard_failed_timers = sync(_OutboxSteps._discard_failed_timers)
 
     def __iter__(self) -> Self:
         return self
@@ -131,19 +157,19 @@ class Outbox(_Steps):
         return message
 
 
-class AsyncOutbox(_Steps):
-    """`Outbox` for asyncio, with `async for`."""
+class AsyncOutbox(_OutboxSteps):
+    """The messages of a group, for a worker under asyncio.  `async for` receives them without end."""
 
-    receive = coroutine(_Steps._receive)
-    ack = coroutine(_Steps._ack)
-    defer = coroutine(_Steps._defer)
-    backlog = coroutine(_Steps._backlog)
-    failed_timers = coroutine(_Steps._failed_timers)
-    timer_arguments = coroutine(_Steps._timer_arguments)
-    retry_timer = coroutine(_Steps._retry_timer)
-    discard_timer = coroutine(_Steps._discard_timer)
-    retry_failed_timers = coroutine(_Steps._retry_failed_timers)
-    discard_failed_timers = coroutine(_Steps._discard_failed_timers)
+    receive = coroutine(_OutboxSteps._receive)
+    ack = coroutine(_OutboxSteps._ack)
+    defer = coroutine(_OutboxSteps._defer)
+    backlog = coroutine(_OutboxSteps._backlog)
+    failed_timers = coroutine(_OutboxSteps._failed_timers)
+    timer_arguments = coroutine(_OutboxSteps._timer_arguments)
+    retry_timer = coroutine(_OutboxSteps._retry_timer)
+    discard_timer = coroutine(_OutboxSteps._discard_timer)
+    retry_failed_timers = coroutine(_OutboxSteps._retry_failed_timers)
+    discard_failed_timers = coroutine(_OutboxSteps._discard_failed_timers)
 
     def __aiter__(self) -> Self:
         return self
@@ -168,14 +194,16 @@ def outbox(source: object, *, lease: float = 30.0) -> Outbox | AsyncOutbox:
     group = calls_of(source)
     if group.key is not None:
         raise InvalidArgument("all objects of a group share one outbox: pass the result of raftplug.objects")
-    return (AsyncOutbox if isinstance(source, AsyncProxy | AsyncObjects) else Outbox)(group, lease)
+    if isinstance(source, AsyncProxy | AsyncObjects):
+        return AsyncOutbox(group, lease)
+    return Outbox(group, lease)
 
 
-def _checked(message: object) -> Message:
+def _checked_message(message: object) -> Message:
     if not isinstance(message, Message):
         raise InvalidArgument(f"expected a message that was received, not {short(message)}")
     return message
 
 
-def _time(wall_us: int) -> datetime:
+def _utc_time(wall_us: int) -> datetime:
     return datetime.fromtimestamp(wall_us / 1e6, UTC)

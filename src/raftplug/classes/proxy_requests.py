@@ -1,0 +1,256 @@
+"""Turns the method calls of a proxy into requests, and sends them.
+
+A call becomes plain data, in the forms that calls.py describes.  It may then be wrapped twice: with an idempotency key,
+and with the key of its object.  Each method that sends is a generator of steps (see facade.py), so blocking proxies
+and those for asyncio share it.
+
+During a rollout, the group may refuse a request because a new version of the class or of raftplug is not in effect
+yet.  Such a request has changed nothing, so it is sent again once that version is, within the caller's timeout.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cached_property
+from typing import Any
+
+from raftplug import codec, core
+from raftplug._util import threads
+from raftplug.arguments import check_consistency, seconds
+from raftplug.classes import legacy
+from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, TYPED, VERSION, request_of
+from raftplug.classes.definition import definition_of
+from raftplug.classes.ledger.marks import marks_of
+from raftplug.errors import InvalidTransition, QueryFailed, QuotaExceeded, TransitionFailed, UpgradePending
+from raftplug.facade import Steps
+from raftplug.typed.client import TypedClient
+from raftplug.typed.earlier import tolerant
+from raftplug.typed.types import ATOMS
+
+message_in_progress: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
+"""The id of the outbox message that this thread or task has received last, until it acknowledges that."""
+
+
+class Route:
+    """Where and how calls are sent: the arguments of `proxy`.
+
+    The proxies of all keyed objects and idempotency keys share one, so that they are cheap to make.
+    """
+
+    def __init__(self, machine: type, client: Any, timeout: Any, consistency: Any, group: str | None) -> None:
+        self.machine = machine
+        self.definition = definition_of(machine)
+        self.target = client
+        self.group = group
+        self.client = TypedClient(self.definition.types, client, group=group)
+        self.timeout = seconds(timeout)
+        self.consistency = consistency
+        check_consistency(consistency)
+
+    @cached_property
+    def tolerant_client(self) -> TypedClient:
+        """The client for calls with an idempotency key, whose stored result may be older than its classes."""
+        return TypedClient(tolerant(self.definition.types, substitutes=True), self.target, group=self.group)
+
+
+class Calls:
+    """Sends the calls of one proxy.
+
+    Attributes:
+        key: the object's key, in a group of keyed objects.
+        once: the idempotency key of the calls, and the seconds for which their outcome is kept.
+        keeps_bugs: whether that outcome may be the exception of a bug.
+    """
+
+    __slots__ = ("client", "definition", "keeps_bugs", "key", "once", "route")
+
+    def __init__(
+        self, route: Route, key: str | None = None, once: tuple[str, float] | None = None, keeps_bugs: bool = True
+    ) -> None:
+        self.route = route
+        self.key = key
+        self.once = once
+        self.keeps_bugs = keeps_bugs
+        self.definition = route.definition
+        self.client = route.client if once is None else route.tolerant_client
+
+    # Making requests
+
+    def request(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return a call as plain data, in the shortest form that keeps the types of its arguments."""
+        request: Any = [name, *args]
+        if kwargs or len(args) not in self.definition.arities[name]:
+            # Binding is slow, so it is done only for keywords, or to raise the TypeError of a wrong call.
+            signature = self.definition.writes.get(name) or self.definition.reads[name]
+            request = request_of(name, signature, args, kwargs)
+        if type(request) is list and _are_scalars(request):
+            return request
+        if type(request) is dict:
+            _, positional, keywords = request[CALL]
+        else:
+            positional = request[1:]
+            keywords = {}
+        encode = self.client.types.encode
+        encoded_positional = encode(positional)
+        encoded_keywords = {keyword: encode(value) for keyword, value in keywords.items()}
+        if _is_plain(request) and [encoded_positional, encoded_keywords] == [positional, keywords]:
+            return request
+        return {TYPED: [name, encoded_positional, encoded_keywords]}
+
+    def _with_idempotency_key(self, request: Any) -> Any:
+        """Wrap a request with this proxy's idempotency key, if it has one, and the request's fingerprint."""
+        if self.once is None:
+            return request
+        once = [*self.once, request]
+        if not self.keeps_bugs:
+            once.append(False)  # Only if it is needed, since earlier releases do not know this element.
+        return {ONCE: once, MARKS: marks_of(request, self.definition)}
+
+    def _with_object_key(self, request: Any) -> Any:
+        return request if self.key is None else {"key": self.key, "call": request}
+
+    # Sending them
+
+    def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
+        """Call a method: a replicated one as a transition, any other as a read."""
+        request = self.request(name, args, kwargs)
+        try:
+            if name in self.definition.writes:
+                return (yield from self.propose(self._with_idempotency_key(request)))
+            return (yield from self.read(request))
+        except InvalidTransition:
+            _blame_argument(request)
+            raise
+
+    def atomically(self, requests: list[Any]) -> Steps[Any]:
+        """Propose calls of several keyed objects as one entry.  `self.key` must be that of any of them."""
+        transaction = self._with_idempotency_key({ATOMICALLY: requests})
+        try:
+            return (yield from self._send(self._proposing_transaction, transaction, self.route.timeout))
+        except InvalidTransition:
+            for request in requests:
+                _blame_argument(request.get("call"))
+            raise
+
+    def propose(self, request: Any) -> Steps[Any]:
+        """Send a request as a transition."""
+        return self._send(self._proposing, self._with_object_key(request), self.route.timeout)
+
+    def read(self, request: Any) -> Steps[Any]:
+        """Send a request as a query."""
+        return self._send(self._reading, self._with_object_key(request), self.route.timeout)
+
+    def wait(self, request: Any, timeout: float | None) -> Steps[Any]:
+        """Send a query that the node may hold until the state changes."""
+        return self._send(self.client.waiting, self._with_object_key(request), timeout)
+
+    def countdown(self, timeout: float | None) -> Callable[[], float | None]:
+        """Return a function that tells how much of a timeout is left, on the clock of the client or node."""
+        clock = threads.clock_of(self.route.target)
+        began = clock()
+        return lambda: None if timeout is None else max(0.0, began + timeout - clock())
+
+    def _send(
+        self, steps: Callable[[Any, float | None], Steps[Any]], request: Any, timeout: float | None
+    ) -> Steps[Any]:
+        """Run a request.  If it needs a version of the class or of raftplug, repeat it once that is in effect."""
+        time_left = self.countdown(timeout)
+        try:
+            return (yield from steps(request, timeout))
+        except (TransitionFailed, QueryFailed) as error:
+            if not (yield from self._await_upgrade(error, time_left)):
+                raise
+        return (yield from steps(request, time_left()))
+
+    def _await_upgrade(
+        self, error: TransitionFailed | QueryFailed, time_left: Callable[[], float | None]
+    ) -> Steps[bool]:
+        """If a refusal is for want of an upgrade, wait for that.  Return whether the request may be sent again."""
+        waiting = self.client.waiting
+        if feature := legacy.lacking_feature(error, self.keeps_bugs):
+            return (yield from legacy.awaiting_shapes(feature, waiting, time_left, self.key))
+        if error.kind == UpgradePending.__name__:
+            version = max(self.definition.version, _version_needed(error.message))
+            with suppress(QueryFailed):  # A member without the base class does not know the query.
+                return bool((yield from waiting(self._with_object_key({VERSION: version}), time_left())))
+            return False
+        if self.key is None:  # No release without seals runs keyed objects.
+            return (yield from legacy.awaiting_seals(error, self.once is not None, waiting, time_left))
+        return False
+
+    def _reading(self, request: Any, timeout: float | None) -> Steps[Any]:
+        return self.client.reading(request, timeout, self.route.consistency)
+
+    def _proposing(self, request: Any, timeout: float | None) -> Steps[Any]:
+        message_id = message_in_progress.get()
+        if message_id is None:
+            return self.client.proposing(request, timeout)
+        return self._proposing_as_handler(message_id, request, timeout)
+
+    def _proposing_as_handler(self, message_id: str, request: Any, timeout: float | None) -> Steps[Any]:
+        """Propose while handling an outbox message.  If the group is full, try again with the reserve for handlers.
+
+        Only handlers can drain a full outbox.  If their own calls were refused for lack of room, it would stay full.
+        """
+        time_left = self.countdown(timeout)
+        try:
+            return (yield from self.client.proposing(request, timeout))
+        except QuotaExceeded as error:
+            refusal = error
+        try:
+            return (yield from self.client.proposing({HANDLING: [message_id, request]}, time_left()))
+        except TransitionFailed as error:
+            if legacy.lacks_reserve(error):
+                raise refusal from None
+            raise error from None
+
+    def _proposing_transaction(self, transaction: Any, timeout: float | None) -> Steps[Any]:
+        """Propose a transaction.  If the group's protocol has none yet, repeat it once it has."""
+        time_left = self.countdown(timeout)
+        try:
+            return (yield from self._proposing(transaction, timeout))
+        except TransitionFailed as error:
+            if not (yield from legacy.awaiting_transactions(error, self.client.waiting, time_left)):
+                raise
+        return (yield from self._proposing(transaction, time_left()))
+
+
+def _version_needed(refusal: str) -> int:
+    """Return the version that an `UpgradePending` names, or 0.  It may be later than that of the caller's class."""
+    found = re.search(r" needs version (\d+) of ", refusal)
+    return int(found[1]) if found else 0
+
+
+def _are_scalars(values: list[Any]) -> bool:
+    """Return whether msgpack carries all these values as they are.  A loop is faster than `all`."""
+    for value in values:  # noqa: SIM110
+        if type(value) not in ATOMS and (type(value) is not int or abs(value) >> 63):
+            return False
+    return True
+
+
+def _is_plain(request: Any) -> bool:
+    try:
+        core.encode(request)
+    except InvalidTransition:
+        return False
+    return True
+
+
+def _blame_argument(request: Any) -> None:
+    """Raise InvalidTransition that names the first argument of a call which cannot be sent, if there is one."""
+    if type(request) is list:
+        name, *args = request
+        kwargs = {}
+    elif type(request) is dict and TYPED in request:
+        name, args, kwargs = request[TYPED]
+    else:
+        return
+    for position_or_keyword, value in (*enumerate(args, 1), *kwargs.items()):
+        try:
+            codec.encode(value)
+        except InvalidTransition as error:
+            raise InvalidTransition(f"argument {position_or_keyword} of {name}: {error}") from None
