@@ -1,4 +1,9 @@
-"""Stand-ins for stored values whose classes this code lacks.  Only snapshots see them, and write them as they were."""
+"""Stand-ins for stored values whose classes this code lacks.
+
+After a rollback, a snapshot may hold instances of a class that only the later code has, in attributes that this code
+never uses.  To drop them would lose data when the later code returns.  So the state *carries* them: a load makes these
+stand-ins, and the next snapshot writes them as they were.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,12 @@ from raftplug.typed.shapes import has_fields, shape_of
 
 
 class CarriedValue(NamedTuple):
-    """A frozen object or a member of an Enum: its tag in a snapshot, and its parts with tuples for lists."""
+    """Stands for a frozen object or a member of an Enum.
+
+    Attributes:
+        tag: the kind of value, as the snapshot names it.
+        parts: its stored form, with tuples in place of lists, so that it can still be a key.
+    """
 
     tag: str
     parts: tuple[Any, ...]
@@ -24,24 +34,25 @@ class CarriedRecord:
 
 @cache
 def carried_class(name: str) -> type:
-    """Return the stand-in for a mutable class."""
+    """Return the stand-in for the mutable class of this name."""
     return type(name, (CarriedRecord,), {})
 
 
 def reached(roots: Iterable[Any], skipped: Container[int]) -> dict[int, Any]:
-    """Return the containers and objects in these values by id, without entering the skipped ones."""
-    found, pending = {}, list(roots)
+    """Return the containers and objects that `roots` reach, by id, without entering those in `skipped`."""
+    found: dict[int, Any] = {}
+    pending = list(roots)
     while pending:
-        each = pending.pop()
-        if id(each) in found or id(each) in skipped:
+        value = pending.pop()
+        if id(value) in found or id(value) in skipped:
             continue
-        if isinstance(each, dict):
-            pending += [*each, *each.values()]
-        elif isinstance(each, list | tuple | set | frozenset | deque):
-            pending += each
-        elif isinstance(each, Record | CarriedRecord) or has_fields(type(each)):
-            pending += shape_of(each.__class__).read(each).values()
+        if isinstance(value, dict):
+            pending += [*value, *value.values()]
+        elif isinstance(value, list | tuple | set | frozenset | deque):
+            pending += value
+        elif isinstance(value, Record | CarriedRecord) or has_fields(type(value)):
+            pending += shape_of(value.__class__).read(value).values()
         else:
             continue
-        found[id(each)] = each
+        found[id(value)] = value
     return found

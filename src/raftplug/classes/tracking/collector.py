@@ -14,9 +14,9 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 LARGE: Final = 50_000
-"""Objects from which on a state counts as large."""
+"""The number of objects from which on a state counts as large."""
 TURN: Final = 4_096
-"""Values that are handled without giving other threads a turn."""
+"""The number of values that compiled code handles between two calls of `give_turn`."""
 _SLOW_S: Final = 0.03
 
 
@@ -25,33 +25,44 @@ def give_turn() -> None:
 
 
 class _Collector:
+    """Decides when to freeze and thaw.  There is one for the process, since all states share its garbage collector."""
+
     def __init__(self) -> None:
-        self._live: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # By machine, as of its last snapshot.
-        self._began = 0.0
+        self._large_states: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # The number of objects of each.
+        self._collection_began = 0.0
         self._has_frozen = False
-        self._best = float("inf")  # The fewest allocated blocks per live object.
+        self._lowest_ratio = float("inf")  # Of allocated blocks to live objects, since the first freeze.
 
-    def note(self, machine: object, objects: int, is_exact: bool) -> None:
-        """A state has so many objects; unless `is_exact`, at most so many."""
+    def note(self, state: object, objects: int, is_exact: bool) -> None:
+        """Record a state's number of objects, or an upper bound if not `is_exact`."""
         if objects < LARGE:
-            self._live.pop(machine, None)
+            self._large_states.pop(state, None)
         else:
-            self._live[machine] = objects
-            if self._observe not in gc.callbacks:
-                gc.callbacks.append(self._observe)
+            self._large_states[state] = objects
+            if self._on_collection not in gc.callbacks:
+                gc.callbacks.append(self._on_collection)
+        # An upper bound includes garbage, and would distort the ratio.
         if is_exact and self._has_frozen:
-            blocks = sys.getallocatedblocks() / max(1, sum(self._live.values()))
-            self._best = min(self._best, blocks)
-            if blocks > 2 * self._best or not self._live:
-                self._has_frozen, self._best = False, float("inf")
-                gc.unfreeze()
+            self._thaw_if_leaking()
 
-    def _observe(self, phase: str, info: dict[str, int]) -> None:
+    def _thaw_if_leaking(self) -> None:
+        """Thaw the frozen objects if the heap has outgrown the states, or if no large state is left."""
+        live_objects = sum(self._large_states.values())
+        ratio = sys.getallocatedblocks() / max(1, live_objects)
+        self._lowest_ratio = min(self._lowest_ratio, ratio)
+        if ratio > 2 * self._lowest_ratio or not self._large_states:
+            self._has_frozen = False
+            self._lowest_ratio = float("inf")
+            gc.unfreeze()
+
+    def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+        """Time each full collection, and freeze the survivors of a slow one."""
         if info["generation"] < 2:
             return
+        # The thread's CPU time does not count the pauses of a loaded host, against which freezing would not help.
         if phase == "start":
-            self._began = time.thread_time()
-        elif self._live and time.thread_time() - self._began > _SLOW_S:
+            self._collection_began = time.thread_time()
+        elif self._large_states and time.thread_time() - self._collection_began > _SLOW_S:
             self._has_frozen = True
             gc.freeze()
 

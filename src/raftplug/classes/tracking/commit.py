@@ -1,10 +1,19 @@
-"""The end of a call: either undo its changes, or track its new values and compute the checksum of its changes.
+"""Finishes a call that has returned: tracks the values that it has stored, and computes the checksum of its changes.
 
-The checksum is a sum over the places that were written, each with its last value.  So it does not depend on the order
-of independent statements, nor on what a later version of the class adds before that version is in effect.
+During a call, the state may hold ordinary lists and objects that the method has just made, so that its local variables
+stay aliases of them.  At the end, `Commit.finish` goes through the call's undo log.  It replaces each such value by a
+tracked copy, and refuses any value that a snapshot could not hold, in which case the caller rolls the call back.
 
-Its values are fixed, since stored records hold them.  A second sum, the *detail*, covers what they miss: the order of
-the changes of one sequence, the classes of new objects, and which of the objects that entered by one path is meant.
+**The checksum** lets replicas compare what a call did without comparing their states.  It is a sum over the places that
+were written, each with its last value, so it does not depend on the order of independent statements.  An object is
+known in it by its *tag*, a checksum of the path by which it entered the state.
+
+The formula is fixed, since data directories hold its values.  A second sum, the *detail*, covers what it misses: the
+order of the changes of one sequence, the classes of new objects, and which of the objects that entered by one path is
+meant.  For the last, a tag's upper bits hold the object's *origin*, which derives from the index of its entry.
+
+An attribute or field that only this replica's code has is *hidden*.  Its values are tracked, but count in neither sum:
+otherwise a replica with edited code would differ from the others in every call.
 """
 
 import enum
@@ -21,17 +30,24 @@ from zlib import crc32
 import msgpack
 
 from raftplug import codec, core
-from raftplug._compat.earlier_types import earlier_types
 from raftplug._util.foreign import short, type_name
 from raftplug.classes.rules import LOCAL, Rules
 from raftplug.classes.tracking import nested
 from raftplug.classes.tracking.carried import CarriedValue
 from raftplug.classes.tracking.collector import TURN, give_turn
-from raftplug.classes.tracking.containers import TRACKED, Keyed, Spliced, TrackedDefaultDict, TrackedDeque, option_of
+from raftplug.classes.tracking.containers import (
+    TRACKED,
+    Associative,
+    Sequential,
+    TrackedDefaultDict,
+    TrackedDeque,
+    option_of,
+)
 from raftplug.classes.tracking.current import GONE, MASK, Entry, Tracked
 from raftplug.classes.tracking.records import Record, new_record, retire
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, UpgradePending
+from raftplug.typed.earlier_types import earlier_types
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.sets import in_order, sorted_key
 from raftplug.typed.shapes import EXTRA, PRIVATE, is_frozen_attrs, shape_of
@@ -39,14 +55,16 @@ from raftplug.typed.stored import standard_name
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 
 MACHINE_TAG: Final = 1
+"""The tag of a `Replicated` object that has a state machine of its own."""
 _DEPTH: Final = codec.DEPTH
 _AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
+"""The classes whose values need neither a copy nor a check.  A time needs one, for its time zone."""
 
 Admit = Callable[[list[Entry], dict[int, tuple[Any, Any]]], None]
 
 
 def immutable_form(value: Any, types: Types) -> dict[str, Any]:
-    """The tag and the parts of an immutable value that msgpack cannot pack, for its hook `default`."""
+    """Return an immutable value that msgpack cannot pack as {kind: parts}, for msgpack's hook `default`."""
     kind = STANDS_FOR.get(type(value), type(value))
     if kind in SCALARS:
         tag, write, _ = SCALARS[kind]
@@ -70,34 +88,36 @@ def _has_finalizer(kind: Any) -> bool:
 
 @cache
 def _has_built_in_base(kind: Any) -> bool:
-    """Whether it is a dataclass whose instances cannot be made from their fields."""
-    has_base = any(type(vars(each).get("__new__")) is BuiltinFunctionType for each in kind.__mro__[:-1])
-    is_other = issubclass(kind, enum.Enum | Exception) or hasattr(kind, "_fields")
-    return has_base and not is_other and is_dataclass(kind)
+    """Return whether this is a dataclass with a base such as `list`, whose content its fields do not describe."""
+    has_base = any(type(vars(base).get("__new__")) is BuiltinFunctionType for base in kind.__mro__[:-1])
+    has_own_form = issubclass(kind, enum.Enum | Exception) or hasattr(kind, "_fields")
+    return has_base and not has_own_form and is_dataclass(kind)
 
 
 @cython.final
 @cython.cclass
 class Commit:
-    """Ends the calls of one machine.
+    """Finishes the calls of one state machine.
 
     Args:
         subject: the machine's object.
         types: the declared classes.
         accepts: says whether a `default_factory` can be stored.
-        resets: returns the fields of a new record, given also its shape and its hidden ones, with those at defaults.
+        resets: given a new record, its layout and the names of its hidden fields, returns its fields with the hidden
+            ones at their defaults.
 
     Attributes:
-        types: they say which fields are hidden.
+        types: the declared classes, which also say which fields are hidden.
         attributes: the `__dict__` of the machine's object.
         hidden_attributes: those of its keys that are hidden.
-        count: of the objects that it has tracked.
+        count: the number of objects that have been tracked.
         known: the classes that the present call may store outside hidden places, see `Types.known`; None allows all.
-        detail: that of the last call.
-        rules: those of the present entry.
+        detail: the second checksum of the last call.
+        rules: those of the present entry, which may be an earlier release's.
         is_initial: whether the present values are those of `__init__`, which no entry could refuse.
-        has_nested, holds_apart, has_called_apart: whether it has met a `Replicated` object, the last `attributes` in
-            which one kept its machine, and whether a call has used such a machine.
+        has_nested: whether the state has held another `Replicated` object.
+        holds_apart: the last `attributes` in which such an object kept a machine of its own; see nested.py.
+        has_called_apart: whether a call has used such a machine.
     """
 
     types: Types = cython.declare(object, visibility="public")
@@ -114,46 +134,65 @@ class Commit:
     _subject: Any
     _accepts: Callable[[Any], bool]
     _resets: Callable[..., dict[str, Any]]
-    _origin: cython.longlong
-    _twins: dict[int, int]  # By tag, the number of new objects in this entry.
-    _referred: cython.longlong  # The origins of the objects in the value that was packed last.
+    _pack: Any  # Encodes a change for the checksum.
+    _check_known: Any  # Goes through a change in the same way, only to refuse classes that are not `known`.
     _class_sums: dict[type, int]
-    _details: dict[Any, int]
-    _finalized: list[Any]  # Copied objects that have a `__del__`.
-    _pack: Any
-    _check_known: Any
+    _values_seen: cython.longlong
+    # Of the present entry:
+    _entry_index: cython.longlong
+    _new_objects_by_tag: dict[int, int]
+    # Of the present call:
+    _sums: set[int]  # The terms of the checksum.  In a set, a place counts once however often it was written.
+    _details: dict[Any, int]  # The terms of the detail.
+    _packed_origins: cython.longlong  # A checksum of the origins of the objects in the value that was packed last.
     _copies: dict[int, tuple[Any, Any]]  # By the id of a new value: the value, and its tracked copy.
-    _unfilled: list[tuple[Any, Any]]  # A tracked copy, and its ordinary content.
-    _sums: set[int]
-    _shrunk: list[Keyed]  # Containers from which keys were deleted.
-    _steps: cython.longlong
+    _unfilled: list[tuple[Any, Any]]  # A tracked copy that is still empty, and its ordinary content.
+    _with_finalizers: list[Any]  # The originals of copies, if they have a `__del__`.
+    _shrunk: list[Associative]  # Containers from which keys were deleted.
 
     def __init__(
         self, subject: Any, types: Types, accepts: Callable[[Any], bool], resets: Callable[..., dict[str, Any]]
     ) -> None:
-        self.attributes = self.holds_apart = self.known = None
+        self.types = types
+        self.attributes = None
         self.hidden_attributes = frozenset()
-        self.count = self.detail = 0
-        self.types, self.rules = types, LOCAL
-        self.is_initial = self.has_nested = self.has_called_apart = False
-        self._subject, self._accepts, self._resets = subject, accepts, resets
-        self._origin = self._referred = self._steps = 0
-        self._twins, self._class_sums, self._details, self._copies = {}, {}, {}, {}
-        self._finalized, self._unfilled, self._shrunk, self._sums = [], [], [], set()
-        self._pack = msgpack.Packer(default=self._form, strict_types=True).pack
+        self.count = 0
+        self.known = None
+        self.detail = 0
+        self.rules = LOCAL
+        self.is_initial = False
+        self.has_nested = False
+        self.holds_apart = None
+        self.has_called_apart = False
+        self._subject = subject
+        self._accepts = accepts
+        self._resets = resets
+        self._pack = msgpack.Packer(default=self._checksum_form, strict_types=True).pack
         self._check_known = msgpack.Packer(default=self._known_form, strict_types=True).pack
+        self._class_sums = {}
+        self._values_seen = 0
+        self._entry_index = 0
+        self._new_objects_by_tag = {}
+        self._sums = set()
+        self._details = {}
+        self._packed_origins = 0
+        self._copies = {}
+        self._unfilled = []
+        self._with_finalizers = []
+        self._shrunk = []
 
     @cython.cfunc
-    def _step(self) -> None:
-        self._steps += 1
-        if cython.compiled and not self._steps % TURN:
+    def _share_gil(self) -> None:
+        """Let other threads run now and then: compiled code would hold up the heartbeats during a large call."""
+        self._values_seen += 1
+        if cython.compiled and not self._values_seen % TURN:
             give_turn()
 
     @cython.ccall
     def enter(self, origin: cython.longlong) -> None:
-        """New objects come from the entry at this index; with 0, their tags do not tell."""
-        self._origin = origin
-        self._twins.clear()
+        """Begin the entry at this index, from which new objects get their origin.  With 0 they get none."""
+        self._entry_index = origin
+        self._new_objects_by_tag.clear()
 
     def substitute(self, pairs: dict[int, tuple[Any, Any]]) -> None:
         """At the end of the present call, store the second of each pair in place of the first; the key is its id."""
@@ -164,40 +203,44 @@ class Commit:
         """Track the new values in a call's changes, and return the checksum.
 
         Args:
-            log: the changes.
+            log: the call's undo log.
             admit: sees the finished state, the log, and the copies as for `substitute`; it raises to refuse them.
 
         Raises:
             InvalidTransition: a value cannot be stored; the caller rolls back.
         """
         try:
-            if self.types.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
-                self._take([entry for entry in log if not self._is_hidden(entry)], True)
-                self._take([entry for entry in log if self._is_hidden(entry)], False)
+            if self.types.hidden or self.hidden_attributes:
+                # The visible places go first, so that an object which both kinds hold gets a tag.
+                self._track_changes([entry for entry in log if not self._is_hidden(entry)], True)
+                self._track_changes([entry for entry in log if self._is_hidden(entry)], False)
             else:
-                self._take(log, True)
-            if self._copies and (len(log) > 1 or isinstance(log[0][0], Spliced)):
+                self._track_changes(log, True)
+            if self._copies and (len(log) > 1 or isinstance(log[0][0], Sequential)):  # Else it has no splice.
                 self._redo_splices(log)
             if admit is not None:
                 admit(log, self._copies)
             checksum = sum(self._sums) & MASK
             self.detail = sum(self._details.values()) if self._details else 0
-            while self._finalized:
-                retire(self._finalized.pop())
+            while self._with_finalizers:
+                retire(self._with_finalizers.pop())
         except UnicodeEncodeError:
             raise InvalidTransition("a str with a lone surrogate cannot be stored: use bytes") from None
         finally:
             self._sums.clear()
-            self._referred = 0
+            self._packed_origins = 0
             if self._details:
                 self._details = {}
             if self._copies:
-                self._copies, self._unfilled, self._finalized = {}, [], []
+                self._copies = {}
+                self._unfilled = []
+                self._with_finalizers = []
         while self._shrunk:
             self._shrunk.pop().settle()
         return checksum
 
     def _is_hidden(self, entry: Entry) -> bool:
+        """Return whether a change is of an attribute, a field or an object that only this replica's code has."""
         target, place, _ = entry
         if target._tag_ is None:
             return True
@@ -205,16 +248,24 @@ class Commit:
             return place in self.hidden_attributes
         return isinstance(target, Record) and place in self.types.hidden.get(target.__class__, ())
 
+    # The changes in the undo log
+
     @cython.cfunc
-    def _take(self, log: list[Entry], counts: cython.bint) -> None:
-        pack, sums, inserted = self._pack, self._sums, 0
+    def _track_changes(self, log: list[Entry], is_visible: cython.bint) -> None:
+        """Track the new values of these changes, and add the changes to the sums if they are visible."""
+        pack = self._pack
+        insertions = 0
+        is_splice: cython.bint
         for target, place, old in log:
-            self._step()
-            tag, origin, sequence = target._tag_ if counts else None, 0, None
+            self._share_gil()
+            tag = target._tag_ if is_visible else None
+            origin = 0
             if tag is not None and tag > MASK:
-                tag, origin = tag & MASK, tag >> 32
+                origin = tag >> 32
+                tag &= MASK
             kind: Any = type(target)  # `isinstance` would call the `__class__` property of a record.
-            if issubclass(kind, Keyed):
+            is_splice = False
+            if issubclass(kind, Associative):
                 if type(place) not in _AS_THEY_ARE:
                     self.check_key(place)
                 value = target._get(place, GONE)
@@ -225,95 +276,122 @@ class Commit:
                 elif type(value) in _AS_THEY_ARE:
                     change = [place, value]
                 elif value is old and isinstance(value, Tracked):
-                    continue  # As by `self.items += [item]`.
+                    continue  # `self.items += [item]` assigns the same list again, and must count like `append`.
                 else:
-                    change = [place, self._track(value, self._tag(tag, place), _DEPTH)]
-                    target._put(place, change[1])
+                    tracked = self._track(value, self._child_tag(tag, place), _DEPTH)
+                    target._put(place, tracked)
+                    change = [place, tracked]
                 if old is GONE:
-                    inserted += 1
-                    change.append(inserted)  # The order of the keys is a part of the state.
-            elif issubclass(kind, Spliced):
-                (start, items), sequence = place, -id(target)
+                    insertions += 1
+                    change.append(insertions)  # The order of the keys is a part of the state.
+            elif issubclass(kind, Sequential):
+                is_splice = True
+                start, items = place
                 change = [start, len(old), *self._track_items(items, tag, start)]
             else:
                 fields = target._content_()
                 if place in fields and fields[place] is old.get(place) and isinstance(fields[place], Tracked):
-                    continue
+                    continue  # As above, the field was assigned its own container.
                 tracked = self._track_fields(fields, tag, target.__class__, _DEPTH)
                 if tracked is not fields:
                     target._fill_(tracked)
                 change = [place, tracked[place]] if place in tracked else [place]
-            data = pack(change)
+            data = pack(change)  # Also if it is hidden: packing refuses what no snapshot could hold.
             if tag is not None:
                 if self.known is not None:
                     self._check_known(change)
-                sums.add(crc := crc32(data, tag))
-                if sequence:
-                    before = self._details.get(sequence, tag ^ origin)
-                    self._details[sequence] = crc32(data, (31 * before + self._referred) & MASK)
-                elif origin or self._referred:
-                    detail = crc * (origin + (self._referred << 28))
+                crc = crc32(data, tag)
+                self._sums.add(crc)
+                if is_splice:
+                    self._chain_splice(target, data, tag ^ origin)
+                elif origin or self._packed_origins:
+                    detail = crc * (origin + (self._packed_origins << 28))
                     self._details[detail] = detail
-            self._referred = 0
+            self._packed_origins = 0
         if self._unfilled:
-            self._fill()
+            self._fill_copies()
+
+    @cython.cfunc
+    def _chain_splice(self, sequence: Any, data: Any, seed: Any) -> None:
+        """Add a splice to the detail of its sequence, as a chain: unlike the writes of keys, splices do not commute."""
+        key = -id(sequence)  # Negative, so that it meets no term that is its own key.
+        before = self._details.get(key, seed)
+        self._details[key] = crc32(data, (31 * before + self._packed_origins) & MASK)
 
     @cython.cfunc
     def _redo_splices(self, log: list[Entry]) -> None:
         """Put tracked copies into the sequences.  Later splices have moved the items, so all are repeated."""
-        splices = [entry for entry in log if issubclass(type(entry[0]), Spliced)]
+        splices = [entry for entry in log if issubclass(type(entry[0]), Sequential)]
         for target, place, old in reversed(splices):
             target._undo_(place, old)
+        copies = self._copies
         for target, (start, items), old in splices:
-            target.replace(start, len(old), [self._copies.get(id(each), (0, each))[1] for each in items])
+            stored_items = [copies[id(item)][1] if id(item) in copies else item for item in items]
+            target.replace(start, len(old), stored_items)
+
+    # Tags.  That of a hidden place is None, and so are those of all its parts.
 
     @cython.cfunc
-    def _tag(self, tag: int | None, key: Any) -> int | None:
-        return None if tag is None else crc32(key.encode() if type(key) is str else self._pack(key), tag)
+    def _child_tag(self, tag: int | None, key: Any) -> int | None:
+        """Return the tag of the value under a key of the object with this tag."""
+        if tag is None:
+            return None
+        return crc32(key.encode() if type(key) is str else self._pack(key), tag)
 
     @cython.cfunc
     def _with_origin(self, tag: int | None) -> int | None:
-        if tag is None or not self._origin:
+        """Add an origin to a new object's tag, from the entry and the number of its objects with the same path."""
+        if tag is None or not self._entry_index:
             return tag
-        number = self._twins[tag] = self._twins.get(tag, 0) + 1
-        return tag | ((self._origin + number * 0x9E3779B) & 0xFFFFFFF) << 32
+        number = self._new_objects_by_tag.get(tag, 0) + 1
+        self._new_objects_by_tag[tag] = number
+        origin = (self._entry_index + number * 0x9E3779B) & 0xFFFFFFF
+        return tag | origin << 32
+
+    # New values
 
     @cython.cfunc
     def _track_items(self, items: Any, tag: int | None, start: int) -> Any:
+        """Return the items of a sequence, from position `start` on, as the state holds them."""
         if _AS_THEY_ARE.issuperset(map(type, items)):
             return items
         numbered = enumerate(items, start + 1)
-        return [self._track(each, tag and (31 * tag + number) & MASK, _DEPTH) for number, each in numbered]
+        return [self._track(item, tag and (31 * tag + number) & MASK, _DEPTH) for number, item in numbered]
 
     @cython.cfunc
     def _track_fields(self, fields: Any, tag: int | None, kind: Any, depth: int) -> Any:
-        """Return `fields` itself if no value needs a tracked copy, else a new dict."""
+        """Return the fields of a record, or a dict's items, as the state holds them: `fields` itself if unchanged."""
         if _AS_THEY_ARE.issuperset(map(type, fields.values())):
             return fields
-        hidden, copies = self.types.hidden.get(kind, ()), {}
+        hidden = self.types.hidden.get(kind, ())
+        copies = {}
         for key, value in fields.items():
-            if type(value) not in _AS_THEY_ARE and not (isinstance(value, Tracked) and self._keeps(value)):
-                copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
+            if type(value) in _AS_THEY_ARE or (isinstance(value, Tracked) and self._needs_no_copy(value)):
+                continue
+            field_tag = None if key in hidden else self._child_tag(tag, key)
+            copies[key] = self._track(value, field_tag, depth)
         return {**fields, **copies} if copies else fields
 
     @cython.cfunc
-    def _keeps(self, value: Tracked) -> bool:
-        """Whether the state holds this object itself: a `Replicated` one may become a record."""
+    def _needs_no_copy(self, value: Tracked) -> bool:
+        """Return whether the state can hold a tracked object itself.  Another `Replicated` one may become a record."""
         if value._tag_ != MACHINE_TAG or type(value) in STANDS_FOR or value is self._subject:
             return True
         self.has_nested = True
-        return not (nested.nests(self.rules, self.is_initial) and self.types.name_of(type(value)))
+        becomes_record = nested.nests(self.rules, self.is_initial) and self.types.name_of(type(value))
+        return not becomes_record
 
     @cython.cfunc
     def _track(self, value: Any, tag: int | None, depth: int) -> Any:
         """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
         kind: Any = type(value)
-        self._step()
-        if kind in _AS_THEY_ARE or (isinstance(value, Tracked) and self._keeps(value)):
+        self._share_gil()
+        if kind in _AS_THEY_ARE or (isinstance(value, Tracked) and self._needs_no_copy(value)):
             return value
-        known = self._copies.get(id(value))
-        if known is not None:
-            return known[1]
+        copied = self._copies.get(id(value))
+        if copied is not None:
+            _, made = copied
+            return made  # A value that is stored in two places stays one object.
         kind = STANDS_FOR.get(kind, kind)
         if kind in TRACKED:
             option = None if kind is list or kind is dict else option_of(value)
@@ -329,58 +407,74 @@ class Commit:
                 f"{type_name(value)} cannot be stored, since it is a dataclass that derives from a built-in type: keep "
                 "its items in a field instead"
             )
-        elif self.rules.accepted(self.types, self.is_initial)._is_record(kind) or (
-            self.is_initial and earlier_types(self.types)._is_record(kind)  # All releases make one initial state.
-        ):
+        elif self._is_record_class(kind):
             made = new_record(kind, self._with_origin(tag))
             self._unfilled.append((made, self._fields_of(value, kind)))
         else:
-            made = self._immutable(value, kind, tag, depth - 1)
+            made = self._track_immutable(value, kind, tag, depth - 1)
         if kind not in TRACKED and made is not value and _has_finalizer(kind):
-            self._finalized.append(value)
+            self._with_finalizers.append(value)
         self._copies[id(value)] = value, made
         return made
 
     @cython.cfunc
+    def _is_record_class(self, kind: Any) -> Any:
+        """Return whether instances of a class are stored as tracked records."""
+        if self.rules.accepted(self.types, self.is_initial)._is_record(kind):
+            return True
+        return self.is_initial and earlier_types(self.types)._is_record(kind)  # All releases make one initial state.
+
+    @cython.cfunc
     def _fields_of(self, value: Any, kind: Any) -> Any:
-        """The fields to store of a new record."""
+        """Return the fields to store of a new record.  Hidden ones get their defaults, as they would after a load."""
         if kind in self.types.hidden and self.rules.has_shapes and not self.is_initial:
             return self._resets(value, shape_of(kind), self.types.hidden[kind])
         return shape_of(kind).read(value)
 
     @cython.cfunc
-    def _immutable(self, value: Any, kind: Any, tag: int | None, depth: int) -> Any:
+    def _track_immutable(self, value: Any, kind: Any, tag: int | None, depth: int) -> Any:
+        """Check a value that cannot change.  Return it, or a copy if mutable parts of it had to be replaced."""
         if depth <= 0:
             raise InvalidTransition("tuples or frozen objects are nested too deep to be stored")
         if kind is tuple:
             if _AS_THEY_ARE.issuperset(map(type, value)) and self.rules.keeps_frozen:
                 return value
-            items = [self._track(each, self._tag(tag, number), depth) for number, each in enumerate(value)]
-            return value if all(map(is_, items, value)) and self.rules.keeps_frozen else tuple(items)
+            items = [self._track(item, self._child_tag(tag, number), depth) for number, item in enumerate(value)]
+            if all(map(is_, items, value)) and self.rules.keeps_frozen:
+                return value
+            return tuple(items)
         if kind is frozenset:
-            for each in value:
-                self.check_key(each, depth)
-            return sorted_key(value)
+            for item in value:
+                self.check_key(item, depth)
+            return sorted_key(value)  # An ordinary one iterates differently in each process.
         types = self.rules.accepted(self.types, self.is_initial)
         if kind is datetime or kind is time:
             types._check_time(value)
             return value
-        if types.stored_name(kind):
+        if types.stored_name(kind):  # The user has told `Types` how to store it.
             types.check_stored(value)
             return value
         if types.name_of(kind) is None or issubclass(kind, Exception):
             raise types.unsupported(value)
         if issubclass(kind, enum.Enum):
             return value
-        shape = shape_of(kind)
-        fields = shape.read(value)
-        tracked = self._track_fields(self._fields_of(value, kind) if self.types.hidden else fields, tag, kind, depth)
-        has_more = not shape.is_whole or (kind.__dictoffset__ and issubclass(kind, tuple) and vars(value))
-        is_kept = self.rules.keeps_frozen and not has_more and all(map(is_, tracked.values(), fields.values()))
-        return value if is_kept else shape.build(tracked)
+        return self._track_frozen_object(value, kind, tag, depth)
+
+    @cython.cfunc
+    def _track_frozen_object(self, value: Any, kind: Any, tag: int | None, depth: int) -> Any:
+        """Return a frozen dataclass, model or named tuple as the state holds it."""
+        layout = shape_of(kind)
+        fields = layout.read(value)
+        stored_fields = self._fields_of(value, kind) if self.types.hidden else fields
+        tracked = self._track_fields(stored_fields, tag, kind, depth)
+        # A snapshot keeps only the fields.  So an object that may hold more is rebuilt from them now, on every replica.
+        has_more = not layout.is_whole or (kind.__dictoffset__ and issubclass(kind, tuple) and vars(value))
+        if self.rules.keeps_frozen and not has_more and all(map(is_, tracked.values(), fields.values())):
+            return value
+        return layout.build(tracked)
 
     def check_key(self, key: Any, depth: int = _DEPTH, types: Types | None = None) -> None:
-        """A key must not change, and must mean the same after a snapshot."""
+        """Raise InvalidTransition unless a key or set member is immutable, and would be equal after a snapshot."""
         kind: Any = type(key)
         if kind in _AS_THEY_ARE or kind is CarriedValue:
             return
@@ -397,7 +491,7 @@ class Commit:
             return
         elif isinstance(key, enum.Enum):
             if not types.name_of(kind):
-                self._immutable(key, kind, None, depth)
+                self._track_immutable(key, kind, None, depth)  # It raises the error for an undeclared class.
             return
         elif types.name_of(kind) and shape_of(kind).is_frozen and not types._is_record(kind):
             fields = shape_of(kind).read(key)
@@ -417,29 +511,26 @@ class Commit:
             raise types.unsupported(key)
         if depth <= 0:
             raise InvalidTransition("a key is nested too deep to be stored")
-        for each in parts:
-            self.check_key(each, depth - 1, types)
+        for part in parts:
+            self.check_key(part, depth - 1, types)
 
     @cython.cfunc
-    def _fill(self) -> None:
-        for made, content in self._unfilled:  # It grows meanwhile.
-            self._step()
+    def _fill_copies(self) -> None:
+        """Give each new tracked copy its content, and add that to the sums."""
+        for made, content in self._unfilled:  # It grows meanwhile, as the content brings further copies.
+            self._share_gil()
             tag = made._tag_ and made._tag_ & MASK
             if isinstance(made, Record):
                 kind = made.__class__
                 content = self._track_fields(content, tag, kind, _DEPTH)
+                # Sorted, so that code which lists the fields in another order computes the same checksum.
                 form: Any = dict(sorted(self.types.visible(content, kind).items()))
-            elif isinstance(made, Spliced):
-                content = form = self._track_items(content if type(content) is list else list(content), tag, 0)
+            elif isinstance(made, Sequential):
+                items = content if type(content) is list else list(content)
+                content = form = self._track_items(items, tag, 0)
             else:
                 if not _AS_THEY_ARE.issuperset(map(type, content)):
-                    for key in content:
-                        self.check_key(key)
-                    if any(sorted_key(key) is not key for key in content):
-                        keys = map(sorted_key, in_order(content))
-                        content = (
-                            list(keys) if isinstance(made, set) else dict(zip(keys, content.values(), strict=True))
-                        )
+                    content = self._with_checked_keys(made, content)
                 if isinstance(made, set):
                     content = form = list(in_order(content))
                 else:
@@ -450,49 +541,84 @@ class Commit:
             if tag is not None:
                 if self.known is not None:
                     self._check_known(form)
-                self._sums.add(crc := crc32(data, tag ^ MASK))
-                self._details[-id(made)] = crc * (self._class_sum(made) + made._tag_ + self._referred)
-            self._referred = 0
+                crc = crc32(data, tag ^ MASK)
+                self._sums.add(crc)
+                self._details[-id(made)] = crc * (self._class_sum(made) + made._tag_ + self._packed_origins)
+            self._packed_origins = 0
         self.count += len(self._unfilled)
         self._unfilled = []
 
     @cython.cfunc
+    def _with_checked_keys(self, made: Any, content: Any) -> Any:
+        """Check the keys of a new dict or set.  Return its content, with any frozensets in them in a fixed order."""
+        for key in content:
+            self.check_key(key)
+        if not any(sorted_key(key) is not key for key in content):
+            return content
+        keys = map(sorted_key, in_order(content))
+        if isinstance(made, set):
+            return list(keys)
+        return dict(zip(keys, content.values(), strict=True))
+
+    @cython.cfunc
     def _class_sum(self, made: Any) -> int:
+        """Return a checksum of a new object's class, and of its `maxlen` or `default_factory`."""
         kind = type(made)
         if kind not in self._class_sums:
-            self._class_sums[kind] = crc32((self.types.name_of(STANDS_FOR[kind]) or kind.__name__).encode())
-        if kind is TrackedDeque or kind is TrackedDefaultDict:
-            option = made.maxlen if kind is TrackedDeque else self.types.factory_name(made.default_factory)
-            return crc32(str(option).encode(), self._class_sums[kind])
-        return self._class_sums[kind]
+            name = self.types.name_of(STANDS_FOR[kind]) or kind.__name__
+            self._class_sums[kind] = crc32(name.encode())
+        if kind is TrackedDeque:
+            option = made.maxlen
+        elif kind is TrackedDefaultDict:
+            option = self.types.factory_name(made.default_factory)
+        else:
+            return self._class_sums[kind]
+        return crc32(str(option).encode(), self._class_sums[kind])
+
+    # msgpack calls these for each value that it cannot pack itself.
 
     def _known_form(self, value: Any) -> Any:
-        """Refuse a value that a member with the earlier class could not load."""
-        name, known = self.types.name_of(value.__class__), self.known or {}
-        name = name or (None if standard_name(value.__class__) else self.types.stored_name(value.__class__))
-        aliases = (
-            [key for key, each in type(value).__members__.items() if each is value]
-            if isinstance(value, enum.Enum)
-            else []
-        )
-        if name is not None and (name not in known or (aliases and set(aliases).isdisjoint(known[name]))):
+        """Raise UpgradePending for a value that a member with the class's earlier version could not load."""
+        if not self._is_known(value):
+            name = self.types.name_of(value.__class__) or self.types.stored_name(value.__class__)
             raise UpgradePending(
                 f"this {name} can be stored once every member runs the class's new version: the call needs version "
                 f"{type(self._subject).version} of {type_name(self._subject)}"
             )
-        return None if isinstance(value, Tracked) else immutable_form(value, self.types)
-
-    def _form(self, value: Any) -> Any:
         if isinstance(value, Tracked):
-            tag = value._tag_
-            if tag == MACHINE_TAG and value is not self._subject and type(value) not in STANDS_FOR:
-                if self.rules.refuses_nested and not self.is_initial:
-                    raise nested.refusal(value, self.rules)
-                self.holds_apart = self.attributes
-            if self._referred or (tag and tag > MASK):
-                self._referred = (1_000_003 * self._referred + ((tag or 0) >> 32)) & MASK
-            return {0: tag and tag & MASK}
+            return None  # Its content was checked when it entered the state.
         return immutable_form(value, self.types)
+
+    def _is_known(self, value: Any) -> bool:
+        """Return whether the earlier version has a value's class, and for an Enum, that member under any name."""
+        kind = value.__class__
+        name = self.types.name_of(kind)
+        if not name and not standard_name(kind):
+            name = self.types.stored_name(kind)
+        if not name:
+            return True  # Every version has the built-in and standard classes.
+        known = self.known or {}
+        if name not in known:
+            return False
+        if not isinstance(value, enum.Enum):
+            return True
+        member_names = {key for key, member in type(value).__members__.items() if member is value}
+        return not member_names or not member_names.isdisjoint(known[name])  # A combination of flags has no name.
+
+    def _checksum_form(self, value: Any) -> Any:
+        """Return what stands for a value in the checksum.  A tracked object is its tag; its changes count apart."""
+        if not isinstance(value, Tracked):
+            return immutable_form(value, self.types)
+        tag = value._tag_
+        if tag == MACHINE_TAG and value is not self._subject and type(value) not in STANDS_FOR:
+            # This is another `Replicated` object, which could not become a record.
+            if self.rules.refuses_nested and not self.is_initial:
+                raise nested.refusal(value, self.rules)
+            self.holds_apart = self.attributes
+        if self._packed_origins or (tag and tag > MASK):
+            origin = (tag or 0) >> 32
+            self._packed_origins = (1_000_003 * self._packed_origins + origin) & MASK
+        return {0: tag and tag & MASK}
 
 
 if not cython.compiled:

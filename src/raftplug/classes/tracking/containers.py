@@ -1,4 +1,14 @@
-"""Tracked dicts, lists, deques and sets.  Every change is one of two primitives: put a key, or splice a sequence."""
+"""Tracked dicts, sets, lists and deques: subclasses that record each change in the undo log of the present call.
+
+They behave like the built-in classes, and reads run at their speed.  Every method that changes one is rewritten in
+terms of one primitive, so rollbacks, checksums and sizes need to know only two kinds of change:
+
+* `Associative` containers put or remove a key.  The log gets (container, key, old value).
+* `Sequential` containers *splice*: they replace a run of items.  The log gets (container, (start, new), old items).
+
+All replicas must end with the same order of items, but the order of a built-in set differs between processes.  So a
+tracked set iterates in the order of insertion, and `in_order` sorts any ordinary set from which a method takes items.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +24,19 @@ from raftplug.typed.sets import HOLDS_SETS, SortedSet, in_order, sorted_key
 from raftplug.typed.shapes import has_fields, shape_of
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types
 
-_SMALL: Final = 64
-_KEYED_SLOTS: Final = ("_tag_", "_refs_", "_order")
+_SMALL: Final = 64  # The keys of a container up to this size are cheap to list again.
+_ASSOCIATIVE_SLOTS: Final = ("_tag_", "_refs_", "_order")
 
 
 class Container(Tracked):
-    """Copies of a tracked container, and instances of its class, are ordinary containers."""
+    """The base of tracked containers.
+
+    A copy of one, or the result of calling its class, is an ordinary container: it is not part of the state, so it must
+    stay usable outside a call.  Only `empty` makes a tracked one.
+
+    Attributes:
+        plain: the built-in class that it stands for.
+    """
 
     __slots__ = ()
     plain: ClassVar[Any]
@@ -35,21 +52,24 @@ class Container(Tracked):
 
     @classmethod
     def empty(cls, tag: int | None, option: Any = None) -> Any:
-        """A new tracked container; `option` is its `default_factory` or `maxlen`."""
+        """Return a new tracked container; `option` is its `default_factory` or `maxlen`."""
         made = cls.plain.__new__(cls)
-        made._tag_, made._refs_ = tag, 0
+        made._tag_ = tag
+        made._refs_ = 0
         return made
 
 
-class Keyed(Container):
+class Associative(Container):
     """A dict or a set.
 
-    Python cannot put a deleted key back in its place.  So from its first deletion on, a container lists its keys in the
-    order of their insertion, and `restore_order` moves those that followed the key behind it again.
+    A rollback must restore the order of the keys, but Python cannot put a deleted key back in its place.  So from its
+    first deletion on, a container lists its keys in `_order` as they are inserted.  After a rollback, `restore_order`
+    uses that list to move the keys that followed a deleted one behind it again.
     """
 
     __slots__ = ()
     _order: list[Any] | None
+    # The operations of the built-in class, which bypass the undo log.
     _get: Any
     _put: Any
     _drop: Any
@@ -58,25 +78,34 @@ class Keyed(Container):
     @classmethod
     def empty(cls, tag: int | None, option: Any = None) -> Any:
         made = cls.plain.__new__(cls)
-        made._tag_, made._refs_, made._order = tag, 0, None
+        made._tag_ = tag
+        made._refs_ = 0
+        made._order = None
         return made
 
     def _store(self, key: Any, value: Any) -> None:
-        log, old = changing(self), self._get(key, GONE)
+        """Set a key, and log that."""
+        log = changing(self)
+        old = self._get(key, GONE)
         if old is GONE and type(key) in HOLDS_SETS:
-            key = sorted_key(key)
+            key = sorted_key(key)  # A frozenset in a key must iterate alike on all replicas too.
         self._put(key, value)
         log.append((self, key, old))
         if old is GONE and self._order is not None:
             self._order.append(key)
 
     def _remove(self: Any, key: Any, is_last: bool = False) -> Any:
-        log, old = changing(self), self._get(key, GONE)
+        """Delete a key, log that, and return its value."""
+        log = changing(self)
+        old = self._get(key, GONE)
         if old is GONE:
             raise KeyError(key)
         if self._order is None:
             self._order = list(self)
-        self._drop_last() if is_last else self._drop(key)  # The first leaves no gap that a search must skip.
+        if is_last:
+            self._drop_last()  # Unlike `_drop`, it leaves no gap that the next search for the last key must skip.
+        else:
+            self._drop(key)
         log.append((self, key, old))
         return old
 
@@ -90,45 +119,59 @@ class Keyed(Container):
 
     def restore_order(self: Any, keys: set[Any]) -> None:
         """After a rollback, move these keys, which were deleted, back to their places."""
-        keys, moved = {key for key in keys if key in self}, dict[Any, None]()
+        misplaced = {key for key in keys if key in self}
+        # Collect the present keys from the last one back to the first misplaced one, and insert them again in order.
+        tail: dict[Any, None] = {}
         for key in reversed(self._order):
-            if not keys:
+            if not misplaced:
                 break
             if key in self:
-                moved.setdefault(key)
-                keys.discard(key)
-        for key in reversed(moved):
+                tail.setdefault(key)
+                misplaced.discard(key)
+        for key in reversed(tail):
             value = self._get(key)
             self._drop(key)
             self._put(key, value)
 
     def settle(self: Any) -> None:
-        """A call that deleted keys has ended."""
-        if self._order is not None and (len(self) <= _SMALL or len(self._order) > 2 * len(self)):
+        """At the end of a call that deleted keys, drop `_order` unless it is worth its memory.
+
+        A large container keeps it, or each call that deletes one key would have to list all of them.
+        """
+        if self._order is None:
+            return
+        is_mostly_deleted = len(self._order) > 2 * len(self)
+        if len(self) <= _SMALL or is_mostly_deleted:
             self._order = None
 
     def clear(self: Any) -> None:
-        changing(self)
+        changing(self)  # It raises outside a call, also if there is nothing to remove.
         for key in list(self):
             self._remove(key)
 
 
 def roll_back(log: list[Entry]) -> None:
     """Undo the changes of a call."""
-    deleted: dict[int, tuple[Keyed, set[Any]]] = {}
+    deleted: dict[int, tuple[Associative, set[Any]]] = {}  # By id: a container, and the keys that return to it.
     for target, place, old in reversed(log):
-        if old is not GONE and isinstance(target, Keyed) and target._get(place, GONE) is GONE:
-            deleted.setdefault(id(target), (target, set()))[1].add(place)
+        if old is not GONE and isinstance(target, Associative) and target._get(place, GONE) is GONE:
+            _, keys = deleted.setdefault(id(target), (target, set()))
+            keys.add(place)
         target._undo_(place, old)
     for target, keys in deleted.values():
         target.restore_order(keys)
         target.settle()
 
 
-class _Mapping(Keyed):
+class _Mapping(Associative):
+    """The methods that all kinds of tracked dicts share."""
+
     __slots__ = ()
-    _get, _put, _drop, _drop_last = dict.get, dict.__setitem__, dict.__delitem__, dict.popitem
-    __setitem__ = Keyed._store
+    _get = dict.get
+    _put = dict.__setitem__
+    _drop = dict.__delitem__
+    _drop_last = dict.popitem
+    __setitem__ = Associative._store
     _content_: Any = dict.copy
     _fill_: Any = dict.update
 
@@ -140,7 +183,9 @@ class _Mapping(Keyed):
         return self
 
     def pop(self: Any, key: Any, default: Any = GONE) -> Any:
-        return self._remove(key) if default is GONE or key in self else default
+        if default is not GONE and key not in self:
+            return default
+        return self._remove(key)
 
     def popitem(self: Any) -> tuple[Any, Any]:
         if not self:
@@ -159,12 +204,12 @@ class _Mapping(Keyed):
 
 
 class TrackedDict(_Mapping, dict[Any, Any]):
-    __slots__ = _KEYED_SLOTS
+    __slots__ = _ASSOCIATIVE_SLOTS
     plain = dict
 
 
 class TrackedDefaultDict(_Mapping, defaultdict[Any, Any]):
-    __slots__ = _KEYED_SLOTS
+    __slots__ = _ASSOCIATIVE_SLOTS
     plain = defaultdict
 
     @classmethod
@@ -174,7 +219,7 @@ class TrackedDefaultDict(_Mapping, defaultdict[Any, Any]):
         return made
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name == "default_factory":
+        if name == "default_factory":  # The undo log has no entry for such a change.
             raise AttributeError("the default_factory of a replicated defaultdict cannot change")
         object.__setattr__(self, name, value)
 
@@ -192,7 +237,7 @@ class TrackedDefaultDict(_Mapping, defaultdict[Any, Any]):
 
 
 class TrackedCounter(_Mapping, Counter[Any]):
-    __slots__ = _KEYED_SLOTS
+    __slots__ = _ASSOCIATIVE_SLOTS
     plain = Counter
     __ior__ = Counter.__ior__
 
@@ -206,9 +251,11 @@ class TrackedCounter(_Mapping, Counter[Any]):
 
 
 class TrackedOrderedDict(_Mapping, OrderedDict[Any, Any]):
-    __slots__ = _KEYED_SLOTS
+    __slots__ = _ASSOCIATIVE_SLOTS
     plain = OrderedDict
-    _put, _drop = OrderedDict.__setitem__, OrderedDict.__delitem__
+    # An OrderedDict keeps its order in a list of its own, which the methods of dict would miss.
+    _put = OrderedDict.__setitem__
+    _drop = OrderedDict.__delitem__
 
     def _content_(self) -> Any:
         return dict(self.items())
@@ -224,14 +271,17 @@ class TrackedOrderedDict(_Mapping, OrderedDict[Any, Any]):
         return key, self._remove(key)
 
     def move_to_end(self, key: Any, last: bool = True) -> None:
-        for each in [key] if last else [key, *(other for other in self if other != key)]:
-            self._store(each, self._remove(each))
+        moved = [key]
+        if not last:  # Keys can only be inserted at the end, so all others must move behind this one.
+            moved += [other for other in self if other != key]
+        for moved_key in moved:
+            self._store(moved_key, self._remove(moved_key))
 
 
-class TrackedSet(Keyed, SortedSet):
-    """Iterates in the order of insertion."""
+class TrackedSet(Associative, SortedSet):
+    """A set that iterates in the order of insertion, which it keeps in the dict `_items`."""
 
-    __slots__ = (*_KEYED_SLOTS, "_items")
+    __slots__ = (*_ASSOCIATIVE_SLOTS, "_items")
     plain = set
     _items: dict[Any, None]
 
@@ -256,11 +306,14 @@ class TrackedSet(Keyed, SortedSet):
         set.remove(self, key)
 
     def _drop_last(self) -> None:
-        set.remove(self, self._items.popitem()[0])
+        key, _ = self._items.popitem()
+        set.remove(self, key)
 
     def _content_(self) -> Any:
-        if len(self) != len(self._items):  # As after `set.add(self, key)`.
-            return [*filter(self.__contains__, self._items), *in_order(set.difference(self, self._items))]
+        if len(self) != len(self._items):
+            # Code has bypassed the tracking, as with `set.add(self, key)`.  A snapshot must still have the real items.
+            known = [key for key in self._items if key in self]
+            return [*known, *in_order(set.difference(self, self._items))]
         return list(self._items)
 
     def _fill_(self, content: Any) -> None:
@@ -287,6 +340,7 @@ class TrackedSet(Keyed, SortedSet):
         raise KeyError("pop from an empty set")
 
     def update(self, *others: Iterable[Any]) -> None:
+        # The keys are listed first, here and below, since one of `others` may be this set.
         for key in [key for other in others for key in in_order(other)]:
             self._store(key, None)
 
@@ -299,44 +353,50 @@ class TrackedSet(Keyed, SortedSet):
 
     def symmetric_difference_update(self, other: Iterable[Any]) -> None:
         for key in dict.fromkeys(in_order(other)):
-            self._remove(key) if key in self else self._store(key, None)
+            if key in self:
+                self._remove(key)
+            else:
+                self._store(key, None)
 
-
-def _in_place(update: Callable[[TrackedSet, Any], None]) -> Callable[[TrackedSet, Any], Any]:
-    def operate(self: TrackedSet, other: Any) -> Any:
+    def _in_place(self, update: Callable[[Any], None], other: Any) -> Any:
+        """Implement an operator such as `|=`.  Unlike the methods, those of a built-in set take only sets."""
         if not isinstance(other, set | frozenset):
             return NotImplemented
-        update(self, other)
+        update(other)
         return self
 
-    return operate
+    def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
+        return self._in_place(self.update, other)
+
+    def __isub__(self, other: Any) -> Any:
+        return self._in_place(self.difference_update, other)
+
+    def __iand__(self, other: Any) -> Any:
+        return self._in_place(self.intersection_update, other)
+
+    def __ixor__(self, other: Any) -> Any:  # type: ignore[misc]
+        return self._in_place(self.symmetric_difference_update, other)
 
 
-for _operator, _name in (
-    ("or", ""),
-    ("sub", "difference_"),
-    ("and", "intersection_"),
-    ("xor", "symmetric_difference_"),
-):
-    setattr(TrackedSet, f"__i{_operator}__", _in_place(getattr(TrackedSet, f"{_name}update")))
-
-
-class Spliced(Container):
-    """A list or a deque.  The place of a change is its position and the new items."""
+class Sequential(Container):
+    """A list or a deque.  In the undo log, the place of a change is its position and the new items."""
 
     __slots__ = ()
 
     def replace(self, start: int, count: int, items: list[Any]) -> list[Any]:
-        """Replace `count` items from `start` on, without a log; returns them."""
+        """Replace `count` items from `start` on, without logging that.  Return the old items."""
         raise NotImplementedError
 
     def _splice(self, start: int, count: int, items: list[Any]) -> list[Any]:
-        log, old = changing(self), self.replace(start, count, items)
+        """Replace `count` items from `start` on, log that, and return the old items."""
+        log = changing(self)
+        old = self.replace(start, count, items)
         log.append((self, (start, items), old))
         return old
 
     def _undo_(self, place: tuple[int, list[Any]], old: list[Any]) -> None:
-        self.replace(place[0], len(place[1]), old)
+        start, new_items = place
+        self.replace(start, len(new_items), old)
 
     def _content_(self: Any) -> Any:
         return list(self)
@@ -345,13 +405,15 @@ class Spliced(Container):
         self.plain.extend(self, content)
 
     def _position(self: Any, at: Any, what: str = "assignment") -> int:
-        at, size = index(at), len(self)
+        """Return an index as counted from the start, or raise IndexError as the built-in class would."""
+        at = index(at)
+        size = len(self)
         if not -size <= at < size:
             raise IndexError(f"{type(self).__name__} {what} index out of range")
         return index(at % size)
 
-    def _whole(self: Any, name: str, *args: Any, **kwargs: Any) -> None:
-        """Apply a method that may move every item to a copy."""
+    def _change_through_copy(self: Any, name: str, *args: Any, **kwargs: Any) -> None:
+        """Call a method that may move every item, such as `sort`, on a copy, and take the result in one splice."""
         changed = self._copy()
         getattr(changed, name)(*args, **kwargs)
         self._splice(0, len(self), list(changed))
@@ -367,7 +429,7 @@ class Spliced(Container):
         return self
 
     def __imul__(self, times: int) -> Any:
-        self._whole("__imul__", times)
+        self._change_through_copy("__imul__", times)
         return self
 
     def append(self: Any, value: Any) -> None:
@@ -378,7 +440,8 @@ class Spliced(Container):
             self.append(value)
 
     def insert(self: Any, at: Any, value: Any) -> None:
-        self._splice(slice(index(at), None).indices(len(self))[0], 0, [value])
+        start, _, _ = slice(index(at), None).indices(len(self))  # Like `list.insert`, a slice clamps the index.
+        self._splice(start, 0, [value])
 
     def remove(self: Any, value: Any) -> None:
         self._splice(self.index(value), 1, [])
@@ -387,10 +450,10 @@ class Spliced(Container):
         self._splice(0, len(self), [])
 
     def reverse(self) -> None:
-        self._whole("reverse")
+        self._change_through_copy("reverse")
 
 
-class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
+class TrackedList(Sequential, list[Any]):  # type: ignore[misc]
     __slots__ = ("_refs_", "_tag_")
     plain = list
 
@@ -401,6 +464,7 @@ class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
         return old
 
     def append(self, value: Any) -> None:
+        # The commonest splice is written out, for speed.
         changing(self).append((self, (len(self), [value]), []))
         list.append(self, value)
 
@@ -412,7 +476,7 @@ class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
             start, end, _ = at.indices(len(self))
             self._splice(start, max(0, end - start), items)
         else:
-            self._whole("__setitem__", at, value)
+            self._change_through_copy("__setitem__", at, value)
 
     def __delitem__(self, at: Any) -> None:
         if type(at) is not slice:
@@ -420,7 +484,7 @@ class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
         elif at.step in (None, 1):
             self[at] = []
         else:
-            self._whole("__delitem__", at)
+            self._change_through_copy("__delitem__", at)
 
     def pop(self, at: Any = -1) -> Any:
         if not self:
@@ -428,10 +492,10 @@ class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
         return self._splice(self._position(at, "pop"), 1, [])[0]
 
     def sort(self, *, key: Any = None, reverse: bool = False) -> None:
-        self._whole("sort", key=key, reverse=reverse)
+        self._change_through_copy("sort", key=key, reverse=reverse)
 
 
-class TrackedDeque(Spliced, deque[Any]):  # type: ignore[misc]
+class TrackedDeque(Sequential, deque[Any]):  # type: ignore[misc]
     __slots__ = ("_refs_", "_tag_")
     plain = deque
 
@@ -452,20 +516,22 @@ class TrackedDeque(Spliced, deque[Any]):  # type: ignore[misc]
         return deque(self, self.maxlen)
 
     def _push(self, value: Any, left: bool) -> None:
-        if self.maxlen != 0:
-            if len(self) == self.maxlen:
-                del self[-1 if left else 0]
-            self._splice(0 if left else len(self), 0, [value])
+        """Add an item at one end.  A full deque drops one at the other, which the undo log must have too."""
+        if self.maxlen == 0:
+            return
+        if len(self) == self.maxlen:
+            del self[-1 if left else 0]
+        self._splice(0 if left else len(self), 0, [value])
 
     def append(self, value: Any) -> None:
-        self._push(value, False)
+        self._push(value, left=False)
 
     def appendleft(self, value: Any) -> None:
-        self._push(value, True)
+        self._push(value, left=True)
 
     def extendleft(self, items: Iterable[Any]) -> None:
         for value in list(in_order(items)):
-            self._push(value, True)
+            self._push(value, left=True)
 
     def insert(self, at: Any, value: Any) -> None:
         if len(self) == self.maxlen:
@@ -473,12 +539,12 @@ class TrackedDeque(Spliced, deque[Any]):  # type: ignore[misc]
         super().insert(at, value)
 
     def pop(self) -> Any:  # type: ignore[override]
-        return self._take(len(self) - 1)
+        return self._pop_at(len(self) - 1)
 
     def popleft(self) -> Any:
-        return self._take(0)
+        return self._pop_at(0)
 
-    def _take(self, at: int) -> Any:
+    def _pop_at(self, at: int) -> Any:
         if not self:
             raise IndexError("pop from an empty deque")
         return self._splice(at, 1, [])[0]
@@ -486,57 +552,79 @@ class TrackedDeque(Spliced, deque[Any]):  # type: ignore[misc]
     def rotate(self, steps: Any = 1) -> None:
         size = len(self)
         count = index(steps) % size if size else 0
+        # Move the shorter part, so that the cost follows the steps and not the size.
         if count <= size // 2:
-            self._splice(0, 0, self._splice(size - count, count, []))
+            tail = self._splice(size - count, count, [])
+            self._splice(0, 0, tail)
         else:
-            self._splice(count, 0, self._splice(0, size - count, []))
+            head = self._splice(0, size - count, [])
+            self._splice(count, 0, head)
 
 
 TRACKED: Final[dict[type, type[Container]]] = {
-    kind.plain: kind
-    for kind in (
-        *(TrackedDict, TrackedDefaultDict, TrackedCounter, TrackedOrderedDict),
-        *(TrackedSet, TrackedList, TrackedDeque),
-    )
+    dict: TrackedDict,
+    defaultdict: TrackedDefaultDict,
+    Counter: TrackedCounter,
+    OrderedDict: TrackedOrderedDict,
+    set: TrackedSet,
+    list: TrackedList,
+    deque: TrackedDeque,
 }
-"""By the class of an ordinary container."""
+"""The tracked class for each class of ordinary containers."""
 for _plain, _kind in TRACKED.items():
     _kind.__name__ = _plain.__name__  # For `repr`, and for Python's own error messages.
     STANDS_FOR[_kind] = _plain
 
 
 def option_of(container: Any) -> Any:
-    """The argument `option` of `Container.empty` for a container like this one."""
+    """Return the `default_factory` or the `maxlen` of a container, as the argument `option` of `Container.empty`."""
     if isinstance(container, defaultdict):
         return container.default_factory
     return container.maxlen if isinstance(container, deque) else None
 
 
 def tracked_copy(value: Any, tag: int | None = None, types: Types | None = None) -> Any:
-    """A tracked copy of a default value, outside a call; `types` has the plain classes that it may hold."""
-    copies: dict[int, tuple[Any, Any]] = {}
+    """Return a tracked copy of a default value, outside a call.  Within one, `Commit` tracks new values.
 
-    def copy(value: Any) -> Any:
-        kind = type(value)
-        if id(value) in copies:
-            return copies[id(value)][1]
+    Args:
+        value: the value to copy.
+        tag: the tag of all its mutable parts.
+        types: has the plain classes that it may hold; dataclasses and models are recognized without it.
+    """
+    if type(value) in ATOMS or type(value) is int:
+        return value
+    copies: dict[int, tuple[Any, Any]] = {}  # By id: an original, which keeps that id in use, and its copy.
+
+    def copy(original: Any) -> Any:
+        kind = type(original)
+        if id(original) in copies:
+            _, made = copies[id(original)]
+            return made
         if kind in TRACKED:
-            made, content = TRACKED[kind].empty(tag, option_of(value)), value
-        elif kind is tuple or kind is frozenset:
-            return tuple(map(copy, value)) if kind is tuple else sorted_key(value)
-        elif issubclass(kind, Enum | Tracked) or not (has_fields(kind) or (types and types.name_of(kind))):
-            return value
-        elif (shape := shape_of(kind)).is_frozen:
-            content = shape.read(value)
-            fields = {key: copy(each) for key, each in content.items()}
-            return value if all(map(is_, fields.values(), content.values())) else shape.build(fields)
-        else:
-            made, content = new_record(kind, tag), shape.read(value)
-        copies[id(value)] = value, made
+            return fill(TRACKED[kind].empty(tag, option_of(original)), original, original)
+        if kind is tuple:
+            return tuple(map(copy, original))
+        if kind is frozenset:
+            return sorted_key(original)
+        if issubclass(kind, Enum | Tracked):
+            return original
+        if not (has_fields(kind) or (types and types.name_of(kind))):
+            return original
+        layout = shape_of(kind)
+        if not layout.is_frozen:
+            return fill(new_record(kind, tag), original, layout.read(original))
+        fields = layout.read(original)
+        copied_fields = {name: copy(field) for name, field in fields.items()}
+        if all(map(is_, copied_fields.values(), fields.values())):
+            return original  # It holds nothing mutable.
+        return layout.build(copied_fields)
+
+    def fill(made: Any, original: Any, content: Any) -> Any:
+        copies[id(original)] = original, made  # Before its content is copied, which may refer back to it.
         if isinstance(content, dict):
-            made._fill_({key: copy(each) for key, each in content.items()})
+            made._fill_({key: copy(item) for key, item in content.items()})
         else:
-            made._fill_([copy(each) for each in in_order(content)])
+            made._fill_([copy(item) for item in in_order(content)])
         return made
 
-    return value if type(value) in ATOMS or type(value) is int else copy(value)
+    return copy(value)

@@ -1,4 +1,9 @@
-"""The call that is under way in this thread, and the base of the objects that log their changes to it."""
+"""Connects tracked objects with the call that is under way in their thread.
+
+A tracked container has no reference to its state.  Before each change it calls `changing`, which finds the running call
+in the thread-local `here`, and returns its *undo log*: the list of changes from which a failed call is rolled back.
+Outside a call there is no log, and the change is refused, since the other replicas would not make it.
+"""
 
 from __future__ import annotations
 
@@ -10,23 +15,27 @@ from typing import Any, Final
 from raftplug.errors import ReadOnlyState
 
 GONE: Final[Any] = object()
-"""In the undo log: there was no value."""
+"""Stands for the value of a key that does not exist, as in the undo log."""
 MASK: Final = (1 << 32) - 1
 """The bits of a checksum, and of the path in a tag."""
 MIRRORED: Final = -1
-"""The tag of a mirror's value, which belongs to no state."""
+"""The tag of a mirror's value: a caller's read-only copy, which belongs to no state."""
 
 Entry = tuple[Any, Any, Any]
-"""A change: the tracked object, the place in it, and what was there."""
+"""One change in the undo log: (the tracked object, the place in it, what was there).
+
+Each kind of object has its own kind of place.  It is a plain tuple, since every change makes one.
+"""
 
 
 class Tracked:
-    """A mutable part of a replicated state.
+    """A mutable part of a replicated state.  Its members are named `_like_this_`, to keep clear of a user's.
 
     Attributes:
-        _tag_: a checksum of the path by which it entered the state; None while it belongs to an attribute of a version
-            that is not in effect yet, whose changes replicas do not compare.  The bits above the lowest 32 tell objects
-            apart that entered by the same path.
+        _tag_: identifies the object in checksums, alike on all replicas, which `id` would not.  The lowest 32 bits are
+            a checksum of the path by which it entered the state.  The bits above, its *origin*, tell objects apart that
+            entered by the same path.  It is None if only this replica's code has the attribute that holds the object:
+            replicas do not compare its changes.
         _refs_: its reference count, which `Size` keeps.
     """
 
@@ -35,25 +44,29 @@ class Tracked:
     _refs_: int
 
     def _content_(self) -> Any:
-        """A shallow copy: a dict of the items or fields, or a list."""
+        """Return a shallow copy: a dict of the items or fields, or a list."""
         raise NotImplementedError
 
     def _fill_(self, content: Any) -> None:
-        """Add content to a new object, without a log."""
+        """Add content to a new object, without logging that."""
         raise NotImplementedError
 
     def _undo_(self, place: Any, old: Any) -> None:
-        """Take back the last change."""
+        """Take back the last change, given its entry in the undo log."""
         raise NotImplementedError
 
 
 class _Here(threading.local):
+    """What the present thread is executing."""
+
     state: Any = None
     """The `State` whose call, constructor or migration runs."""
     key: str | None = None
-    """That of the keyed object which is loaded, called or read."""
-    keeps_apart = joins_apart = False
-    """Whether `Replicated` objects inside another keep their own machines, or are just losing them."""
+    """The key of the keyed object that is being loaded, called or read."""
+    keeps_apart = False
+    """Whether `Replicated` objects inside another keep machines of their own, as in release 0.3.0; see nested.py."""
+    joins_apart = False
+    """Whether such objects are just being turned into parts of the outer one."""
 
 
 here: Final = _Here()
@@ -73,6 +86,7 @@ def changing(target: Tracked) -> list[Entry]:
         if getattr(target, "_tag_", None) == MIRRORED:
             raise ReadOnlyState("a mirror's value is read-only: change a copy.deepcopy of it")
         raise ReadOnlyState("the state can change only in a replicated method: mark it with @raftplug.replicated")
+    # A snapshot that another thread is still writing needs the object as it was when that snapshot began.
     for reference in state.captures:
         if (capture := reference()) is not None:
             capture.preserve(target)
@@ -80,10 +94,13 @@ def changing(target: Tracked) -> list[Entry]:
 
 
 def warn(text: str, *values: str) -> None:
-    """Log a warning about a loaded state; for keyed objects, not once for each."""
-    (_warn if here.key is None else _warn_once)(text, *values)
+    """Log a warning about a loaded state; for keyed objects only once, since each of them would repeat it."""
+    if here.key is None:
+        _warn(text, *values)
+    else:
+        _warn_once(text, *values)
 
 
 def may_change() -> bool:
-    """Whether a call is under way in this thread."""
+    """Return whether a call that may change the state is under way in this thread."""
     return here.state is not None and here.state.log is not None

@@ -1,4 +1,7 @@
-"""A `Replicated` object inside another is a record: it has no machine, and its methods are parts of the outer call.
+"""Supports a `Replicated` object that is stored inside another.
+
+The inner object is stored like a dataclass, as a tracked *record*.  It has no state machine of its own: its methods run
+as parts of the outer object's call, so they are rolled back and compared with it.  Its timers are the outer object's.
 
 In release 0.3.0 it was *apart*, with a machine of its own; `_compat/nested.py` says where that still holds.
 """
@@ -14,42 +17,61 @@ from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidTransition
 
 MACHINE: Final = "_raftplug_machine"
-"""The slot of a `Replicated` object that a nested one leaves empty."""
+"""The slot in which a `Replicated` object has its machine.  A nested one leaves it empty."""
 TIMER: Final = "_raftplug_nested"
-"""The outer object's method for the timers of nested ones; its first arguments are the object and a name."""
+"""The outer object's method that runs the timers of nested ones, given the object and the name of its method."""
 
 
 def nests(rules: Rules, is_initial: bool) -> bool:
-    """Whether an entry, or else `__init__`, stores a `Replicated` object as a record."""
-    return not here.keeps_apart and (rules.nests or (is_initial and here.key is not None))
+    """Return whether a `Replicated` object becomes a record now; `is_initial` says whether `__init__` stores it."""
+    if here.keeps_apart:
+        return False
+    # Only a single instance keeps its inner objects apart under earlier rules.  A keyed object's `__init__` nests them.
+    return rules.nests or (is_initial and here.key is not None)
 
 
 def as_timer(state: Any, method: Any, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
-    """The method and the arguments of a timer.  That of a nested object becomes one of the outer object."""
-    inner, function = getattr(method, "__self__", None), getattr(method, "__func__", None)
-    if function and inner is not state.subject and hasattr(type(inner), MACHINE) and not hasattr(inner, MACHINE):
-        for name in (name for owner in type(inner).__mro__ for name, each in vars(owner).items() if each is function):
-            signature_of(method).bind(*args, **kwargs)
-            return state.subject._raftplug_nested, (inner, name, *args)
+    """Return the method and the positional arguments to store for a timer.
+
+    A stored timer can name only a method of the outer object, so that of a nested object is called through `TIMER`.
+    """
+    owner = getattr(method, "__self__", None)
+    function = getattr(method, "__func__", None)
+    if not function or owner is state.subject:
+        return method, args
+    is_nested = hasattr(type(owner), MACHINE) and not hasattr(owner, MACHINE)
+    if not is_nested:
+        return method, args
+    for base in type(owner).__mro__:
+        for name, member in vars(base).items():
+            if member is function:
+                signature_of(method).bind(*args, **kwargs)  # Wrong arguments fail this call, not the timer.
+                return state.subject._raftplug_nested, (owner, name, *args)
     return method, args
 
 
 def timer_name(timer: tuple[Any, ...]) -> str:
-    """The method of a stored timer; that of a nested object after the name of its class and a dot."""
-    return f"{timer[2][0].__class__.__name__}.{timer[2][1]}" if timer[1] == TIMER else str(timer[1])
+    """Return the name of a stored timer's method; for a nested object, as "Class.method"."""
+    _due, method_name, args, *_ = timer
+    if method_name != TIMER:
+        return str(method_name)
+    owner, nested_method_name, *_ = args
+    return f"{owner.__class__.__name__}.{nested_method_name}"
 
 
 def timer_arguments(timer: tuple[Any, ...]) -> tuple[list[Any], dict[str, Any]]:
     """Return the positional and the keyword arguments that the method of a stored timer gets."""
-    args = timer[2][2:] if timer[1] == TIMER else timer[2]
-    return list(args), dict(timer[3])
+    _due, method_name, args, kwargs, *_ = timer
+    if method_name == TIMER:
+        _owner, _nested_method_name, *args = args
+    return list(args), dict(kwargs)
 
 
 def refusal(value: Any, rules: Rules) -> InvalidTransition:
-    """The error for a call that stores one which cannot be a record."""
+    """Return the error for a call that stores a `Replicated` object which cannot become a record."""
     name = type_name(value)
-    advice = f"name it in an annotation in the class body, such as `parts: list['{name}']`"
-    return InvalidTransition(
-        f"{name} is Replicated, and cannot be stored in another such object: "
-        + (advice if rules.nests else "make it a dataclass, whose methods need no mark")
-    )
+    if rules.nests:
+        advice = f"name it in an annotation in the class body, such as `parts: list['{name}']`"
+    else:
+        advice = "make it a dataclass, whose methods need no mark"
+    return InvalidTransition(f"{name} is Replicated, and cannot be stored in another such object: {advice}")

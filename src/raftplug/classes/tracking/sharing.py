@@ -1,4 +1,12 @@
-"""Keeps objects shared where a copy would separate them: in plain snapshots, and between old and new attributes."""
+"""Keeps an object shared between several places of a state, where a copy would give each place its own.
+
+After `self.first = self.rows[0]`, a change through one name shows through the other.  A replica that lost this would
+give other results than the rest.  Two things threaten it:
+
+* A snapshot of plain data is a tree.  `links_in` finds the repeated references, and `link` restores them after a load.
+* An edit of the class adds an attribute that `__init__` makes from an older one.  `counterparts` pairs the objects of
+  that run of `__init__` with the stored ones, so that the new attribute can refer to those.
+"""
 
 from __future__ import annotations
 
@@ -10,72 +18,92 @@ from raftplug.typed.shapes import has_fields, shape_of
 
 
 def links_in(data: dict[str, Any]) -> list[list[Any]]:
-    """[holder, key, target] for each repeated reference to a list or dict; these are numbered breadth first."""
+    """Return [holder, key, target] for each repeated reference to a list or a dict in plain data.
+
+    `holder` and `target` are the numbers of containers, counted breadth first by their first occurrence.
+    """
     containers: list[Any] = [data]
-    numbers, links = {id(data): 0}, []
+    numbers = {id(data): 0}
+    links = []
     for holder, container in enumerate(containers):  # It grows meanwhile.
-        for key, each in _items(container):
-            if type(each) is list or type(each) is dict:
-                if (number := numbers.setdefault(id(each), len(containers))) < len(containers):
-                    links.append([holder, key, number])
-                else:
-                    containers.append(each)
+        for key, value in _items(container):
+            if type(value) is not list and type(value) is not dict:
+                continue
+            if id(value) in numbers:
+                links.append([holder, key, numbers[id(value)]])
+            else:
+                numbers[id(value)] = len(containers)
+                containers.append(value)
     return links
 
 
 def link(data: dict[str, Any], links: list[list[Any]]) -> None:
     """Give a copy of plain data the sharing that `links_in` found in the original."""
+    if not links:
+        return
     containers: list[Any] = [data]
-    targets = {(holder, key): number for holder, key, number in links}
-    for holder, container in enumerate(containers if links else ()):  # It grows meanwhile.
-        for key, each in _items(container):
+    targets = {(holder, key): target for holder, key, target in links}
+    for holder, container in enumerate(containers):  # It grows meanwhile.
+        for key, value in _items(container):
             if (holder, key) in targets:
+                # The duplicate gets no number, so that the numbers stay those of the original.
                 container[key] = containers[targets[holder, key]]
-            elif type(each) is list or type(each) is dict:
-                containers.append(each)
+            elif type(value) is list or type(value) is dict:
+                containers.append(value)
 
 
 def containers_in(data: Any) -> dict[int, Any]:
-    """The lists and dicts of plain data, by id."""
-    found, pending = {}, [data]
+    """Return the lists and dicts in plain data, by id."""
+    found: dict[int, Any] = {}
+    pending = [data]
     while pending:
-        each = pending.pop()
-        if type(each) in (list, dict) and id(each) not in found:
-            found[id(each)] = each
-            pending += each.values() if type(each) is dict else each
+        value = pending.pop()
+        if type(value) in (list, dict) and id(value) not in found:
+            found[id(value)] = value
+            pending += value.values() if type(value) is dict else value
     return found
 
 
 def replaced(data: Any, pairs: dict[int, tuple[Any, Any]]) -> Any:
-    """Change plain data to hold the second of each pair in place of the first, and return them."""
-    for container in containers_in(data).values() if pairs else ():
-        for key, each in _items(container):
-            if id(each) in pairs:
-                container[key] = pairs[id(each)][1]
+    """Replace objects within plain data, in place, and return the data.  `pairs` is as from `counterparts`."""
+    if not pairs:
+        return data
+    for container in containers_in(data).values():
+        for key, value in _items(container):
+            if id(value) in pairs:
+                _, replacement = pairs[id(value)]
+                container[key] = replacement
     return data
 
 
 def counterparts(initial: dict[str, Any], stored: dict[str, Any]) -> dict[int, tuple[Any, Any]]:
-    """By id, each mutable object in the initial attributes, and the object that the state holds at the same path."""
+    """Pair each mutable object in the initial attributes with the object that the state holds at the same path.
+
+    Returns:
+        (the initial object, the stored one), by the id of the first.  Holding that object keeps its id valid.
+    """
     found: dict[int, tuple[Any, Any]] = {}
-    pairs, seen = [(each, stored[name]) for name, each in initial.items() if name in stored], set()
+    seen: set[int] = set()
+    pairs = [(value, stored[name]) for name, value in initial.items() if name in stored]
     for new, old in pairs:  # It grows meanwhile.
         kind = new.__class__
+        # Names are compared, since a tracked container is of a subclass that has the name of the ordinary class.
         if old.__class__.__name__ != kind.__name__ or id(new) in seen:
             continue
         seen.add(id(new))
+        is_record = type(old) is not kind and old.__class__ is kind
         if isinstance(new, dict):
-            pairs += [(each, old[key]) for key, each in new.items() if key in old]
+            is_mutable = True
+            pairs += [(value, old[key]) for key, value in new.items() if key in old]
         elif isinstance(new, list | tuple | deque):
+            is_mutable = not isinstance(new, tuple)
             pairs += zip(new, old, strict=False)
-        elif type(old) is not kind and old.__class__ is kind:  # A record.
+        elif is_record or (has_fields(kind) and shape_of(kind).is_frozen):
+            is_mutable = is_record  # The fields of a frozen object may still hold mutable ones.
             pairs.append((shape_of(kind).read(new), shape_of(kind).read(old)))
-        elif has_fields(kind) and shape_of(kind).is_frozen:
-            pairs.append((shape_of(kind).read(new), shape_of(kind).read(old)))
-            continue
-        elif not isinstance(new, set):
-            continue
-        if not isinstance(new, tuple):
+        else:
+            is_mutable = isinstance(new, set)
+        if is_mutable:
             found[id(new)] = new, old
     return found
 

@@ -1,10 +1,13 @@
-"""`Size`: the bytes that an object's state counts for, updated in time proportional to what a call adds and removes.
+"""Measures the bytes that a state counts for against the quota, in time proportional to each call's changes.
 
-The size is a function of the present state alone, so no snapshot holds it, and it cannot drift.  A mutable object
+A refusal for the quota is a call's result, so all replicas must compute the same size, whenever they last restarted.
+It is therefore a function of the present state alone: no snapshot holds it, and it cannot drift.  A mutable object
 counts once, as long as its reference count is positive; an immutable value counts wherever it occurs, as in a snapshot.
 
-Reference counts miss unreachable cycles.  A search for them advances with the calls, and until it ends, the
-total may be too high.  Replicas differ in its progress, so it is finished before the total decides anything.
+Reference counts miss unreachable cycles.  An object that loses a reference but not its last is a *suspect*, and a
+search from the suspects finds such cycles.  So that no call pauses for long, it advances in small steps, for which the
+calls earn *credit*.  Until it ends, the total may be too high.  Replicas differ in its progress, so it is finished
+before the total decides anything.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -18,7 +21,7 @@ from uuid import UUID
 
 from raftplug import codec, core
 from raftplug.classes.tracking.collector import TURN, give_turn
-from raftplug.classes.tracking.containers import Container, Keyed, Spliced, TrackedDict
+from raftplug.classes.tracking.containers import Associative, Container, Sequential, TrackedDict
 from raftplug.classes.tracking.current import GONE, Entry
 from raftplug.classes.tracking.records import Record
 from raftplug.core import _cy as cython
@@ -28,19 +31,20 @@ from raftplug.typed.types import Types
 UNLIMITED: Final = 1 << 64
 _VALUE_BYTES: Final = 8  # Equal for all numbers: counting up is no growth, and the keys 1 and 1.0 are the same.
 _OBJECT_BYTES: Final = 24
-_COARSE: Final = -64  # Rounds the length of other numbers down, for the same reasons.
-_WORD: Final = 1 << 64
+_COARSE: Final = -64  # A mask that rounds the length of other numbers down, for the same reasons.
+_WORD: Final = 1 << 64  # Smaller ints count for nothing beyond `_VALUE_BYTES`.
 _FIXED: Final[dict[type, int]] = {
     **dict.fromkeys((type(None), bool, float), 0),
     **dict.fromkeys((UUID, datetime, date, time, timedelta), _OBJECT_BYTES),
 }
 _MUTABLE: Final = (Container, Record)
+# The pace of the search for cycles.
 _VALUES_PER_STEP: Final = 32
 _STEPS_PER_OBJECT: Final = 4  # A new object pays for the steps that would find it as garbage.
 _STEPS_PER_CALL: Final = 0.125
-_FEWEST_STEPS: Final = 16
-_MOST_STEPS: Final = 2_000  # Of those that earlier calls paid for.
-_set: Final = object.__setattr__
+_FEWEST_STEPS: Final = 16  # The search resumes only when this much credit has accrued.
+_MOST_STEPS: Final = 2_000  # The most credit of earlier calls that one call spends.
+_set: Final = object.__setattr__  # A record's own `__setattr__` would log the change.
 _zeros: Final = count(1 << 32, 1 << 32)
 
 
@@ -52,7 +56,7 @@ class Size:
     Args:
         roots: the tracked dicts that hold the state, first the attributes.
         types: the declared classes; their hidden fields do not count.
-        hidden: attributes that do not count.
+        hidden: attributes that do not count, since only this replica's code has them.
 
     Attributes:
         total: the size after `settle`; otherwise at least the size.
@@ -64,186 +68,225 @@ class Size:
     _attributes: Any
     _types: Types
     _hidden: Any
-    _zero: int
+    _zero: int  # The value of `_refs_` that stands for no reference.
     _one: int
-    _suspects: dict[int, Any]
-    _search: Iterator[bool] | None
-    _touched: set[int] | None
-    _credit: cython.double
-    _turn: cython.longlong
+    _suspects: dict[int, Any]  # By id, the objects that have lost a reference, but not their last.
+    _search: Iterator[bool] | None  # The search for cycles that is under way.  It yields after each step.
+    _touched: set[int] | None  # The ids of the objects whose counts have changed during that search.
+    _credit: cython.double  # The steps of the search that calls have paid for.
+    _until_yield: cython.longlong
 
     def __init__(self, roots: list[Any], types: Types, hidden: Collection[str] = frozenset()) -> None:
-        self._types, self._attributes, self._hidden = types, roots[0], hidden
-        self._zero = next(_zeros)  # The counts in `_refs_` start here, so those of an earlier Size need no reset.
+        self._types = types
+        self._attributes = roots[0]
+        self._hidden = hidden
+        self._zero = next(_zeros)  # It exceeds all counts of an earlier Size, so those need no reset.
         self._one = self._zero + 1
-        self._suspects = {}  # By id, the objects that have lost a reference, but not their last.
+        self._suspects = {}
         self._search = None
-        self._touched = None  # The objects whose counts have changed during the search.
-        self.spent, self._turn = [], TURN
-        self.total, self._credit = 0, 0.0
+        self._touched = None
+        self._credit = 0.0
+        self._until_yield = TURN
+        self.spent = []
+        self.total = 0
         self.hold(roots)
 
     @cython.ccall
     def admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]], room: int) -> bool:
-        """Count a finished call, unless it grows the state beyond `room`: then return False for a rollback."""
+        """Count a finished call.  If it grows the state beyond `room`, count nothing and return False.
+
+        A call that adds nothing is admitted even to a state that is too large, or nothing could be deleted from that.
+
+        Args:
+            log: the call's undo log.
+            copies: by id, each new value with the tracked copy that the state holds in its place.
+            room: the most bytes that the state may have.
+        """
         before = self.total
-        if len(log) == 1 and type(log[0][0]) is TrackedDict and not self.spent:  # A short cut for the commonest call.
-            target, place, was = log[0]
-            value = target.get(place, GONE)
+        if len(log) == 1 and type(log[0][0]) is TrackedDict and not self.spent:
+            # A short cut for the commonest call, which replaces one number or text in a dict or an attribute.
+            target, key, old_value = log[0]
+            value = target.get(key, GONE)
             kind = type(value)
-            if kind is type(was) and target._refs_ > self._zero and not (self._suspects or self._search):
-                if kind is int and abs(value) < _WORD > abs(was):
+            if kind is type(old_value) and target._refs_ > self._zero and not (self._suspects or self._search):
+                if kind is int and abs(value) < _WORD and abs(old_value) < _WORD:
                     return True
-                is_text = kind is bytes or (kind is str and value.isascii() and was.isascii())
-                if is_text and (total := before + len(value) - len(was)) <= room:
-                    self.total = total
-                    return True
-        credit = self._credit
-        new, old = self._difference(log, copies)
+                if kind is bytes or (kind is str and value.isascii() and old_value.isascii()):
+                    total = before + len(value) - len(old_value)
+                    if total <= room:
+                        self.total = total
+                        return True
+        earlier_credit = self._credit
+        added, removed = self._difference(log, copies)
         if self.spent:
-            old += self.spent
-        if new:
-            self.hold(new)
-        if old:
-            self.release(old)
-        if self.total > room and self.total > before:
-            if self._suspects or self._search:
-                self.hold(old)
-                unsettled = self.total  # Compiled code would read the attribute only after the call.
-                before -= unsettled - self.settle()  # The garbage of earlier calls.
-                self.release(old)
-            if self.settle() > max(room, before):
-                self.hold(old)
-                self.release(new)
-                for _, made in copies.values():
-                    if isinstance(made, _MUTABLE):
-                        self._drop(made)
-                self._suspects.clear()  # The state is as before the call, and has no garbage.
-                return False
+            removed += self.spent
+        # Adding comes first, so that an object which has only moved is not released and measured again.
+        if added:
+            self.hold(added)
+        if removed:
+            self.release(removed)
+        if self.total > room and self.total > before and self._really_exceeds(room, before, removed):
+            self._take_back(added, removed, copies)
+            return False
         if self.spent:
             self.spent = []
         if self._suspects or self._search:
             self._credit += _STEPS_PER_CALL
             if self._credit >= _FEWEST_STEPS:
-                self._credit = self._advance(int(self._credit - max(0, credit - _MOST_STEPS)))
+                forfeited = max(0, earlier_credit - _MOST_STEPS)
+                self._credit = self._advance(int(self._credit - forfeited))
         return True
 
     @cython.cfunc
+    def _really_exceeds(self, room: Any, before: Any, removed: Any) -> cython.bint:
+        """Return whether a call has grown the state beyond `room` if no garbage counts, before or after it."""
+        if self._suspects or self._search:
+            # With the removed values back, all garbage is that of earlier calls, and `before` has included it.
+            self.hold(removed)
+            unsettled = self.total  # Compiled code would read the attribute only after the call.
+            before -= unsettled - self.settle()
+            self.release(removed)
+        return bool(self.settle() > max(room, before))
+
+    @cython.cfunc
+    def _take_back(self, added: Any, removed: Any, copies: dict[int, tuple[Any, Any]]) -> None:
+        """Return to the counts from before a refused call."""
+        self.hold(removed)
+        self.release(added)
+        for _, made in copies.values():
+            if isinstance(made, _MUTABLE):
+                self._drop(made)  # The call's new objects may hold each other in a cycle.
+        self._suspects.clear()  # The state is as before the call, and has no garbage.
+
+    @cython.cfunc
     def _difference(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> tuple[Any, Any]:
-        """The values that a call has put into counted objects, and those that it has taken out."""
-        new: list[Any] = []
-        old: list[Any] = []
+        """Return the values that a call has put into counted objects, and those that it has taken out."""
+        added: list[Any] = []
+        removed: list[Any] = []
+        # Of several changes of one key or record, only the first has the value from before the call.
         seen: set[Any] | None = set() if len(log) > 1 else None
-        for target, place, was in log:
+        for target, place, old in log:
             if target._refs_ <= self._zero:
-                continue
-            if issubclass(kind := type(target), Keyed):
+                continue  # It is not counted.  If the call has stored it, `hold` measures all of it.
+            kind = type(target)
+            if issubclass(kind, Associative):
                 if seen is not None:
-                    if (key := (id(target), place)) in seen:
+                    slot = (id(target), place)
+                    if slot in seen:
                         continue
-                    seen.add(key)
+                    seen.add(slot)
                 value = target._get(place, GONE)
-                if value is was or (type(value) is type(was) is int and abs(value) < _WORD > abs(was)):
+                if value is old or (type(value) is type(old) is int and abs(value) < _WORD and abs(old) < _WORD):
                     continue
-                if was is GONE:
-                    new += (place, value) if isinstance(target, dict) else (place,)
+                if old is GONE:
+                    added += (place, value) if isinstance(target, dict) else (place,)
                 elif value is GONE:
-                    old += (place, was) if isinstance(target, dict) else (place,)
+                    removed += (place, old) if isinstance(target, dict) else (place,)
                 else:
-                    new.append(value)
-                    old.append(was)
-            elif issubclass(kind, Spliced):
-                new += _stored(place[1], copies) if copies else place[1]
-                old += _stored(was, copies) if copies and was else was
+                    added.append(value)
+                    removed.append(old)
+            elif issubclass(kind, Sequential):
+                _, new_items = place
+                added += _stored(new_items, copies) if copies else new_items
+                removed += _stored(old, copies) if copies and old else old
             elif seen is None or id(target) not in seen:
                 if seen is not None:
                     seen.add(id(target))
-                fields = target._content_()
-                if fields.keys() != was.keys():
-                    new += (*fields, *fields.values())
-                    old += (*was, *was.values())
-                    continue
-                for name, value in fields.items():
-                    had = was[name]
-                    if value is not had and not (type(value) is type(had) is int and abs(value) < _WORD > abs(had)):
-                        new.append(value)
-                        old.append(had)
-        return new, old
+                self._compare_fields(target._content_(), old, added, removed)
+        return added, removed
+
+    @cython.cfunc
+    def _compare_fields(self, fields: Any, old_fields: Any, added: list[Any], removed: list[Any]) -> None:
+        """Extend `added` and `removed` by the values in which the fields of a record have changed."""
+        if fields.keys() != old_fields.keys():
+            added += (*fields, *fields.values())
+            removed += (*old_fields, *old_fields.values())
+            return
+        for name, value in fields.items():
+            old = old_fields[name]
+            if value is old or (type(value) is type(old) is int and abs(value) < _WORD and abs(old) < _WORD):
+                continue
+            added.append(value)
+            removed.append(old)
 
     @cython.ccall
     def hold(self, values: list[Any]) -> None:
-        """Count one more occurrence of these values."""
-        objects: list[Any] = []
-        size = self._weigh(values, objects)
-        while objects:
-            each = objects.pop()
+        """Count one more occurrence of these values.  An object that was not counted brings all that it holds."""
+        pending: list[Any] = []
+        size = self._weigh(values, pending)
+        while pending:
+            target = pending.pop()
             if self._touched is not None:
-                self._touched.add(id(each))
-            if each._refs_ > self._zero:
-                _set(each, "_refs_", each._refs_ + 1)
+                self._touched.add(id(target))
+            if target._refs_ > self._zero:
+                _set(target, "_refs_", target._refs_ + 1)
             else:
-                _set(each, "_refs_", self._one)
-                size += _OBJECT_BYTES + self._weigh(self._values(each), objects)
+                _set(target, "_refs_", self._one)
+                size += _OBJECT_BYTES + self._weigh(self._values(target), pending)
                 self._credit += _STEPS_PER_OBJECT
-        self._credit += size >> 8
+        self._credit += size >> 8  # Large values hasten the search too, since garbage may hold them.
         self.total += size
 
     @cython.ccall
     def release(self, values: list[Any]) -> None:
-        """Count one occurrence less."""
-        objects: list[Any] = []
-        size = self._weigh(values, objects)
-        while objects:
-            each = objects.pop()
+        """Count one occurrence less of these values.  An object that loses its last releases all that it holds."""
+        pending: list[Any] = []
+        size = self._weigh(values, pending)
+        while pending:
+            target = pending.pop()
             if self._touched is not None:
-                self._touched.add(id(each))
-            if each._refs_ > self._one:
-                _set(each, "_refs_", each._refs_ - 1)
-                self._suspects[id(each)] = each
-            elif each._refs_ == self._one:
-                _set(each, "_refs_", 0)
-                self._suspects.pop(id(each), None)
-                size += _OBJECT_BYTES + self._weigh(self._values(each), objects)
+                self._touched.add(id(target))
+            if target._refs_ > self._one:
+                _set(target, "_refs_", target._refs_ - 1)
+                self._suspects[id(target)] = target
+            elif target._refs_ == self._one:
+                _set(target, "_refs_", 0)
+                self._suspects.pop(id(target), None)
+                size += _OBJECT_BYTES + self._weigh(self._values(target), pending)
         self.total -= size
 
     @cython.cfunc
     def _values(self, target: Any) -> list[Any]:
+        """Return the keys and values that a mutable object holds, without the hidden ones."""
         if issubclass(type(target), Record):
             target = self._types.visible(target._content_(), target.__class__)
         elif self._hidden and target is self._attributes:
-            target = {name: each for name, each in target.items() if name not in self._hidden}
+            target = {name: value for name, value in target.items() if name not in self._hidden}
         return [*target, *target.values()] if isinstance(target, dict) else [*target]
 
     @cython.cfunc
     def _weigh(self, values: list[Any], objects: list[Any]) -> int:
         """Return the bytes of these values, without the mutable objects in them, which are appended to `objects`."""
         size: cython.longlong = _VALUE_BYTES * len(values)
-        for each in values:
+        for value in values:
             if cython.compiled:
-                self._turn -= 1
-                if not self._turn:
-                    self._turn = TURN
+                self._until_yield -= 1
+                if not self._until_yield:
+                    self._until_yield = TURN
                     give_turn()
-            kind = type(each)
+            kind = type(value)
             if kind is str:
-                size += len(each) if each.isascii() else len(each.encode(errors="replace"))
+                size += len(value) if value.isascii() else len(value.encode(errors="replace"))
             elif kind is int:
-                if abs(each) >= _WORD:
-                    size += each.bit_length() >> 2
+                if abs(value) >= _WORD:
+                    size += value.bit_length() >> 2
             elif kind in _FIXED:
                 size += _FIXED[kind]
             elif issubclass(kind, _MUTABLE):
-                objects.append(each)
+                objects.append(value)
             elif kind is bytes:
-                size += len(each)
+                size += len(value)
             elif kind is tuple:
-                size += self._weigh([*each], objects)
+                size += self._weigh([*value], objects)
             else:
-                size += self._weigh_other(each, objects)
+                size += self._weigh_other(value, objects)
         return size
 
     def _weigh_other(self, value: Any, objects: list[Any]) -> int:
-        """Equal keys weigh the same, whatever their classes, since a call may delete one by the other."""
+        """Return the bytes of an immutable value of a rarer class.
+
+        Equal keys must weigh the same, whatever their classes, since a call may delete one by the other.
+        """
         if isinstance(value, str):
             return len(str.encode(value, errors="replace"))
         if self._types.stored_name(type(value)):
@@ -268,9 +311,10 @@ class Size:
     def _advance(self, steps: int) -> int:
         """Search for at most so many steps, and return how many are left."""
         while steps and (self._suspects or self._search):
-            self._search = self._search or self._collect()
+            if self._search is None:
+                self._search = self._collect()
             steps -= sum(islice(self._search, steps))
-            if steps:
+            if steps:  # It has ended without needing them all.
                 self._search = None
         return steps
 
@@ -279,40 +323,55 @@ class Size:
 
         Calls go on between the steps.  They cannot reach garbage, so an object whose count they change is kept.
         """
-        pending, self._suspects = [*self._suspects.values()], {}
+        pending = [*self._suspects.values()]
+        self._suspects = {}
         touched = self._touched = set()
-        found: dict[int, tuple[Any, list[Any]]] = {}  # By id: an object, and those to which it refers.
-        inner: dict[int, int] = {}
-        live = {*map(id, self._attributes.values())}  # A reference back to a large collection ends the search.
+
+        # 1. Find what the suspects reach, and count the references among these candidates.
+        candidates: dict[int, tuple[Any, list[Any]]] = {}  # By id: an object, and those to which it refers.
+        inner_references: dict[int, int] = {}
+        # The attributes are alive.  To stop at them keeps a reference back to a large collection from costing a pass.
+        alive = {*map(id, self._attributes.values())}
         while pending:
-            each = pending.pop()
-            if id(each) in found or id(each) in live or each._refs_ <= self._zero:
+            target = pending.pop()
+            if id(target) in candidates or id(target) in alive or target._refs_ <= self._zero:
                 continue
-            values, (_, children) = self._values(each), found.setdefault(id(each), (each, []))
+            values = self._values(target)
+            children: list[Any] = []
+            candidates[id(target)] = target, children
             for start in range(0, len(values) + 1, _VALUES_PER_STEP):
-                known = len(children)
+                first_new = len(children)
                 self._weigh(values[start : start + _VALUES_PER_STEP], children)
-                for child in children[known:]:
-                    inner[id(child)] = inner.get(id(child), 0) + 1
+                for child in children[first_new:]:
+                    inner_references[id(child)] = inner_references.get(id(child), 0) + 1
                     pending.append(child)
                 yield True
-        if inner:
-            for key, (each, _) in found.items():
-                if key in touched or each._refs_ - self._zero != inner.get(key):
-                    pending.append(each)
+
+        # 2. A candidate with more references than those is held from outside.
+        if inner_references:
+            for target_id, (target, _) in candidates.items():
+                if target_id in touched or target._refs_ - self._zero != inner_references.get(target_id):
+                    pending.append(target)
                 yield True
         else:
-            found.clear()
+            candidates.clear()  # There is no cycle.
         self._touched = None
+
+        # 3. Keep those, and all that they reach.
         while pending:
-            if (kept := found.pop(id(pending.pop()), None)) is not None:
-                pending += kept[1]
+            kept = candidates.pop(id(pending.pop()), None)
+            if kept is not None:
+                _, children = kept
+                pending += children
                 yield True
-        for each, _ in found.values():
-            self._drop(each)
+
+        # 4. The rest is garbage.
+        for target, _ in candidates.values():
+            self._drop(target)
             yield True
 
     def _drop(self, garbage: Any) -> None:
+        """Stop counting an unreachable object, whatever its reference count."""
         if garbage._refs_ > self._zero:
             _set(garbage, "_refs_", 0)
             self.total -= _OBJECT_BYTES
@@ -320,7 +379,8 @@ class Size:
 
 
 def _stored(items: Iterable[Any], copies: dict[int, tuple[Any, Any]]) -> list[Any]:
-    return [copies[id(each)][1] if id(each) in copies else each for each in items]
+    """Return the items as the state holds them.  The undo log has new values, not their tracked copies."""
+    return [copies[id(item)][1] if id(item) in copies else item for item in items]
 
 
 if not cython.compiled:
