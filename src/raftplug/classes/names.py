@@ -145,6 +145,7 @@ def frozen_constants(machine: type, types: Types) -> dict[str, Any]:
     pending = _named_values([*machine.__mro__[:-1], *classes])
     found: dict[str, Any] = {}
     searched: set[int] = set()
+    parts: dict[Any, Any]
     for path, value in islice(pending, _MOST_SEARCHED):  # It grows meanwhile.
         kind = type(value)
         if kind in frozen_classes:

@@ -183,7 +183,7 @@ def proxy_class(base: type[Proxy], machine: type) -> Callable[[Calls], Any]:
     return type(base.__name__, (base,), members)
 
 
-def _iterate(proxy: Proxy) -> Iterator[Any]:
+def _iterate(proxy: Proxy) -> Any:
     """Return an iterator over the items that the class's `__iter__` gives.  They arrive all at once."""
     return iter(proxy._method("__iter__")())
 

@@ -109,7 +109,8 @@ class Calls:
             once.append(False)  # Only if it is needed, since earlier releases do not know this element.
         return {ONCE: once, MARKS: marks_of(request, self.definition)}
 
-    def _with_object_key(self, request: Any) -> Any:
+    def addressed(self, request: Any) -> Any:
+        """Wrap a request with the key of this proxy's object, if it has one."""
         return request if self.key is None else {"key": self.key, "call": request}
 
     # Sending them
@@ -137,15 +138,15 @@ class Calls:
 
     def propose(self, request: Any) -> Steps[Any]:
         """Send a request as a transition."""
-        return self._send(self._proposing, self._with_object_key(request), self.route.timeout)
+        return self._send(self._proposing, self.addressed(request), self.route.timeout)
 
     def read(self, request: Any) -> Steps[Any]:
         """Send a request as a query."""
-        return self._send(self._reading, self._with_object_key(request), self.route.timeout)
+        return self._send(self._reading, self.addressed(request), self.route.timeout)
 
     def wait(self, request: Any, timeout: float | None) -> Steps[Any]:
         """Send a query that the node may hold until the state changes."""
-        return self._send(self.client.waiting, self._with_object_key(request), timeout)
+        return self._send(self.client.waiting, self.addressed(request), timeout)
 
     def countdown(self, timeout: float | None) -> Callable[[], float | None]:
         """Return a function that tells how much of a timeout is left, on the clock of the client or node."""
@@ -175,7 +176,7 @@ class Calls:
         if error.kind == UpgradePending.__name__:
             version = max(self.definition.version, _version_needed(error.message))
             with suppress(QueryFailed):  # A member without the base class does not know the query.
-                return bool((yield from waiting(self._with_object_key({VERSION: version}), time_left())))
+                return bool((yield from waiting(self.addressed({VERSION: version}), time_left())))
             return False
         if self.key is None:  # No release without seals runs keyed objects.
             return (yield from legacy.awaiting_seals(error, self.once is not None, waiting, time_left))

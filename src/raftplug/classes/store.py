@@ -451,9 +451,8 @@ class Table:
 
     def first_due(self, least: int = _EARLIEST) -> int | None:
         """Return the earliest `due` from `least` on, or None."""
-        first: int | None
         ((first,),) = self._run(f"SELECT min(due) FROM {self._name} WHERE due >= ?", least)
-        return first
+        return first  # type: ignore[no-any-return]
 
     def tags(self) -> list[int]:
         """Return the tags that rows have.  It jumps from one to the next, since DISTINCT would visit every row."""

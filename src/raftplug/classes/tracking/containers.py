@@ -368,10 +368,10 @@ class TrackedSet(Associative, SortedSet):
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
         return self._in_place(self.update, other)
 
-    def __isub__(self, other: Any) -> Any:
+    def __isub__(self, other: Any) -> Any:  # type: ignore[misc]
         return self._in_place(self.difference_update, other)
 
-    def __iand__(self, other: Any) -> Any:
+    def __iand__(self, other: Any) -> Any:  # type: ignore[misc]
         return self._in_place(self.intersection_update, other)
 
     def __ixor__(self, other: Any) -> Any:  # type: ignore[misc]
