@@ -6,7 +6,7 @@ import pytest
 
 from raftplug._base.ids import group_number
 from raftplug.client.backup import verified
-from raftplug.node.registry import group_list
+from raftplug.node.registry import group_list, initial_members
 from support.deployment import Deployment, Ledger
 from support.processes import invoke, refused, succeeded
 
@@ -113,12 +113,12 @@ def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, re
 
 def test_a_group_with_two_logs_passes_neither_a_backup_nor_a_status(six, monkeypatch):
     def found(self, group):  # As in release 0.3.0, each side founds it on its own first group.
-        driver, members = self._drivers[group], self._drivers[self._first[0]].raft.configuration
+        driver, members = self._drivers[group], self._drivers[self._known.first_groups[0]].raft.configuration
         self._mark_ready(driver)
-        driver.raft.set_configuration(self._decode(group_list._founders(members, {})))
+        driver.raft.set_configuration(self._known.decode_members(initial_members.encode_members(members, {})))
 
     assert not backed_up(six)[1]
-    monkeypatch.setattr(group_list.GroupList, "_found", found)
+    monkeypatch.setattr(group_list.GroupList, "_bootstrap", found)
     six.stop()
     for ids, groups in (A, "ac"), (B, "bc"):
         six.start(*ids, groups=dict.fromkeys(groups, Ledger))

@@ -221,7 +221,7 @@ class Node(forks.OfOneProcess):
             cluster=name,
             plugins=self._machines.names,
             renamed=dict(renamed),
-            founds=bootstrap,
+            may_bootstrap=bootstrap,
             services=list if self._services is None else self._services.urls,
         )
         self._prefix = prefix

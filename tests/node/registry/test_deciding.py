@@ -187,7 +187,7 @@ def test_a_removed_group_does_not_let_a_removed_node_into_a_new_one(both):
 def test_a_waiting_group_names_the_nodes_of_an_earlier_release(both, monkeypatch):
     plain = Profile.plain  # Release 0.3.0 sends seven fields.
     monkeypatch.setattr(Profile, "plain", lambda self: plain(self)[: None if "c" in self.machines else 7])
-    monkeypatch.setattr("raftplug.node.registry.group_list.GroupList._choose_founders", lambda *_: None)
+    monkeypatch.setattr("raftplug.node.registry.list_writer.choose_initial_members", lambda *_: None)
     restart(both, IDS[:2], "abc")
     both.sleep(3)
     assert any("waits for the upgrade of n3," in each for each in both.nodes["n1"].status("c")["problems"])

@@ -7,7 +7,7 @@ import pytest
 from raftplug import core
 from raftplug._base.constants import NOOP
 from raftplug.errors import InvalidArgument
-from raftplug.node.registry import deciding, group_list
+from raftplug.node.registry import deciding, group_list, initial_members, list_writer
 from raftplug.node.registry.profiles import Profile
 from raftplug.wire.description import Decider, Description, GroupEntry, MachineName, description_of
 
@@ -259,8 +259,8 @@ WANTING = running(groups="a", waiting="x")
         (listing(), running("12", "a", "x") | running("3", "a") | running("456", "b", "x"), "12"),
         (listing(), running() | running("456", "b", "x"), "456"),
         (listing(), WANTING | running("456", "b", "x"), "123"),
-        (listing(), running(waiting="x", founds=False), ""),
-        (listing(x=ALLOWED), running(waiting="x", founds=False), "123"),
+        (listing(), running(waiting="x", may_bootstrap=False), ""),
+        (listing(x=ALLOWED), running(waiting="x", may_bootstrap=False), "123"),
         (listing(), WANTING | running("23", "a", machines={"a": MACHINE}), ""),
         (listing(), WANTING | running("23", "a", "x", CLAIMED), ""),
         (listing(), WANTING | running("4", "x"), ""),
@@ -291,7 +291,8 @@ def test_a_new_group_bars_only_nodes_that_are_known_to_have_left_all_groups(b, s
 
 
 def test_a_full_list_takes_no_further_name(monkeypatch):
-    monkeypatch.setattr(group_list, "_MOST_GROUPS", 3)
+    monkeypatch.setattr(initial_members, "MOST_GROUPS", 3)
+    monkeypatch.setattr(list_writer, "MOST_GROUPS", 3)
     node = Node(running(waiting="xy"), a=(held := listing(y=ALLOWED)))
     assert node.founders("y").voters and not node.founders("x").voters
     assert node.list.change("a", held, "y", False, False) == description_of(held)
@@ -355,7 +356,7 @@ def test_groups_that_do_not_run_here_have_their_state():
         (members(""), WANTING, "other groups"),
         (listing(reported="12"), WANTING, "until 3 has run raftplug 0.3.0 or later"),
         (listing(), running(), "with one machine"),
-        (listing(), running(waiting="x", founds=False), "groups add x`"),
+        (listing(), running(waiting="x", may_bootstrap=False), "groups add x`"),
         (listing(B, x=ALLOWED), running(waiting="x", holders={}), "waits for the leader of group b"),
         (
             listing(NONE),

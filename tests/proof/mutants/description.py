@@ -2,11 +2,10 @@
 
 from mutants.mutant import Mutant
 
-_REGISTRY, _GROUPS, _QUORUM = (
-    "node/registry/registry.py",
-    "node/registry/group_list.py",
-    "replica/members/live_quorum.py",
-)
+_REGISTRY = "node/registry/registry.py"
+_GROUPS = "node/registry/group_list.py"
+_WRITER = "node/registry/list_writer.py"
+_QUORUM = "replica/members/live_quorum.py"
 _DESCRIPTION = "tests/node/registry/test_description.py::test_"
 _LIST = "tests/node/registry/test_group_list.py::test_"
 _DECIDING = "tests/node/registry/test_deciding.py::test_"
@@ -16,7 +15,7 @@ MUTANTS = (
     Mutant(
         "a leader alone decides on the machine",
         _REGISTRY,
-        "Registry.describe",
+        "Registry._machine_to_store",
         "configuration.has_quorum(agreeing) or agreeing.issuperset(replicas)",
         "True",
         tests=(_DESCRIPTION + "two_nodes_that_disagree_store_no_machine_and_report_it",),
@@ -24,39 +23,39 @@ MUTANTS = (
     Mutant(
         "a leader alone names the cluster",
         _REGISTRY,
-        "Registry.describe",
-        "not cluster and configuration.has_quorum(agreeing)",
-        "not cluster",
+        "Registry._cluster_name_to_store",
+        "not stored and configuration.has_quorum(agreeing)",
+        "not stored",
         tests=(_DESCRIPTION + "one_misspelt_name_does_not_name_the_cluster",),
     ),
     Mutant(
         "a group that exists gets new founders",
-        _GROUPS,
-        "GroupList._choose_founders",
+        "node/registry/initial_members.py",
+        "choose_initial_members",
         "entry.is_founded or entry.is_removed",
         "entry.founders",
         tests=(_LIST + "a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again[3-b]",),
     ),
     Mutant(
         "every holder of the list founds groups",
-        _GROUPS,
-        "GroupList.complete",
-        "decider.group != holder or ",
+        _WRITER,
+        "updated_description",
+        "decider.group == holder and ",
         "",
         tests=(_DECIDING + "a_group_is_founded_once_by_sides_that_cannot_see_each_other[b-a-c]",),
     ),
     Mutant(
         "a decider ignores its successor in a group that is not started",
-        _GROUPS,
-        "GroupList.complete",
-        "deciding.is_confirmed(decider, configuration, self._nodes)",
+        _WRITER,
+        "updated_description",
+        "deciding.is_confirmed(decider, configuration, known.nodes)",
         "True",
         tests=(_DECIDING + "a_decider_that_was_left_out_does_not_decide_when_it_returns",),
     ),
     Mutant(
         "one forced removal replaces a decider that may be cut off",
-        _GROUPS,
-        "GroupList.change",
+        _WRITER,
+        "changed_description",
         "and entry.is_removed",
         "",
         tests=(_DECIDING + "a_lost_decider_is_replaced_only_on_the_operators_word",),
@@ -64,8 +63,8 @@ MUTANTS = (
     Mutant(
         "a removed decider stops before it has a successor",
         _GROUPS,
-        "GroupList._has_ended",
-        "group not in self._deciders",
+        "GroupList._must_stop",
+        "group not in known.past_deciders",
         "True",
         tests=(_DECIDING + "a_removed_decider_passes_its_role_on_and_can_come_back",),
     ),

@@ -1,11 +1,15 @@
-"""The record of a node in the transport's directory, where clients and new nodes find it."""
+"""Publishes a node's *record* in the transport's directory, where clients and new nodes find it.
+
+The record names the node's cluster, its groups and their leaders.  It is renewed every few seconds, which shows that
+the node runs, and sooner when a leader has changed, so that clients find the new one.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug._base.version import VERSION
@@ -19,15 +23,25 @@ _EVERY_US: Final = 3_000_000
 _FEW_GROUPS: Final = 100  # A record of more groups names no leaders and is made less often: 10,000 groups take 100 KB.
 _EVERY_MANY_US: Final = 10_000_000
 _NEWS_US: Final = 100_000  # The least time between two records, however many leaders change.
+_LONG_AGO: Final = -_EVERY_MANY_US
+
+
+class _RecordTime(NamedTuple):
+    """When a record was made: by the monotonic clock, and by the wall clock as the record states it."""
+
+    made_at: int
+    wall_ms: int
 
 
 def interval_us(groups: int) -> int:
-    """The longest time between two records of a node that carries so many groups."""
+    """Return the longest time between two records of a node that has so many groups."""
     return _EVERY_MANY_US if groups > _FEW_GROUPS else _EVERY_US
 
 
 class Announcements:
-    """Announces a node, and logs the problems of the transport.  Only the thread that has the loop uses it.
+    """Makes and renews this node's record, and on that occasion logs the problems of the transport.
+
+    Only the thread that has the loop uses it.
 
     Args:
         cluster: the transport.
@@ -54,37 +68,48 @@ class Announcements:
         self._cluster = cluster
         self._sender = sender
         self._record: dict[str, Any] = {}
-        self._is_moved = False  # Then the clusters that it replaces ran elsewhere.
+        self._is_moved = False  # Whether the data came from another address, where the replaced clusters ran.
         self._core = core
         self._keys = keys
         self._wall_ms = wall_ms
-        self.announced_at = -_EVERY_MANY_US
-        self._recent: deque[tuple[int, int]] = deque(maxlen=32)  # When records were made, and the wall time in each.
-        self._problems: set[str] = set()  # Those that the log names.
+        self.announced_at = _LONG_AGO
+        self._recent: deque[_RecordTime] = deque(maxlen=32)
+        self._problems: set[str] = set()  # Those that were logged, and have not ended.
 
     def announce_at_once(self) -> None:
         """Make the next record due."""
-        self.has_news, self.announced_at = True, -_EVERY_MANY_US
+        self.has_news = True
+        self.announced_at = _LONG_AGO
 
     def due(self, groups: int) -> int:
-        """When the next record is due, µs, of a node that carries so many groups."""
+        """Return when the next record is due, µs, for a node that has so many groups."""
         if groups > _FEW_GROUPS:
             return self.announced_at + _EVERY_MANY_US
         return self.announced_at + (_NEWS_US if self.has_news else _EVERY_US)
 
     def announce(self, leaders: Mapping[str, Id | None], now: int, without: Collection[str], own: NodeRecord) -> None:
-        """Announce the node `own` at `now`, µs: its groups with their leaders, `without` some."""
+        """Publish a new record.
+
+        Args:
+            leaders: the leader of each group on this node, or None.
+            now: the monotonic time, µs.
+            without: the groups to leave out, because they do not exist yet.
+            own: what other nodes need to tell this node's cluster from a rival one: see `raftplug.identity`.
+        """
         if without:
             leaders = {group: leader for group, leader in leaders.items() if group not in without}
         if self.has_news:
             self._cluster.register_leader(next(iter(leaders.values()), None))
-        self.announced_at, self.has_news, self._is_moved = now, False, bool(own.tenure.origin)
+        self.announced_at = now
+        self.has_news = False
+        self._is_moved = bool(own.tenure.origin)
+        *claim_fields, removed_nodes = own.claim
         record = {
             "id": self._sender.source,
             "cluster": own.names.hex(),
             "founded": own.cluster_id.hex() or None,
             "replaces": own.replaces.hex(),
-            "claim": [*own.claim[:-1], *own.claim.removed],
+            "claim": [*claim_fields, *removed_nodes],
             "tenure": own.tenure.plain(),
             "groups": list(leaders),
             "leader": dict(leaders) if len(leaders) <= _FEW_GROUPS else {},
@@ -99,17 +124,24 @@ class Announcements:
         if (address := self._cluster.own_address()) is not None:
             record["address"] = address
         self._record = sign_record(record, self._keys)
-        self._recent.append((now, record["at"]))
+        self._recent.append(_RecordTime(now, record["at"]))
         self._cluster.announce(self._record)
         self._log_problems()
 
     def is_listed(self, directory: Iterable[Any], since: int) -> bool:
-        """Whether the directory has a record that this process made at `since`, µs, or later."""
-        own = [(self._sender.nonce, wall_ms) for made_at, wall_ms in self._recent if made_at >= since]
+        """Return whether `directory` has a record that this process made at `since`, µs, or later.
+
+        A transport answers from a cache.  Such a record proves that the answer is not older than `since`.
+        """
+        own = [(self._sender.nonce, recent.wall_ms) for recent in self._recent if recent.made_at >= since]
         return any(isinstance(record, dict) and (record.get("nonce"), record.get("at")) in own for record in directory)
 
     def leave(self) -> None:
-        """Leave word of the clusters that this one replaces.  A transport withdraws only its last record."""
+        """Before the node stops, leave a record that names the clusters which this one replaces, as after a recovery.
+
+        Without it, a node of such a cluster that returns while this one is down could not learn that it is replaced.  A
+        transport withdraws its last record when it closes, so the ordinary one is published again after the farewell.
+        """
         if self._record.get("replaces") and not self._is_moved:
             self._cluster.announce(sign_record(farewell(self._record), self._keys))
             self._cluster.wait(0)

@@ -1,38 +1,47 @@
-"""What each node tells the others about its configuration, in notes that earlier releases ignore.
+"""How nodes tell each other what they are configured for, and what their disks hold.
 
-A node repeats its profile to each process of a peer until that acknowledges it.  Profiles are the input of `registry`.
+A node's *profile* has these facts.  Leaders need them to maintain the cluster's description (`registry`).  A profile
+travels as a *note*: a message between nodes, outside any group, which may be lost and which earlier releases ignore.
+So a node numbers the versions of its profile, and repeats the latest to each peer until that acknowledges it.
+
+Everything is recorded per process, which a random *nonce* identifies: a node that restarts has forgotten what it was
+told, and may have another configuration.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug.wire.description import Decider, Description, MachineName, decode_description, texts_in
 
-_LONGEST_PAUSE: Final = 128  # Heartbeats between two attempts.
-_MOST_NODES: Final = 1_000
+# A profile is sent again after so many heartbeats.  The pauses grow, since an earlier release never acknowledges it.
+_EARLY_ATTEMPTS: Final = (0, 4, 16, 64)
+_LONGEST_PAUSE: Final = 128
+_MOST_NODES: Final = 1_000  # Bounds the memory for the profiles of others.
 
 
 class Profile(NamedTuple):
     """The configuration of a node, and what its data directory holds.
 
     Attributes:
-        cluster: the name that the node was given.
-        founds: whether it has `bootstrap`.
+        cluster: the cluster's name, as the node was given it.
+        may_bootstrap: whether the node has the option `bootstrap`.
         services: the URLs that it serves.
-        machines: the machine of each group that it was given, and has not stopped.
-        waiting: those of the groups that it has neither founded nor any entry of.
-        stored: the groups that exist according to its directory, also if they are not started.
-        committed: the decider and the list, as far as it knows them to be committed and `stored` does not imply them.
-        newest: the newest decider that it knows or has on its disk, committed or not.
-        voters: the texts of that group's voters, according to its disk.
-        holders: the encoded members of its first groups.
+        machines: the state machine of each group that it runs.
+        waiting: the groups that it runs, but has no entry of, and that were not created with the cluster.
+        stored: the groups that exist according to its disk, whether they run or not.
+        committed: the list of groups and the deciding group (see `deciding`), as far as the node knows them to be
+            committed.  Entries that follow from `stored` are left out.
+        newest: the newest deciding group that it knows or has on its disk, committed or not.
+        voters: the ids of that group's voters, as texts, according to its disk.
+        holders: the encoded members of each of its groups that must hold the list.
     """
 
     cluster: str
-    founds: bool
+    may_bootstrap: bool
     services: list[str]
     machines: Mapping[str, MachineName]
     waiting: Collection[str]
@@ -43,91 +52,168 @@ class Profile(NamedTuple):
     holders: Mapping[str, bytes] = {}
 
     def plain(self) -> list[Any]:
-        by_machine: dict[MachineName, list[str]] = {}
+        """Return the profile as plain data, for a note.
+
+        A node may have thousands of groups.  So each machine is named once, and `stored` is sent as its differences
+        from the groups that run.
+        """
+        groups_by_machine: dict[MachineName, list[str]] = {}
         for group, machine in self.machines.items():
-            by_machine.setdefault(machine, []).append(group)
-        machines = [[machine.plain(), groups] for machine, groups in by_machine.items()]
+            groups_by_machine.setdefault(machine, []).append(group)
         unstored = [group for group in self.machines if group not in self.stored]
         unstarted = sorted(group for group in self.stored if group not in self.machines)
-        more = [self.committed.encode(), list(self.newest), sorted(self.voters), dict(self.holders)]
-        return [self.cluster, self.founds, self.services, machines, sorted(self.waiting), unstored, unstarted, *more]
+        return [
+            self.cluster,
+            self.may_bootstrap,
+            self.services,
+            [[machine.plain(), groups] for machine, groups in groups_by_machine.items()],
+            sorted(self.waiting),
+            unstored,
+            unstarted,
+            self.committed.encode(),
+            list(self.newest),
+            sorted(self.voters),
+            dict(self.holders),
+        ]
 
     @classmethod
     def from_plain(cls, data: object) -> Profile | None:
-        """The inverse of `plain`; None if the data is invalid."""
+        """Read the result of `plain`, as another node has sent it; return None if it is invalid."""
         match data:
-            case [str(cluster), bool(founds), services, list(rows), waiting, unstored, unstarted, *more]:
-                machines: dict[str, MachineName] = {}
-                for row in rows:
-                    if isinstance(row, list) and len(row) == 2 and (machine := MachineName.from_plain(row[0])):
-                        machines |= dict.fromkeys(texts_in(row[1]), machine)
+            case [str(cluster), bool(may_bootstrap), services, list(rows), waiting, unstored, unstarted, *later_fields]:
+                machines = _machines_in(rows)
                 stored = {*machines, *texts_in(unstarted)}.difference(texts_in(unstored))
-                first = cluster, founds, texts_in(services), machines, set(texts_in(waiting)), stored
-                match more:
-                    case [bytes(committed), newest, voters, dict(holders), *_]:
-                        holders = {
-                            name: each for name, each in holders.items() if (type(name), type(each)) == (str, bytes)
-                        }
-                        known = decode_description(committed), Decider.from_plain(newest)
-                        return cls(*first, *known, texts_in(voters), holders)
-                return cls(*first)
+                profile = cls(cluster, may_bootstrap, texts_in(services), machines, set(texts_in(waiting)), stored)
+                return profile._with_later_fields(later_fields)
         return None
+
+    def _with_later_fields(self, fields: list[Any]) -> Profile:
+        """Return the profile with the fields that release 0.3.0 does not send, if they are there."""
+        match fields:
+            case [bytes(committed), newest, voters, dict(holders), *_]:
+                valid = {
+                    group: members
+                    for group, members in holders.items()
+                    if type(group) is str and type(members) is bytes
+                }
+                return self._replace(
+                    committed=decode_description(committed),
+                    newest=Decider.from_plain(newest),
+                    voters=texts_in(voters),
+                    holders=valid,
+                )
+        return self
+
+
+def _machines_in(rows: list[Any]) -> dict[str, MachineName]:
+    """Return the machine of each group from rows of the form [machine, groups].  Invalid rows are skipped."""
+    machines: dict[str, MachineName] = {}
+    for row in rows:
+        if not isinstance(row, list) or len(row) != 2:
+            continue
+        plain_machine, groups = row
+        if machine := MachineName.from_plain(plain_machine):
+            machines |= dict.fromkeys(texts_in(groups), machine)
+    return machines
+
+
+class _Version(NamedTuple):
+    """A profile, with the nonce of its process and the number that this process gave it."""
+
+    nonce: int
+    number: int
+    profile: Profile
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """How far one version of the own profile has got on its way to one process of a peer."""
+
+    nonce: int
+    number: int
+    heartbeats: int = 0  # Since the first attempt.
+    is_acknowledged: bool = False
 
 
 class Profiles:
-    """Exchanges profiles.  Only the thread that has the loop uses it.
+    """Sends this node's profile to the others, and keeps theirs.  Only the thread that has the loop uses it.
 
     Args:
         id: of this node.
-        nonce_of: the nonce of the process that was last heard under an id; 0 if there was none.
+        nonce_of: returns the nonce of the process that was last heard under an id; 0 if there was none.
         send: queues a note for a node.
     """
 
     def __init__(self, id: Id, nonce_of: Callable[[Id], int], send: Callable[[Id, list[Any]], None]) -> None:
-        self._id, self._nonce_of, self._send = id, nonce_of, send
-        self._known: dict[Id, tuple[int, int, Profile]] = {}  # Nonce, number and profile.
-        self._number = 0
-        self._told: dict[Id, tuple[int, int, int]] = {}  # Nonce, number, and heartbeats since; -1 once acknowledged.
+        self._id = id
+        self._nonce_of = nonce_of
+        self._send = send
+        self._latest: dict[Id, _Version] = {}  # Including this node's.
+        self._number = 0  # Of the own profile.
+        self._deliveries: dict[Id, _Delivery] = {}
 
     def of(self, id: Id) -> Profile | None:
-        """The profile of a node's latest process, if it has sent one."""
-        known = self._known.get(id)
-        return known[2] if known is not None and known[0] == self._nonce_of(id) else None
+        """Return the profile of a node's latest process; None if that has not sent one."""
+        latest = self._latest.get(id)
+        if latest is None or latest.nonce != self._nonce_of(id):
+            return None
+        return latest.profile
 
     def all(self) -> list[Profile]:
-        """The profiles of this node and its peers."""
-        return [profile for id in self._known if (profile := self.of(id)) is not None]
+        """Return the profiles of all nodes, including this one and those that have stopped."""
+        return [profile for id in self._latest if (profile := self.of(id)) is not None]
 
     def set_own(self, profile: Profile) -> bool:
-        """Replace this node's profile.  Returns whether that changes it."""
+        """Replace this node's profile.  Return whether that changes it."""
         if profile == self.of(self._id):
             return False
         self._number += 1
-        self._known[self._id] = self._nonce_of(self._id), self._number, profile
+        self._latest[self._id] = _Version(self._nonce_of(self._id), self._number, profile)
         return True
 
     def tell(self, reachable: Iterable[Id], *, unheard: bool = False) -> None:
-        """Once a heartbeat: send the own profile where that is due; with `unheard`, also as the first contact."""
+        """Send the own profile to those of the nodes for which an attempt is due.  Call it once a heartbeat.
+
+        Args:
+            reachable: the nodes to consider.
+            unheard: also send it to nodes that were never heard.  Nodes that share no group have no other contact.
+        """
         for id in reachable:
             nonce = self._nonce_of(id)
-            told = self._told.get(id, (0, 0, 0))
-            waited = told[2] if told[:2] == (nonce, self._number) else 0
-            if (nonce or unheard) and waited >= 0:
-                self._told[id] = nonce, self._number, waited + 1
-                if waited in (0, 4, 16, 64) or not waited % _LONGEST_PAUSE:
-                    self._send(id, ["profile", self._number, self._known[self._id][2].plain()])
+            if not nonce and not unheard:
+                continue
+            delivery = self._deliveries.get(id)
+            if delivery is None or delivery.nonce != nonce or delivery.number != self._number:
+                delivery = self._deliveries[id] = _Delivery(nonce, self._number)
+            if delivery.is_acknowledged:
+                continue
+            is_due = delivery.heartbeats in _EARLY_ATTEMPTS or delivery.heartbeats % _LONGEST_PAUSE == 0
+            delivery.heartbeats += 1
+            if is_due:
+                self._send(id, ["profile", self._number, self._latest[self._id].profile.plain()])
 
     def receive(self, source: Id, note: object) -> bool:
-        """Take a note of a node; an invalid or unknown one is ignored.  Returns whether it has a new profile."""
+        """Handle a note from a node; ignore an invalid or unknown one.  Return whether it brings a new profile."""
         nonce = self._nonce_of(source)
         match note:
-            case ["profiled", int(own), self._number] if own == self._nonce_of(self._id) and source in self._told:
-                self._told[source] = nonce, self._number, -1
+            case ["profiled", int(told_nonce), self._number]:
+                # An acknowledgement that was meant for an earlier process of this node may have the same number.
+                if told_nonce == self._nonce_of(self._id) and source in self._deliveries:
+                    self._deliveries[source] = _Delivery(nonce, self._number, is_acknowledged=True)
             case ["profile", int(number), data] if source != self._id:
                 self._send(source, ["profiled", nonce, number])
-                known = self._known.get(source)
-                is_new = known is None or known[0] != nonce or known[1] < number
-                if is_new and (profile := Profile.from_plain(data)) and (known or len(self._known) < _MOST_NODES):
-                    self._known[source] = nonce, number, profile
-                    return True
+                return self._store(source, nonce, number, data)
         return False
+
+    def _store(self, source: Id, nonce: int, number: int, data: object) -> bool:
+        """Keep a received profile if it is new and valid.  Return whether it was kept."""
+        latest = self._latest.get(source)
+        if latest is not None and latest.nonce == nonce and latest.number >= number:
+            return False  # It was repeated, or overtaken.
+        if latest is None and len(self._latest) >= _MOST_NODES:
+            return False
+        profile = Profile.from_plain(data)
+        if profile is None:
+            return False
+        self._latest[source] = _Version(nonce, number, profile)
+        return True

@@ -1,7 +1,13 @@
-"""Checks a node against the description of its cluster and, in the groups that it leads, keeps that description.
+"""Checks a node against the description of its cluster and, in the groups that it leads, maintains that description.
 
-A leader describes a machine or a cluster name once a quorum has reported it, so one wrong file cannot become the
-truth, and changes it once all members have.  The list of groups is the job of `group_list`.
+The *description* is part of each group's configuration, and names the cluster and the group's state machine.  With it a
+node notices that it is configured wrongly, and stops before another machine misreads the data.
+
+Each node tells the others its own configuration, in a *profile* (`profiles`).  A leader first stores a name once a
+quorum has reported it, so that one node's mistake cannot become the truth.  It changes a stored name only once all
+members report the new one, so that a rolling rename can be taken back.
+
+The description of some groups also has the list of all groups, which is the job of `group_list`.
 """
 
 from __future__ import annotations
@@ -24,7 +30,7 @@ from raftplug.wire.description import Description, MachineName, description_of
 if TYPE_CHECKING:
     from raftplug.core import Configuration
 
-_US_PER_GROUP: Final = 500  # The least time between two profiles, which name all groups.
+_US_PER_GROUP: Final = 500  # A profile names all groups, so the least time between two grows with their number.
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -35,32 +41,35 @@ class Declared:
         cluster: the cluster's name, or empty.
         plugins: the name of each machine that comes from a plugin, by group.
         renamed: the new name of a machine or of the cluster, by its old one.
-        founds: whether the node may found groups.
+        may_bootstrap: whether the node may create groups.
         services: returns the URLs that the node serves.
     """
 
     cluster: str = ""
     plugins: Mapping[str, str] = field(default_factory=dict)
     renamed: Mapping[str, str] = field(default_factory=dict)
-    founds: bool = False
+    may_bootstrap: bool = False
     services: Callable[[], list[str]] = list
 
 
 class Registry:
-    """Only the thread that has the loop uses it.
+    """Connects the profiles, the list of groups and the stored descriptions.
+
+    Only the thread that has the loop uses it.
 
     Args:
         identity: of the data directory.
         declared: the node's configuration.
-        machines: the name of each group's machine.
-        profiles, drivers: those of the loop.
+        machines: the name of each group's state machine.
+        profiles: exchanges profiles with the other nodes.
+        drivers: the replicas that run on this node, by group.
         groups: the list of groups.
-        outsiders: finds the nodes that are no peers.
+        outsiders: finds the nodes that share no group with this one.
         mark_ready: has this turn visit a driver.
-        announce: makes the node's next record due.
+        announce: makes the node's next record in the transport's directory due.
 
     Attributes:
-        names: the cluster's name as it is declared and as it is stored, without empty ones.
+        names: the cluster's name as it is declared and as it is stored, without empty ones.  They differ in a rename.
     """
 
     def __init__(
@@ -76,50 +85,66 @@ class Registry:
         mark_ready: Callable[[Driver], None],
         announce: Callable[[], None],
     ) -> None:
-        self.groups, self._outsiders = groups, outsiders
+        self.groups = groups
         self.names = [declared.cluster] if declared.cluster else []
-        self._id, self._directory_id = identity.node, identity.directory_id
-        self._declared, self._machines, self._profiles, self._drivers = declared, machines, profiles, drivers
-        self._mark_ready, self._announce = mark_ready, announce
+        self._id = identity.node
+        self._directory_id = identity.directory_id
+        self._declared = declared
+        self._machines = machines
+        self._profiles = profiles
+        self._drivers = drivers
+        self._outsiders = outsiders
+        self._mark_ready = mark_ready
+        self._announce = announce
         self._has_news = False  # A profile has changed.
         self._publish_at = 0
         self._published = 0  # The number of groups in the own profile.
-        self._unproven: dict[str, int] = {}  # The last index of each log from a release that stored no machine.
+        # The last index of each log that names no machine and is still being replayed: see `_check_replays`.
+        self._unproven: dict[str, int] = {}
 
     # -- checks ------------------------------------------------------------------------------------------------------
 
     def check(self, group: str, configuration: Configuration) -> None:
-        """Compare this node with a group's newest configuration, if that names it with this directory.
+        """Compare this node's cluster name and state machine with a group's newest configuration.
 
         Raises:
             WrongDirectory: the group has another machine, or the cluster another name.
         """
-        id, declared = self._id, self._declared
-        if configuration.directory_ids.get(id, self._directory_id) != self._directory_id:
-            return
-        if id not in configuration.members():
-            return
+        is_own_directory = configuration.directory_ids.get(self._id, self._directory_id) == self._directory_id
+        if not is_own_directory or self._id not in configuration.members():
+            return  # A node that joins also replays configurations from before its time, which may have former names.
         stored = description_of(configuration)
-        if declared.cluster not in ("", stored.cluster, declared.renamed.get(stored.cluster)) and stored.cluster:
+        if stored.cluster:
+            self._check_cluster_name(stored.cluster)
+        if self._id not in configuration.witnesses:  # A witness runs no state machine.
+            self._check_machine(group, configuration, stored.machine)
+
+    def _check_cluster_name(self, stored: str) -> None:
+        declared = self._declared.cluster
+        if declared not in ("", stored, self._declared.renamed.get(stored)):
             raise WrongDirectory(
-                f"this data belongs to the cluster {stored.cluster!r}, but the node is configured for "
-                f"{declared.cluster!r}: correct cluster=; to rename the cluster, give every node "
-                f"renamed= with {stored.cluster}={declared.cluster}"
+                f"this data belongs to the cluster {stored!r}, but the node is configured for "
+                f"{declared!r}: correct cluster=; to rename the cluster, give every node "
+                f"renamed= with {stored}={declared}"
             )
-        names = [name for name in dict.fromkeys((declared.cluster, stored.cluster)) if name]
-        if stored.cluster and names != self.names:
+        names = [name for name in dict.fromkeys((declared, stored)) if name]
+        if names != self.names:
             self.names = names
             self._announce()
-        if id in configuration.witnesses:
-            return
-        if stored.machine is not None:
-            if not self._machines[group].matches(stored.machine, declared.renamed):
-                raise self._other_machine(group, f"holds data of the state machine {stored.machine}", stored.machine)
-        elif configuration.has_quorum(set(others := self._other_machines(group, configuration))):
-            machine = next(iter(others.values()))
-            raise self._other_machine(group, f"runs the state machine {machine} on {listed(map(str, others))}", machine)
 
-    def _other_machine(self, group: str, fact: str, theirs: MachineName) -> WrongDirectory:
+    def _check_machine(self, group: str, configuration: Configuration, stored: MachineName | None) -> None:
+        if stored is not None:
+            if not self._machines[group].matches(stored, self._declared.renamed):
+                raise self._wrong_machine_error(group, f"holds data of the state machine {stored}", stored)
+            return
+        # No machine is stored yet, so the majority decides.
+        others = self._differing_machines(group, configuration)
+        if configuration.has_quorum(set(others)):
+            theirs = next(iter(others.values()))
+            fact = f"runs the state machine {theirs} on {listed(map(str, others))}"
+            raise self._wrong_machine_error(group, fact, theirs)
+
+    def _wrong_machine_error(self, group: str, fact: str, theirs: MachineName) -> WrongDirectory:
         own = self._machines[group]
         return WrongDirectory(
             f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine. "
@@ -127,48 +152,73 @@ class Registry:
             "any other machine misreads the data"
         )
 
-    def _other_machines(self, group: str, configuration: Configuration) -> dict[Id, MachineName]:
-        """The members whose machine cannot be this node's."""
-        own, renamed = self._machines[group], self._declared.renamed
-        return {
-            id: machine
-            for id, profile in self._reports(_replicas(configuration))
-            if (machine := profile.machines.get(group)) is not None
-            if not own.matches(machine, renamed)
-        }
+    def _differing_machines(self, group: str, configuration: Configuration) -> dict[Id, MachineName]:
+        """Return the members whose state machine does not match this node's, each with that machine."""
+        own = self._machines[group]
+        differing = {}
+        for id, profile in self._reports(_replicas(configuration)):
+            machine = profile.machines.get(group)
+            if machine is not None and not own.matches(machine, self._declared.renamed):
+                differing[id] = machine
+        return differing
 
     def _reports(self, ids: Iterable[Id]) -> list[tuple[Id, Profile]]:
+        """Return each of these nodes that has sent a profile, with that profile."""
         return [(id, profile) for id in ids if (profile := self._profiles.of(id)) is not None]
 
     # -- the leader's entry --------------------------------------------------------------------------------------------
 
     def describe(self, group: str, configuration: Configuration) -> Description:
-        """The description that a group's leader should store with these members."""
-        stored, own, name = description_of(configuration), self._machines[group], self._declared.cluster
-        reports, replicas = self._reports(configuration.members()), _replicas(configuration)
-        machine, cluster = stored.machine, stored.cluster
-        if machine is None:
-            agreeing = {id for id, each in reports if group in each.machines and own.matches(each.machines[group], {})}
-            machine = own if configuration.has_quorum(agreeing) or agreeing.issuperset(replicas) else None
-            machine = None if group in self._unproven else machine
-        elif machine != own and {id for id, each in reports if each.machines.get(group) == own}.issuperset(replicas):
-            machine = own
-        if name and name != cluster:
-            agreeing = {id for id, each in reports if each.cluster == name}
-            if agreeing.issuperset(configuration.members()) or (not cluster and configuration.has_quorum(agreeing)):
-                cluster = name
+        """Return the description that a group's leader should store with these members."""
+        stored = description_of(configuration)
+        machine = self._machine_to_store(group, configuration, stored.machine)
+        cluster = self._cluster_name_to_store(configuration, stored.cluster)
         return self.groups.complete(group, configuration, stored._replace(machine=machine, cluster=cluster))
+
+    def _machine_to_store(
+        self, group: str, configuration: Configuration, stored: MachineName | None
+    ) -> MachineName | None:
+        """Return this node's machine if enough members agree with it, and otherwise the stored one."""
+        own = self._machines[group]
+        if stored == own:
+            return stored
+        replicas = _replicas(configuration)
+        reports = self._reports(configuration.members())
+        reported = {id: profile.machines[group] for id, profile in reports if group in profile.machines}
+        if stored is not None:
+            is_renamed_everywhere = all(reported.get(id) == own for id in replicas)
+            return own if is_renamed_everywhere else stored
+        if group in self._unproven:
+            return None  # All nodes may be configured for the same wrong machine.
+        agreeing = {id for id, machine in reported.items() if own.matches(machine, {})}
+        # Witnesses may name any machine, so without them even all replicas may be no quorum.
+        if configuration.has_quorum(agreeing) or agreeing.issuperset(replicas):
+            return own
+        return None
+
+    def _cluster_name_to_store(self, configuration: Configuration, stored: str) -> str:
+        """Return this node's name for the cluster if enough members agree with it, and otherwise the stored one."""
+        own = self._declared.cluster
+        if not own or own == stored:
+            return stored
+        agreeing = {id for id, profile in self._reports(configuration.members()) if profile.cluster == own}
+        may_set_first_name = not stored and configuration.has_quorum(agreeing)
+        if may_set_first_name or agreeing.issuperset(configuration.members()):
+            return own
+        return stored
 
     # -- the loop's calls ----------------------------------------------------------------------------------------------
 
     def notice(self, driver: Driver) -> None:
-        """A group has another leader or configuration.  Raises as `check`."""
+        """Record a group's new leader or configuration.  Raises WrongDirectory if this node does not fit it."""
         self.check(driver.group, driver.raft.configuration)
         self.groups.notice(driver)
 
     def receive(self, source: Id, note: object) -> None:
-        """Take a note of another node."""
-        if self._profiles.receive(source, note) and (profile := self._profiles.of(source)):
+        """Handle a note from another node, which may have its profile."""
+        if not self._profiles.receive(source, note):
+            return
+        if profile := self._profiles.of(source):
             self._has_news = True
             self.groups.learn(profile.committed)
 
@@ -177,21 +227,26 @@ class Registry:
         self._profiles.tell([id])
 
     def open(self) -> None:
-        """Begin, once the drivers exist."""
+        """Read the stored descriptions, and make this node's first profile.  Call it once, when the drivers exist."""
         self.groups.open()
         for driver in self._drivers.values():
             self.groups.notice(driver)
-            raft = driver.raft
-            is_unchecked = not raft.log.base_index and description_of(raft.configuration).machine is None
-            if is_unchecked and (raft.log.find(TRANSITION, 1) or raft.log.find(SESSION_TRANSITION, 1)):
-                self._unproven[driver.group], driver.versions.is_held = raft.log.last_index, True
+            log = driver.raft.log
+            is_unchecked = not log.base_index and description_of(driver.raft.configuration).machine is None
+            if is_unchecked and (log.find(TRANSITION, 1) or log.find(SESSION_TRANSITION, 1)):
+                self._unproven[driver.group] = log.last_index
+                driver.versions.is_held = True  # A machine that may be the wrong one must not log an upgrade.
         self._publish()
 
-    def _prove(self) -> None:
-        """Without a stored name or a snapshot to load, a machine is taken for wrong if it rejects the whole log."""
-        for group, last in list(self._unproven.items()):
+    def _check_replays(self) -> None:
+        """Judge the machines of the `_unproven` groups whose replay has ended.
+
+        A log from an earlier release names no machine.  If there is no snapshot either, which a wrong machine would
+        fail to load, the only evidence is the replay: a machine that rejects every transition is taken for wrong.
+        """
+        for group, last_index in list(self._unproven.items()):
             driver = self._drivers.get(group)
-            if driver is not None and (driver.job.since or driver.applied < min(last, driver.raft.log.last_index)):
+            if driver is not None and _is_replaying(driver, last_index):
                 continue
             del self._unproven[group]
             self._has_news = True
@@ -199,10 +254,10 @@ class Registry:
                 continue
             driver.versions.is_held = False
             is_named = description_of(driver.raft.configuration).machine is not None
-            if not (is_named or driver.settings.accept_changed_outcomes) and driver.replay.has_failed_throughout(
-                driver.applied
-            ):
-                driver.replay.forget_outcomes()
+            if is_named or driver.settings.accept_changed_outcomes:
+                continue
+            if driver.replay.has_failed_throughout(driver.applied):
+                driver.replay.forget_outcomes()  # Otherwise the right machine would be compared with these failures.
                 raise WrongDirectory(
                     f"every transition in the log of group {group!r} fails with the state machine "
                     f"{self._machines[group]}, so another one has probably written it: correct the group's machine; "
@@ -210,15 +265,27 @@ class Registry:
                 )
 
     def _publish(self) -> None:
-        declared, groups = self._declared, self.groups
+        """Renew this node's profile."""
+        declared = self._declared
         services = sorted(set(declared.services()))
         machines = {group: self._machines[group] for group in self._drivers}
         self._published = len(machines)
-        own = groups.report(Profile(declared.cluster, declared.founds, services, machines, (), ()))
-        self._has_news |= self._profiles.set_own(own)
+        profile = Profile(declared.cluster, declared.may_bootstrap, services, machines, waiting=(), stored=())
+        if self._profiles.set_own(self.groups.report(profile)):
+            self._has_news = True
 
     def tick(self, now: int, peers: Collection[Id], lost: Collection[Id], is_resting: bool) -> None:
-        """Once a heartbeat: exchange profiles, and act on what has changed.  Raises as `check`."""
+        """Exchange profiles, and act on what has changed.  Call it once a heartbeat.
+
+        Args:
+            now: the time, µs.
+            peers: the other members of this node's groups.
+            lost: the peers that have not been heard for an election timeout.
+            is_resting: whether the node is idle, and saves requests to its transport.
+
+        Raises:
+            WrongDirectory: a group has another machine, or the cluster another name.
+        """
         if now >= self._publish_at:
             self._publish_at = now + _US_PER_GROUP * len(self._drivers)
             if self.groups.update_own():
@@ -230,23 +297,31 @@ class Registry:
         self._profiles.tell(reachable)
         self._profiles.tell(outsiders, unheard=True)
         if self._unproven:
-            self._prove()
-        has_news, self._has_news = self._has_news, False
-        affected = self.groups.tick(has_news, [self._id, *reachable, *outsiders])
-        for driver in self._drivers.values() if has_news else affected:
-            configuration = driver.raft.configuration
-            stored = description_of(configuration)
-            if stored.machine is None:
-                self.check(driver.group, configuration)
-            if driver.raft.role == LEADER and self.describe(driver.group, configuration) != stored:
-                self._mark_ready(driver)
-                driver.directory_ids.reconsider()
+            self._check_replays()
+
+        has_news = self._has_news
+        self._has_news = False
+        holders = self.groups.tick(has_news, [self._id, *reachable, *outsiders])
+        affected = self._drivers.values() if has_news else holders  # A new profile may concern any group.
+        for driver in affected:
+            self._review_description(driver)
+
+    def _review_description(self, driver: Driver) -> None:
+        """Compare a group's stored description with the profiles, and have a leader log a new one if it is outdated."""
+        configuration = driver.raft.configuration
+        stored = description_of(configuration)
+        if stored.machine is None:
+            self.check(driver.group, configuration)  # A quorum may have reported another machine by now.
+        if driver.raft.role == LEADER and self.describe(driver.group, configuration) != stored:
+            self._mark_ready(driver)
+            driver.directory_ids.reconsider()
 
     def problems(self, group: str) -> list[Problem]:
-        """The problems that this part finds in a group."""
-        driver, problems = self._drivers.get(group), []
+        """Return a group's problems that come from the configuration of its nodes."""
+        driver = self._drivers.get(group)
+        problems = []
         if driver is not None and description_of(driver.raft.configuration).machine is None:
-            for id, machine in self._other_machines(group, driver.raft.configuration).items():
+            for id, machine in self._differing_machines(group, driver.raft.configuration).items():
                 text = f"{id} runs the state machine {machine}, and this node {self._machines[group]}"
                 problems.append(Problem("machine_differs", text))
         reason = self.groups.obstacle(group)
@@ -258,22 +333,30 @@ class Registry:
         return problems
 
     def _unconfigured(self, group: str) -> list[Id]:
-        """The members whose nodes run without the group."""
+        """Return the members of a group whose nodes run, but are not configured for it."""
         members = self._drivers[group].raft.configuration.members() if group in self._drivers else []
         return [id for id, profile in self._reports(members) if group not in profile.machines]
 
     def status(self, group: str) -> tuple[dict[str, Any], list[Problem]]:
-        """The fields that this part adds to a group's status, and its problems."""
-        driver, problems = self._drivers.get(group), self.problems(group)
-        fields: dict[str, Any] = {"waiting": self.groups.obstacle(group) is not None}
-        if driver is not None and (absent := self._unconfigured(group)):
-            configuration = driver.raft.configuration
-            fields["lacks_nodes"] = not configuration.has_quorum(set(configuration.members()).difference(absent))
-        name = self.names[-1] if self.names else None
-        addresses = self.groups.addresses(driver.raft.configuration.members() if driver else ())
-        return {"cluster": name, "addresses": addresses, **fields}, problems
+        """Return the fields of a group's status that come from the description, and the group's `problems`."""
+        driver = self._drivers.get(group)
+        members = driver.raft.configuration.members() if driver else ()
+        fields: dict[str, Any] = {
+            "cluster": self.names[-1] if self.names else None,  # The stored name, if there is one.
+            "addresses": self.groups.addresses(members),
+            "waiting": self.groups.obstacle(group) is not None,
+        }
+        absent = self._unconfigured(group)
+        if driver is not None and absent:
+            fields["lacks_nodes"] = not driver.raft.configuration.has_quorum(set(members).difference(absent))
+        return fields, self.problems(group)
+
+
+def _is_replaying(driver: Driver, last_index: int) -> bool:
+    """Return whether a replica is still applying its log up to `last_index`, which a leader may have truncated."""
+    return bool(driver.job.since) or driver.applied < min(last_index, driver.raft.log.last_index)
 
 
 def _replicas(configuration: Configuration) -> list[Id]:
-    """The members that run the state machine."""
+    """Return the members that run the state machine: all but the witnesses."""
     return [id for id in configuration.members() if id not in configuration.witnesses]

@@ -1,4 +1,8 @@
-"""Reads the configuration of a group that does not run from its storage."""
+"""Reads the members of a group from the disk, without starting a replica.
+
+A node needs this for groups that are in its data directory but not in its configuration: their logs may hold the list
+of groups.  The recovery after a lost quorum needs it while the node is stopped.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +18,37 @@ from raftplug.storage.interface import Storage, StoredGroup
 
 
 def last_members(storage: Storage, group: str, stored: StoredGroup, log: Any) -> tuple[Any, int]:
-    """The last configuration in the log, or before it, and the kind of the snapshot."""
-    members, kind = codec.decode(storage.configuration(group)), snapshot_format.PLAIN
+    """Return a group's newest configuration, committed or not, and the kind of its snapshot (PLAIN if it has none).
+
+    The log's last configuration overrides the snapshot's, which overrides the one that the group was created with.
+    """
+    plain = codec.decode(storage.configuration(group))
+    snapshot_kind = snapshot_format.PLAIN
     if stored.snapshot is not None:
         slot = stored.snapshot.slot
         reader = snapshot_format.Reader(stored.snapshot, lambda number: storage.piece(group, slot, number))
-        members, kind = reader.configuration, reader.kind
-    found = core.Configuration.from_plain(members)
-    at = log.find(CONFIGURATION, log.base_index + 1)
-    while at:
-        with contextlib.suppress(MalformedMessage):  # The rules ignore such an entry: see `Raft._adopt`.
-            found = core.Configuration.decode(log.payload_at(at))
-        at = log.find(CONFIGURATION, at + 1)
-    return found, kind
+        plain = reader.configuration
+        snapshot_kind = reader.kind
+    configuration = core.Configuration.from_plain(plain)
+    index = log.find(CONFIGURATION, log.base_index + 1)
+    while index:
+        with contextlib.suppress(MalformedMessage):  # A running replica ignores such an entry too: see `Raft._adopt`.
+            configuration = core.Configuration.decode(log.payload_at(index))
+        index = log.find(CONFIGURATION, index + 1)
+    return configuration, snapshot_kind
 
 
 def unstarted_groups(storage: Storage, started: Container[str]) -> dict[str, core.Configuration]:
-    """The last configuration of each other group that has entries; one without members if its data is damaged."""
-    others = [group for group in storage.groups() if group not in started and storage.has_entries(group)]
-    found = dict.fromkeys(others, core.Configuration(()))
-    for group in others:
+    """Return the newest configuration of each group that has entries on the disk, but is not among `started`.
+
+    A damaged group gets a configuration without members.  It must not prevent the start of the other groups, but it
+    must still count as existing, or it could be created again.
+    """
+    unstarted = [group for group in storage.groups() if group not in started and storage.has_entries(group)]
+    configurations = dict.fromkeys(unstarted, core.Configuration(()))
+    for group in unstarted:
         with contextlib.suppress(Corrupt, MalformedMessage, InvalidArgument):
-            if (stored := storage.load(group)) is not None:
-                found[group] = last_members(storage, group, stored, stored.log(core))[0]
-    return found
+            stored = storage.load(group)
+            if stored is not None:
+                configurations[group], _ = last_members(storage, group, stored, stored.log(core))
+    return configurations

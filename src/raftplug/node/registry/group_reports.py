@@ -1,0 +1,104 @@
+"""Words the list of groups for operators: the state of each group, and what a new group is waiting for."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftplug._base.ids import Id, listed
+from raftplug.node.registry import deciding
+from raftplug.node.registry.initial_members import unreported_members
+from raftplug.node.registry.known_groups import KnownGroups
+from raftplug.wire.description import GroupEntry, description_of
+
+if TYPE_CHECKING:
+    from raftplug.core import Configuration
+
+
+def rows(known: KnownGroups, configuration: Configuration) -> list[list[Any]]:
+    """Return the name, machine, state and configured nodes of each group, for `raftplug groups list`."""
+    groups = known.merged_list(description_of(configuration))
+    nodes_of: dict[str, list[Id]] = {}
+    for id, profile in known.configured_nodes(configuration).items():
+        for group, machine in profile.machines.items():
+            nodes_of.setdefault(group, []).append(id)
+            groups.setdefault(group, GroupEntry(machine=str(machine)))  # A waiting group is in no list yet.
+    return [
+        [group, entry.machine, _state(entry, is_configured=group in nodes_of), nodes_of.get(group, [])]
+        for group, entry in groups.items()
+    ]
+
+
+def other_groups(known: KnownGroups) -> dict[str, tuple[str, str]]:
+    """Return the machine and the state of each group that this node does not run."""
+    waiting = {
+        group: GroupEntry(machine=str(profile.machines.get(group, "")))
+        for profile in known.nodes.values()
+        for group in profile.waiting
+    }
+    entries = waiting | known.entries
+    profiles = known.profiles.all()
+    others = {}
+    for group in entries.keys() - known.drivers.keys():
+        entry = entries[group]
+        state = _state(entry, is_configured=any(group in profile.machines for profile in profiles))
+        if state == "active":
+            state = "unknown"  # Without a replica, this node cannot tell whether the group works.
+        others[group] = (entry.machine, state)
+    return others
+
+
+def _state(entry: GroupEntry, is_configured: bool) -> str:
+    if entry.is_removed:
+        return "removed"
+    if not entry.is_founded:
+        return "waiting"
+    return "active" if is_configured else "not started"
+
+
+def why_waiting(known: KnownGroups, group: str) -> str | None:
+    """Return why a group that was added to this node's configuration is not created yet.
+
+    The tests below mirror the conditions of `list_writer` and `initial_members`, and name the first that fails.  The
+    result is None if the group exists, even if this node has still to join it.
+    """
+    if group not in known.unannounced() or any(group in profile.stored for profile in known.profiles.all()):
+        return None
+    if known.entry(group).is_founded:
+        return None if known.is_memberless(group) else "its founders elect their first leader"
+
+    holder = known.drivers.get(known.first_groups[0]) if known.first_groups else None
+    if holder is None:
+        return "it waits for the cluster's other groups"
+    configuration = holder.raft.configuration
+    if unreported := unreported_members(configuration, description_of(configuration).services):
+        return f"it waits until {listed(unreported)} has run raftplug 0.3.0 or later"
+
+    candidates = known.member_sets(configuration)
+    if not any(deciding.agreed_machine(group, members, known.nodes, is_allowed=True) for members in candidates):
+        return f"it waits until a majority of {listed(map(str, configuration.voters))} has it, with one machine"
+    is_listed = group in known.entries
+    if not any(deciding.agreed_machine(group, members, known.nodes, is_allowed=is_listed) for members in candidates):
+        return f"no node has bootstrap set: run `raftplug groups add {group}`"
+    return _why_undecided(known, holder.group)
+
+
+def _why_undecided(known: KnownGroups, first_group: str) -> str:
+    """Return why the deciding group has not created a group that meets all conditions."""
+    decider = known.newest_reported_decider()
+    if not decider.epoch or deciding.can_decide(decider, known.nodes):
+        # Release 0.3.0 reports neither a decider nor holders.
+        outdated = [
+            str(id)
+            for id, profile in known.nodes.items()
+            if profile.stored and not profile.newest.epoch and not profile.holders
+        ]
+        upgrade = f"the upgrade of {listed(outdated)}, or for " if outdated else ""
+        return f"it waits for {upgrade}the leader of group {decider.group or first_group}"
+
+    remedy = f"`raftplug groups remove {decider.group}` with force=True"
+    if not known.entry(decider.group).is_removed:
+        remedy += " twice"
+    return (
+        f"group {decider.group} decides on new groups, and no majority of it answers: start it; "
+        f"if it has stopped for good, run {remedy}"
+    )

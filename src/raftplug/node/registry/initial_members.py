@@ -1,0 +1,92 @@
+"""Chooses the initial members of new groups.  Only the leader of the deciding group does that: see `deciding`.
+
+A new group copies the members of an existing one, whatever `peers` says: those options may be out of date, and may
+differ between nodes.  The choice is stored in the list of groups, as `GroupEntry.founders`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING
+
+from raftplug.node.registry import deciding
+from raftplug.node.registry.known_groups import MOST_GROUPS, UNLISTED, KnownGroups
+from raftplug.wire.description import GroupEntry
+
+if TYPE_CHECKING:
+    from raftplug.core import Configuration
+
+
+def choose_initial_members(known: KnownGroups, configuration: Configuration, groups: dict[str, GroupEntry]) -> None:
+    """Enter initial members into the list `groups` for each waiting group that a quorum is configured for.
+
+    Args:
+        known: what this node knows of the cluster.
+        configuration: the members of the deciding group, which are preferred.
+        groups: the list that the leader is about to log; it is changed in place.
+    """
+    nodes = known.nodes
+    waiting = sorted({group for profile in nodes.values() for group in profile.waiting})
+    if not waiting:
+        return
+    candidates = known.member_sets(configuration)
+    retired = _retired_nodes(known, configuration, groups)
+    for group in waiting:
+        entry = groups.get(group, UNLISTED)
+        if entry.is_founded or entry.is_removed:
+            continue  # A name that has existed is never created again: its log may still be on some disk.
+        is_listed = group in groups  # Then `raftplug groups add` has allowed it.
+        if not is_listed and len(groups) >= MOST_GROUPS:
+            continue
+        best_first = sorted(candidates, key=lambda members: deciding.count_voters_without(group, members, nodes))
+        for members in best_first:
+            machine = deciding.agreed_machine(group, members, nodes, is_allowed=is_listed)
+            if machine is not None:
+                encoded = encode_members(members, retired)
+                groups[group] = GroupEntry(entry.removals, is_founded=True, founders=encoded, machine=machine)
+                break
+
+
+def _retired_nodes(
+    known: KnownGroups, configuration: Configuration, groups: Mapping[str, GroupEntry]
+) -> dict[str, bytes]:
+    """Return the part of `configuration.departed` whose nodes are known to have left every group.
+
+    A new group inherits it, so that a node that an operator has removed does not come back by joining that group.  A
+    node that has left only some groups must stay free to join, so in case of doubt the result is empty.
+    """
+    live = [group for group, entry in groups.items() if entry.is_founded and not entry.is_removed]
+    if not all(group in known.drivers for group in live):
+        return {}  # The members of a group that runs elsewhere are unknown here.
+
+    disks = [profile.stored for id in configuration.members() if (profile := known.profiles.of(id))]
+    for group, entry in groups.items():
+        if entry.is_founded and not any(group in disk for disk in disks):
+            return {}  # A removed group ran on other nodes, which may never have left it.
+
+    members = {str(id) for group in live for id in known.drivers[group].raft.configuration.members()}
+    return {id: note for id, note in configuration.departed.items() if id not in members}
+
+
+def encode_members(source: Configuration, departed: dict[str, bytes]) -> bytes:
+    """Encode a group's members, without its description, as the first configuration of another group."""
+    outgoing = ()
+    first = type(source)(
+        source.voters,
+        outgoing,
+        source.learners,
+        source.joining,
+        source.directory_ids,
+        source.witnesses,
+        source.cluster_id,
+        departed,
+    )
+    return first.encode()
+
+
+def unreported_members(configuration: Configuration, reported: Collection[str]) -> list[str]:
+    """Return the members with a data directory that are not among the ids `reported`.
+
+    Their disks may hold groups that the list lacks, so no group is created while there are any.
+    """
+    return [str(id) for id in configuration.directory_ids if str(id) not in reported]
