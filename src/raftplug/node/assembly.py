@@ -1,4 +1,8 @@
-"""Makes the parts of a node's loop and the drivers of its groups, from the classes of one core."""
+"""Creates the parts of a node's loop and the drivers of its groups, and connects them.
+
+Each part gets just the objects and functions that it needs, so that it can be tested alone, and this file shows who
+gets what.  Classes on the hot path exist twice, compiled and interpreted, and are taken from the loop's `core`.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,7 @@ from raftplug._base.ids import Id, group_number
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import subject_of
 from raftplug._util.threads import Executor, run_here
-from raftplug.errors import (
-    InvalidArgument,
-)
+from raftplug.errors import InvalidArgument
 from raftplug.identity import facts
 from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import GroupCommit
@@ -61,8 +63,10 @@ from raftplug.wire.renewal import FRAMES_AHEAD
 if TYPE_CHECKING:
     from raftplug.node.loop import NodeLoop
 
-_FRAME_BYTES: Final = 512 << 10
-_FEW_GROUPS: Final = 100  # More must quiesce despite long round trips, which their own heartbeats may cause.
+_FRAME_BYTES: Final = 512 << 10  # The items for one node are split into frames of at most this size.
+# A node with more groups treats no peer as distant.  Its groups must be able to *quiesce* (stop their heartbeats while
+# they are idle) despite long round trips, which those very heartbeats may be causing.
+_FEW_GROUPS: Final = 100
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -95,6 +99,26 @@ class Parts:
         storage, settings, executors, clock, wall_ms, generator, keys: see `NodeLoop`.
         leaders: the leader of each group; the loop keeps it current.
 
+    Attributes:
+        turn: runs each turn.
+        agenda: knows which group's timer is due next.
+        commit: writes to the disk.
+        measurements: the node's metrics.
+        sender, outbox: sign the frames that this process sends, and collect their items.
+        lanes: sends large items in fragments.
+        releases: learns the protocol version of each peer, and carries the *notes*, messages that belong to no group.
+        admission, refusals: check received frames, and count those that are refused.
+        cluster_identity: finds and knows the cluster's id.
+        incarnations: the latest start of each peer, by which outdated copies of its directory are refused.
+        nonces: the random number that identifies the last process heard under each id, of nodes and clients.
+        peers, probes: know which nodes are silent, and ask the others whether they still hear them.
+        claims: how long a new directory has asked for a member's place, without a word from the member's old one.
+        lateness, succession: have a late leader checked, and elect the successor of a lost one.
+        campaigns: limits the number of elections at a time.
+        rest: sends fewer heartbeats while all nodes are idle.
+        clocks, timekeeper: compare the wall clocks of the nodes, and keep a wrong one out of the log.
+        announcements, subscribers: tell clients of the leaders, by the node's record and by notes.
+
     Raises:
         InvalidArgument: the transport is too small for the settings.
     """
@@ -111,24 +135,39 @@ class Parts:
         keys: Sequence[Key],
         leaders: dict[str, Id | None],
     ) -> None:
-        core, cluster, identity = loop.core, loop.cluster, storage.identity
-        self._loop, self._storage, self._settings, self._executors = loop, storage, settings, executors
-        self._clock, self._wall_ms, self._generator, self._keys = clock, wall_ms, generator, keys
-        self._room = room_in_messages(cluster, settings)  # For one item.
-        timeout_us = self._timeout_us = 1000 * settings.election_timeout_ms
+        self._loop = loop
+        self._storage = storage
+        self._settings = settings
+        self._executors = executors
+        self._clock = clock
+        self._wall_ms = wall_ms
+        self._generator = generator
+        self._keys = keys
+        self._item_bytes = room_in_messages(loop.cluster, settings)  # The most that the transport carries in one item.
+        self._timeout_us = 1000 * settings.election_timeout_ms
+        self._make_messaging()
+        self._make_turn()
+        self._make_peer_monitoring(leaders)
 
+    def _make_messaging(self) -> None:
+        """Create the parts that send frames, and those that decide which received ones to trust."""
+        loop = self._loop
+        core = loop.core
+        cluster = loop.cluster
+        identity = self._storage.identity
+        keys = self._keys
         self.refusals = Refusals(loop.id, lambda: loop.now)
         self.cluster_identity = ClusterIdentity(
-            identity.names_digest, identity.cluster_id, first_group(storage), identity.nonce
+            identity.names_digest, identity.cluster_id, first_group(self._storage), identity.nonce
         )
         self.sender = core.Sender(
             loop.id, identity.cluster_id, identity.directory_id, identity.boot, identity.nonce, next(iter(keys), None)
         )
         self.outbox = core.Outbox(cluster, self.sender, _FRAME_BYTES)
-        self.measurements = Measurements(core, self.outbox.traffic, clock)
-        self.incarnations = Incarnations(storage.heard)
-        self.nonces: dict[Id, int] = {}  # Of the last frame of each node and client.
-        self.peers = Peers(1000 * settings.heartbeat_ms, timeout_us, loop.report_peer, loop.wake)
+        self.measurements = Measurements(core, self.outbox.traffic, self._clock)
+        self.incarnations = Incarnations(self._storage.heard)
+        self.nonces: dict[Id, int] = {}
+        self.peers = Peers(1000 * self._settings.heartbeat_ms, self._timeout_us, loop.report_peer, loop.wake)
         self.releases = Releases(loop.id, loop.nonce_of, loop.send_release)
         trust(cluster, keys)
         cluster.on_peer_gone(loop.report_gone)
@@ -145,24 +184,29 @@ class Parts:
         self.admission: Admission = core.Admission(
             handshake, self.peers, self.measurements.received, self.nonces, keys, FRAMES_AHEAD
         )
-        self.campaigns = Campaigns(timeout_us, len(leaders), generator)
-        self.claims = liveness.Probes(timeout_us)
+
+    def _make_turn(self) -> None:
+        """Create the turn, with its timers and its way to the disk."""
+        loop = self._loop
+        core = loop.core
+        cluster = loop.cluster
+        clock = self._clock
         self.agenda: Agenda = core.Agenda()
         self.commit: GroupCommit = core.GroupCommit(
-            storage,
+            self._storage,
             self.incarnations,
             core.Durations(),
             clock=clock,
-            executor=executors.commit,
-            executor_here=executors.commit_here,
+            executor=self._executors.commit,
+            executor_here=self._executors.commit_here,
             committed=lambda error: loop.call(None, turn.committed, error, False),
         )
         self.announcements = Announcements(
             cluster=cluster,
             sender=self.sender,
             core=core.name,
-            keys=keys,
-            wall_ms=wall_ms,
+            keys=self._keys,
+            wall_ms=self._wall_ms,
         )
         turn: Turn = core.Turn(
             loop,
@@ -177,10 +221,22 @@ class Parts:
             measurements=self.measurements,
         )
         self.turn = turn
+        nonce = self._storage.identity.nonce
         self.lanes = Lanes(
-            self.outbox, identity.nonce, timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress
+            self.outbox, nonce, self._timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress
         )
-        self.probes = Probes(self.peers, timeout_us, identity.nonce, self.releases.send_note, loop.report_state)
+
+    def _make_peer_monitoring(self, leaders: dict[str, Id | None]) -> None:
+        """Create the parts that watch the other nodes and their clocks, and that replace lost leaders."""
+        loop = self._loop
+        cluster = loop.cluster
+        turn = self.turn
+        settings = self._settings
+        timeout_us = self._timeout_us
+        nonce = self._storage.identity.nonce
+        self.campaigns = Campaigns(timeout_us, len(leaders), self._generator)
+        self.claims = liveness.Probes(timeout_us)
+        self.probes = Probes(self.peers, timeout_us, nonce, self.releases.send_note, loop.report_state)
         self.lateness = Lateness(
             settings,
             self.peers,
@@ -194,14 +250,14 @@ class Parts:
         self.succession = Succession(
             settings, self.probes, self.lateness, turn.drivers, loop.mark_ready, self.releases.send_note
         )
-        is_metered = getattr(cluster, "is_metered", False) is True
+        is_metered = getattr(cluster, "is_metered", False) is True  # Whether the transport charges for requests.
         self.rest = Rest(settings, self.peers, self.probes, turn.drivers, self.releases.send_note, is_metered)
         self.clocks = Clocks(
             self.peers,
-            nonce=identity.nonce,
+            nonce=nonce,
             timeout_us=timeout_us,
-            clock=clock,
-            wall_ms=wall_ms,
+            clock=self._clock,
+            wall_ms=self._wall_ms,
             protocol_of=self.releases.protocol_of,
             send=self.releases.send_note,
         )
@@ -218,10 +274,12 @@ class Parts:
 
     def make_registry(self, machines: Mapping[str, Any], declared: Declared) -> Registry:
         """Return the part that checks and keeps the cluster's description."""
-        loop, storage = self._loop, self._storage
+        loop = self._loop
+        storage = self._storage
         profiles = Profiles(loop.id, loop.nonce_of, self.releases.send_note)
         names = {
-            group: MachineName.of(subject_of(each), declared.plugins.get(group, "")) for group, each in machines.items()
+            group: MachineName.of(subject_of(machine), declared.plugins.get(group, ""))
+            for group, machine in machines.items()
         }
         groups = GroupList(
             identity=storage.identity,
@@ -244,12 +302,48 @@ class Parts:
         )
 
     def open_groups(self, machines: Mapping[str, Any], is_watched: Callable[[], bool], registry: Registry) -> Outcomes:
-        """Make the driver of each group from what is stored; return the node's record of outcomes."""
-        loop, storage, settings, executors = self._loop, self._storage, self._settings, self._executors
-        identity = storage.identity
+        """Make the driver of each group from what is stored.
+
+        Returns: the node's record of the results of applied entries, with which a replay is compared.
+        """
+        loop = self._loop
+        storage = self._storage
         outcomes = storage.outcomes(loop.core.Outcomes)
-        view = NodeView(
-            directory_id=identity.directory_id,
+        view = self._make_node_view(machines, registry)
+        initial_writes: list[Write] = []
+        for group, machine in machines.items():
+            stored = storage.load(group, repair=self._settings.repair_log > 0)
+            if stored is None:
+                raise InvalidArgument(f"group {group!r} is not in this data directory")
+            driver = make_driver(
+                id=loop.id,
+                group=group,
+                configuration=codec.decode(storage.configuration(group)),
+                machine=machine,
+                stored=stored,
+                read_piece=functools.partial(storage.piece, group),
+                settings=self._settings,
+                environment=self._make_environment(group, is_watched, outcomes),
+                node=view,
+                core=loop.core,
+            )
+            if driver.initial_write is not None:
+                initial_writes.append(driver.initial_write)
+            driver.requester.on_late = functools.partial(self.lateness.spread, group)
+            self.turn.add(driver)
+            self.campaigns.add(driver)
+        registry.open()
+        if initial_writes:
+            storage.commit(initial_writes)
+        # This is left to the first turn: the start may still be refused, and must then have written nothing.
+        loop.call(None, outcomes.begin, storage.identity.nonce)
+        return outcomes
+
+    def _make_node_view(self, machines: Mapping[str, Any], registry: Registry) -> NodeView:
+        """Return what all drivers may ask about this node and its peers."""
+        loop = self._loop
+        return NodeView(
+            directory_id=self._storage.identity.directory_id,
             cluster_identity=self.cluster_identity,
             nonce_of=loop.nonce_of,
             heard_at=self.peers.heard_at,
@@ -260,7 +354,7 @@ class Parts:
             alone_us=lambda id: self.claims.observe(id, loop.now).lasted,
             directory_of=self.incarnations.directory_of,
             more_status=loop.more_status,
-            overview=lambda: loop.overview.summary(),
+            overview=lambda: loop.overview.summary(),  # The loop has no `overview` yet.
             check=registry.check,
             describe=registry.describe,
             after_heartbeat=loop.after_heartbeat.__setitem__,
@@ -268,49 +362,33 @@ class Parts:
             time_to_log=self.timekeeper.time_to_log,
             has_wrong_clock=self.timekeeper.has_wrong_clock,
         )
-        initial: list[Write] = []
-        for group, machine in machines.items():
-            stored = storage.load(group, repair=settings.repair_log > 0)
-            if stored is None:
-                raise InvalidArgument(f"group {group!r} is not in this data directory")
-            driver = make_driver(
-                id=loop.id,
-                group=group,
-                configuration=codec.decode(storage.configuration(group)),
-                machine=machine,
-                stored=stored,
-                read_piece=functools.partial(storage.piece, group),
-                settings=settings,
-                environment=Environment(
-                    clock=self._clock,
-                    generator=self._generator,
-                    send=self.turn.queue_for(group_number(group), self._room, undeliverable),
-                    nonce=identity.nonce,
-                    on_event=loop.on_group_event,
-                    executor=self.turn.marking(group, executors.apply),
-                    own_thread=None if executors.own_thread is None else loop.start_own_thread,
-                    snapshot_thread=executors.own_thread and functools.partial(loop.start_own_thread, of=" snapshot"),
-                    used=executors.used,
-                    is_watched=is_watched,
-                    wall_us=functools.partial(self.timekeeper.wall_us, group),
-                    call=functools.partial(loop.call, None),
-                    outcomes=outcomes,
-                    survives=loop.survives,
-                    meters=self.measurements.meters(group),
-                ),
-                node=view,
-                core=loop.core,
-            )
-            if driver.initial_write is not None:
-                initial.append(driver.initial_write)
-            driver.requester.on_late = functools.partial(self.lateness.spread, group)
-            self.turn.add(driver)
-            self.campaigns.add(driver)
-        registry.open()
-        if initial:
-            storage.commit(initial)
-        loop.call(None, outcomes.begin, identity.nonce)  # A start that is refused writes nothing.
-        return outcomes
+
+    def _make_environment(self, group: str, is_watched: Callable[[], bool], outcomes: Outcomes) -> Environment:
+        """Return the clock, the network and the threads, as the driver of one group uses them."""
+        loop = self._loop
+        executors = self._executors
+        own_thread = None
+        snapshot_thread = None
+        if executors.own_thread is not None:
+            own_thread = loop.start_own_thread
+            snapshot_thread = functools.partial(loop.start_own_thread, of=" snapshot")
+        return Environment(
+            clock=self._clock,
+            generator=self._generator,
+            send=self.turn.queue_for(group_number(group), self._item_bytes, undeliverable),
+            nonce=self._storage.identity.nonce,
+            on_event=loop.on_group_event,
+            executor=self.turn.visiting_after_jobs(group, executors.apply),
+            own_thread=own_thread,
+            snapshot_thread=snapshot_thread,
+            used=executors.used,
+            is_watched=is_watched,
+            wall_us=functools.partial(self.timekeeper.wall_us, group),
+            call=functools.partial(loop.call, None),
+            outcomes=outcomes,
+            survives=loop.survives,
+            meters=self.measurements.meters(group),
+        )
 
     def make_joining(self, name: str, registry: Registry) -> Joining:
         """Return the part that asks to join the groups, once they are open; `name` is the declared cluster name."""

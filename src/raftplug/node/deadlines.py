@@ -1,7 +1,8 @@
-"""The deadlines of many groups: a heap, so that idle groups cost nothing.
+"""The timers of all groups on a node, in a heap, so that a turn finds the due ones without examining the idle ones.
 
-Each group has at most one valid entry, its earliest.  A deadline that moves later, as a follower's does with each
-heartbeat, leaves the entry in the heap; when the entry is due, the group's present deadline is read.
+A follower's deadline moves later with every heartbeat, and updating the heap each time would be costly.  So the heap is
+updated lazily.  Only a deadline that is earlier than the group's entry adds a new entry, which makes the old one
+invalid.  When an entry falls due, the group is asked for its present deadline, and gets a new entry if that is later.
 """
 
 import heapq
@@ -16,7 +17,7 @@ from raftplug.core import _cy as cython
 @cython.cclass
 @cython.infer_types(True)
 class Agenda:
-    """When to visit each group.  Only the thread that has the loop uses it.
+    """Knows when to visit each group.  Only the thread that has the loop uses it.
 
     Attributes:
         at: the time of each group's valid entry, µs.
@@ -25,7 +26,7 @@ class Agenda:
 
     due_at: int = cython.declare(cython.longlong, visibility="readonly")
     at: dict[Name, int] = cython.declare(dict, visibility="readonly")
-    _heap: list[tuple[int, Name]]
+    _heap: list[tuple[int, Name]]  # Time and group.  An entry is valid if its time is the one in `at`.
 
     def __init__(self) -> None:
         self.due_at = NEVER
@@ -34,7 +35,7 @@ class Agenda:
 
     @cython.ccall
     def arm(self, group: Name, at: cython.longlong) -> None:
-        """Visit `group` at the time `at`, µs, at the latest."""
+        """Make sure that `group` is due at the time `at`, µs, or earlier."""
         entry = self.at.get(group)
         armed: cython.longlong = NEVER if entry is None else entry
         if at < armed:
@@ -49,18 +50,21 @@ class Agenda:
             now: the time, µs.
             deadline: returns the present deadline of a group, which may be later than its entry.
         """
-        due = []
-        while self._heap and self._heap[0][0] <= now:
-            at, group = heapq.heappop(self._heap)
-            if self.at.get(group) != at:
-                continue  # An earlier entry took its place.
+        due: list[Name] = []
+        while self._heap:
+            at, group = self._heap[0]
+            is_valid = self.at.get(group) == at
+            if is_valid and at > now:
+                self.due_at = at
+                return due
+            heapq.heappop(self._heap)
+            if not is_valid:
+                continue  # An earlier entry took its place.  Even if it is not due, it must not wake the loop in vain.
             del self.at[group]
             later = deadline(group)
             if later > now:
                 self.arm(group, later)
             else:
                 due.append(group)
-        while self._heap and self.at.get(self._heap[0][1]) != self._heap[0][0]:
-            heapq.heappop(self._heap)
-        self.due_at = self._heap[0][0] if self._heap else NEVER
+        self.due_at = NEVER
         return due

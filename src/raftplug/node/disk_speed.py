@@ -72,7 +72,7 @@ class DiskSpeed:
         self._ticked_at = now
         self._progress_at = now  # The last heartbeat at which the disk was idle, or had just ended a commit.
         self._held_up_us = 0  # For how long the whole process has been held up during commits.
-        self._wanted_until = 0
+        self._wanted_until = 0  # Until when a peer's question for the speed justifies probes.
 
     def tick(self, now: int, is_punctual: bool) -> None:
         """Update the verdict, once a heartbeat; `is_punctual` says whether the loop got to this heartbeat in time."""
@@ -95,6 +95,7 @@ class DiskSpeed:
             self._probe()
 
     def _end_period(self, now: int) -> None:
+        """Compute the mean time of the period's commits, and change the verdict if all recent periods agree."""
         excused_us = self._held_up_us + self._commit.slow_bytes // _BYTES_PER_US
         totals = _Totals(self._commits, self._commit.durations.total_us, excused_us)
         commits = totals.commits - self._totals_before.commits
@@ -114,6 +115,7 @@ class DiskSpeed:
         return bool(self._periods) and self._periods[-1].least_us > SLOW_US
 
     def _needs_probe(self, now: int) -> bool:
+        """Return whether an idle disk should be measured: the verdict is in doubt, may be outdated, or a peer asks."""
         if self.is_slow and self._was_last_period_slow():
             return now >= self._period_began + _SLOW_PROBE_PERIODS * self.period_us
         return self.is_slow or self._was_last_period_slow() or now < self._wanted_until

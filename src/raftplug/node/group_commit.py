@@ -1,4 +1,13 @@
-"""Group commit: one transaction for the writes of all groups, one transaction at a time (Ongaro 2014 §10.2.2)."""
+"""Group commit: the writes of all groups on a node share one transaction, and so one sync (Ongaro 2014 §10.2.2).
+
+There is one transaction at a time.  Replicas with something to write meanwhile are *postponed* to the next one::
+
+    IDLE --- a turn has collected writes ---> COLLECTING ---> COMMITTING --- durable ---> IDLE
+    COMMITTING --- the disk is full ---> WAITING_FOR_SPACE --- after a pause ---> COLLECTING
+
+While the disk is fast, the loop's own thread commits, since a hand-over to another thread would cost more than the
+commit.  After a slow commit the storage's thread does, so that heartbeats go on, until a commit is fast again.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -26,23 +35,24 @@ WAITING_FOR_SPACE = cython.declare(cython.longlong, 3)  # The disk was full and 
 @cython.cclass
 @cython.infer_types(True)
 class GroupCommit:
-    """The writes of a node's replicas on their way to the disk.  Only the thread that has the loop uses it.
+    """Collects the writes of a node's replicas, and commits them.  Only the thread that has the loop uses it.
 
     Args:
         storage: where to commit.
-        incarnations: written with the next commit whenever they changed.
-        durations: of the commits, most of which is the disk's sync.
+        incarnations: the latest start of each peer that this node has heard of, by which it refuses outdated copies of
+            their directories.  Whenever they have changed, they are written with the next commit.
+        durations: gets the time of each commit, most of which is the disk's sync.
         clock: monotonic time, µs.
-        executor: runs a commit.
-        executor_here: runs a commit in the loop's own thread while commits are fast; None: no commit runs there.
-        committed: called with the error of each commit or None; by the executor, in any thread.
+        executor: runs a commit in the storage's thread.
+        executor_here: runs a commit in the loop's own thread; None if no commit may run there.
+        committed: called with the error of each commit, or None, by `executor` in any thread.
 
     Attributes:
-        state: one of the four above.
+        state: IDLE, COLLECTING, COMMITTING or WAITING_FOR_SPACE.
         writes: those that are collected, under way, or waiting for space.
         postponed: replicas that were visited while they could not write; visit them after the commit.
-        includes_incarnations: whether the commit writes these, too.
-        executor_here: as given while commits are fast, else None.
+        includes_incarnations: whether the commit writes the incarnations too.  It stays set if the commit fails.
+        executor_here: the argument of this name while commits are fast, else None.
         slow_bytes: the bytes of entries and snapshots in all commits that were not fast, which may explain their time.
         was_full: whether the last attempt found the disk full.
         retry_at: when to call `collect` again if nothing else happens, µs; NEVER while no commit waits for space.
@@ -80,7 +90,8 @@ class GroupCommit:
         self.state = IDLE
         self.writes = []
         self.postponed = {}
-        self.includes_incarnations = self.was_full = False
+        self.includes_incarnations = False
+        self.was_full = False
         self.durations = durations
         self.slow_bytes = 0
         self._storage = storage
@@ -89,8 +100,8 @@ class GroupCommit:
         self._executor = executor
         self.executor_here = self._executor_here = executor_here
         self._committed = committed
-        self._job = self._write
-        self._batch = None  # The arguments of the commit in flight.
+        self._job = self._write  # Bound once, to save an allocation for each commit.
+        self._batch = None  # The arguments for `Storage.commit`, on their way to the thread that commits.
         self.retry_at = NEVER
 
     @cython.ccall
@@ -105,11 +116,16 @@ class GroupCommit:
 
     @cython.ccall
     def collect(self, now: cython.longlong) -> None:
-        """End a visit at `now`, µs: if there is something to write, begin the commit, or leave it to `commit_here`."""
+        """Close the batch after a turn's visits, if there is something to write.
+
+        The commit begins at once if the storage's thread is to run it.  Otherwise the turn calls `commit_here` later.
+        """
         if self.state != IDLE and now < self.retry_at:
-            return
+            return  # A commit is under way, or waits for space.
+        # The storage frees old data a little with each commit, so it needs commits even if no group writes.
         if self.writes or self.includes_incarnations or self._incarnations.unkept or self._storage.is_reclaiming:
-            self.state, self.retry_at = COLLECTING, NEVER
+            self.state = COLLECTING
+            self.retry_at = NEVER
             if self.executor_here is None:
                 self._commit(self._executor, self._committed)
 
@@ -121,31 +137,45 @@ class GroupCommit:
 
     @cython.ccall
     def finish(self) -> tuple[list[tuple[Driver, Write]], dict[Name, Driver]]:
-        """The commit succeeded: returns `writes`, which are durable, and `postponed`, and begins with none of them."""
-        writes, postponed = self.writes, self.postponed
-        self.state, self.writes, self.postponed, self.includes_incarnations = IDLE, [], {}, False
+        """End a commit that has succeeded.  Return its writes, which are durable now, and the postponed replicas."""
+        writes = self.writes
+        postponed = self.postponed
+        self.state = IDLE
+        self.writes = []
+        self.postponed = {}
+        self.includes_incarnations = False
         self.was_full = False
         return writes, postponed
 
     def drop_snapshots(self, reason: str) -> list[Driver]:
-        """The disk was full: if the writes hold pieces, try again at once without them.  Returns their replicas."""
+        """After the disk was full, take the data of snapshots out of the writes, and try again at once.
+
+        A snapshot can be made later, but without its log a replica cannot work.
+
+        Returns: the replicas whose snapshots were dropped; none if there were none, and nothing is tried again.
+        """
         drivers = [driver for driver, write in self.writes if write.room]
         if drivers:
             self.writes = [(driver, driver.compaction.refuse(write, reason)) for driver, write in self.writes]
-            self.state, self.retry_at = WAITING_FOR_SPACE, 0
+            self.state = WAITING_FOR_SPACE
+            self.retry_at = 0
         return drivers
 
     def wait_for_space(self) -> list[Driver]:
-        """The disk was full: try again in a second.  Returns the replicas that have something to write."""
-        self.state, self.retry_at = WAITING_FOR_SPACE, self._clock() + _SPACE_RETRY_US
+        """After the disk was full, plan another attempt in a second.  Return the replicas that are held up by it."""
+        self.state = WAITING_FOR_SPACE
+        self.retry_at = self._clock() + _SPACE_RETRY_US
         self.was_full = True
-        # The commit may have held nothing but incarnations, and replicas wait for its end.
-        return list(dict.fromkeys([*(driver for driver, _ in self.writes), *self.postponed.values()]))
+        writers = [driver for driver, _ in self.writes]
+        # The commit may have held nothing but incarnations, and then only postponed replicas wait for its end.
+        return list(dict.fromkeys([*writers, *self.postponed.values()]))
 
     @cython.cfunc
     def _commit(self, executor: Executor, committed: Done) -> None:
+        """Begin the commit.  Its job gets copies of all it needs, since it may run in another thread."""
         self.state = COMMITTING
-        writes, heard = [write for _, write in self.writes], None
+        writes = [write for _, write in self.writes]
+        heard = None  # The incarnations, if they are to be written.
         if self.includes_incarnations or self._incarnations.unkept:
             self.includes_incarnations = True
             heard = self._incarnations.take_unkept()
@@ -153,17 +183,21 @@ class GroupCommit:
         executor(self._job, committed)
 
     def _write(self) -> None:
-        """The job of a commit, in any thread.  After a slow one the next runs in the storage's thread."""
-        (writes, heard), self._batch = self._batch, None
+        """Write the batch, in any thread, and choose the thread of the next commit by the time that this one took."""
+        writes, heard = self._batch
+        self._batch = None
         began: cython.longlong = self._clock()
         self._storage.commit(writes, heard)
         ended: cython.longlong = self._clock()
-        self.executor_here = self._executor_here if ended - began <= FAST_US else None
-        if ended - began > FAST_US:
+        if ended - began <= FAST_US:
+            self.executor_here = self._executor_here
+        else:
+            self.executor_here = None
             self._count_bytes(writes)
         self.durations.add(ended - began)
 
     def _count_bytes(self, writes: list[Write]) -> None:
+        """Add the size of a slow commit to `slow_bytes`, so that `DiskSpeed` does not blame the disk for it."""
         for write in writes:
             self.slow_bytes += len(write.block)
             for piece in write.pieces:

@@ -6,7 +6,7 @@ a second thread watches, and takes the loop over.
 
 The contract of the two threads:
 
-1.  Before a job, the turn leaves everything that it has not finished in the state of the loop: `NodeLoop._ready` has
+1.  Before a job, the turn leaves everything that it has not finished in the state of the loop: `Turn.ready` has
     the drivers that are not applied, `GroupCommit` the writes whose commit has not begun, `Outbox` the unsent items.
     Then `LoopThread.execute` puts an `UnfinishedTurn` into `LoopThread._unfinished`.
 2.  During the job its thread touches only what the job was given: the storage's commit, or one state machine.  The
@@ -20,6 +20,7 @@ The contract of the two threads:
 
 from __future__ import annotations
 
+import enum
 import logging
 import threading
 from collections.abc import Callable
@@ -29,6 +30,13 @@ from raftplug._util.threads import REAL, Clock, Done, Job, Worker, here, outcome
 from raftplug.errors import Unavailable
 
 _logger = logging.getLogger("raftplug")
+
+
+class _Role(enum.Enum):
+    """What a thread of `LoopThread` does."""
+
+    RUNNING = "it has the loop"
+    WATCHING = "it waits for a job to block the loop, and then takes the loop over"
 
 
 class Superseded(BaseException):
@@ -50,16 +58,16 @@ class UnfinishedTurn:
 
     def __init__(self, since: float) -> None:
         self.since = since
-        self._untaken = [None]
+        self._untaken = [None]  # A token.  `list.pop` is atomic, so only one thread gets it, without a lock.
 
     def is_open(self) -> bool:
-        """Whether no thread has taken it."""
+        """Return whether no thread has taken the turn yet."""
         return bool(self._untaken)
 
     def take(self) -> bool:
         """Take the turn, and with it the loop.  Returns whether the caller is the first.  Any thread."""
         try:
-            self._untaken.pop()  # Atomic.
+            self._untaken.pop()
         except IndexError:
             return False
         return True
@@ -92,7 +100,8 @@ class LoopThread:
         callbacks: Worker | None = None,
         clock: Clock = REAL,
     ) -> None:
-        self._clock, self._monotonic = clock, clock.monotonic
+        self._clock = clock
+        self._monotonic = clock.monotonic
         self._name = name
         self._run = run
         self._end = end
@@ -100,14 +109,14 @@ class LoopThread:
         self._patience_s = patience_s
         self._callbacks = callbacks
         self.held_up_us = 0
-        """How much later than planned the watching thread woke, in all, µs."""
+        """How much later than planned the watching thread woke, in all, µs: a measure of how busy the host is."""
         self._turn_began = 0.0
         self._unfinished = UnfinishedTurn(0.0)
         self._unfinished.take()  # There is none yet.
-        self._taken: list[UnfinishedTurn] = []  # From threads whose jobs may still run.
-        self._unwatched: list[None] = []  # Holds one item while no thread watches.
-        self._retry_at = 0.0
-        self._generation = forks.generation
+        self._taken: list[UnfinishedTurn] = []  # The turns that were taken from threads whose jobs may still run.
+        self._unwatched: list[None] = []  # Holds a token while no thread watches; whoever pops it fills that post.
+        self._retry_at = 0.0  # When to try again to start a watching thread; 0 unless the last attempt failed.
+        self._generation = forks.generation  # It differs in a forked child, which must leave the loop alone.
         self._may_run = self._clock.event()
         self._ended = self._clock.event()
         self._thread: threading.Thread | None = None
@@ -119,8 +128,8 @@ class LoopThread:
             Unavailable: this process can have no more threads; none is left.
         """
         try:
-            self._clock.start(f"{self._name}-watch", self._serve, True)
-            self._thread = self._clock.start(self._name, self._serve, False)
+            self._clock.start(f"{self._name}-watch", self._serve, _Role.WATCHING)
+            self._thread = self._clock.start(self._name, self._serve, _Role.RUNNING)
         except Unavailable:
             self.cancel()
             raise
@@ -131,13 +140,13 @@ class LoopThread:
         self._may_run.set()
 
     def start(self) -> None:
-        """Run the loop.  Raises as `prepare`, unless that was done."""
+        """Let the loop run.  Without an earlier `prepare` this starts the threads, and may raise Unavailable."""
         if self._thread is None:
             self.prepare()
         self._may_run.set()
 
     def is_current(self) -> bool:
-        """Whether the caller's thread has the loop."""
+        """Return whether the caller's thread has the loop."""
         return threading.current_thread() is self._thread
 
     def join(self, timeout_s: float | None = None) -> bool:
@@ -150,7 +159,7 @@ class LoopThread:
         return all(turn.job_ended.wait(max(0.0, until - self._monotonic())) for turn in self._taken)
 
     def begin_turn(self) -> None:
-        """A turn begins: the time that its jobs take counts from here.  The thread that has the loop."""
+        """Record that a turn begins; the time that its jobs take counts from here.  Call it in the loop's thread."""
         self._turn_began = self._monotonic()
         if self._unwatched and self._turn_began >= self._retry_at:
             self._start_watching()
@@ -161,7 +170,7 @@ class LoopThread:
         Raises:
             Superseded: another thread has the loop, which calls `done`; the turn ends here.
         """
-        threads.release_waiting()  # The job may block.
+        threads.release_waiting()  # The job may block, so first wake the callers whose futures are complete.
         turn = self._unfinished = UnfinishedTurn(self._turn_began or self._monotonic())
         error = outcome_of(job)
         if self._generation != forks.generation:
@@ -172,23 +181,37 @@ class LoopThread:
             raise Superseded
         done(error)
 
-    def _serve(self, watches: bool) -> None:
-        """The target of each thread: has the loop, or watches, in turn."""
-        here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self._callbacks, []
+    def _serve(self, role: _Role) -> None:
+        """Run one thread, which begins in `role` and may then alternate between running and watching the loop."""
+        here.is_own = True
+        here.may_wait = False  # A state machine that waited for the node here would wait for itself.
+        here.callbacks = self._callbacks
+        here.waiting = []
         self._may_run.wait()
         while True:
-            if watches and not self._watch():
+            if role is _Role.WATCHING and not self._watch():
                 return
-            if not self._run_loop() or self._generation != forks.generation:
+            was_superseded = self._run_loop()
+            if not was_superseded or self._generation != forks.generation:
                 return
-            try:
-                self._unwatched.pop()
-            except IndexError:
+            if not self._take_watch_token():
                 return  # Another thread watches.
-            watches = True
+            role = _Role.WATCHING
+
+    def _take_watch_token(self) -> bool:
+        """Return True if no thread watches; the caller must then provide one.  Of several callers, one gets True."""
+        try:
+            self._unwatched.pop()
+        except IndexError:
+            return False
+        return True
 
     def _watch(self) -> bool:
-        """Wait until a job blocks the loop, and take the loop.  Returns False if the loop has ended."""
+        """Wait until a job blocks the loop, and take the loop.  Return False if the loop has ended instead.
+
+        This thread goes on with the loop itself, and a new one watches.  The other way round, the loop would stay
+        blocked whenever the process can start no more threads.
+        """
         while not self._ended.is_set():
             until = self._monotonic() + self._patience_s
             if self._ended.wait(self._patience_s):
@@ -201,7 +224,7 @@ class LoopThread:
                 continue
             turn.job_ended = self._clock.event()  # Before `take`: the thread of the job sets it as soon as it has lost.
             if turn.take():
-                self._taken = [each for each in self._taken if not each.job_ended.is_set()] + [turn]
+                self._taken = [earlier for earlier in self._taken if not earlier.job_ended.is_set()] + [turn]
                 self._thread = threading.current_thread()
                 self._unwatched.append(None)
                 self._start_watching()
@@ -210,12 +233,10 @@ class LoopThread:
 
     def _start_watching(self) -> None:
         """Start a thread that watches, unless one does."""
-        try:
-            self._unwatched.pop()
-        except IndexError:
+        if not self._take_watch_token():
             return
         try:
-            self._clock.start(f"{self._name}-watch", self._serve, True)
+            self._clock.start(f"{self._name}-watch", self._serve, _Role.WATCHING)
         except Unavailable as error:
             self._unwatched.append(None)
             if not self._retry_at:
@@ -225,7 +246,7 @@ class LoopThread:
             self._retry_at = 0.0
 
     def _run_loop(self) -> bool:
-        """Run the loop.  Returns whether another thread has it now; else it has ended."""
+        """Run the loop.  Return True if another thread has taken it over, and False if it has ended."""
         if self._ended.is_set():
             return False
         error: BaseException | None = None

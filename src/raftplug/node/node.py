@@ -403,7 +403,7 @@ class Node(forks.OfOneProcess):
         before.cluster = Cluster()  # What `_end` closes, should the rest fail.
         before.cluster = cluster = self._open_cluster(self.id, storage.identity.names_digest)
         loop = self._make_loop(storage, cluster, store, thread)
-        loop.follow(before)
+        loop.continue_after(before)
         self._loop, self._cluster = loop, cluster
         return loop
 

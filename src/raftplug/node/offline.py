@@ -1,6 +1,8 @@
-"""Tells state machines that clients cannot reach this node.
+"""Tells state machines that clients cannot reach this node, so that their leases do not expire meanwhile.
 
-A group with one voter keeps its leader and its logged time without a Redis, so its leases would expire.
+While Redis is down, no client can renew a lease.  A group of several voters then loses its leader, which stops its
+logged time and with it all deadlines.  But a group with one voter keeps its leader and its time.  So the node proposes
+the machine's optional `offline_transition` again and again, with which the machine can extend its leases.
 """
 
 from __future__ import annotations
@@ -24,17 +26,25 @@ _EVERY_US: Final = 500_000
 def report(
     drivers: Iterable[Driver], cluster: Cluster, propose: Callable[[Driver, bytes, Future, int], None], now: int
 ) -> int:
-    """While the Redis is unreachable, propose the machines' `offline_transition`.  Returns when to call again, µs."""
-    alone = [
+    """If Redis is unreachable, propose `offline_transition` in the groups of one voter.  Return when to repeat, µs."""
+    sole_voters = [
         driver
         for driver in drivers
         if hasattr(type(driver.machine), "offline_transition") and len(driver.raft.configuration.voters) == 1
     ]
-    if alone and any(each.code == "redis_unreachable" for each in coded("transport", cluster.problems())):
-        for driver in alone:
-            try:
-                if driver.raft.role == LEADER and (transition := driver.machine.offline_transition()) is not None:
-                    propose(driver, encode(transition), Future(), now + _EVERY_US)
-            except Exception as error:
-                log_raised(_logger, error, "offline_transition failed")
-    return now + _EVERY_US if alone else NEVER
+    if not sole_voters:
+        return NEVER
+    next_at = now + _EVERY_US
+    is_offline = any(problem.code == "redis_unreachable" for problem in coded("transport", cluster.problems()))
+    if not is_offline:
+        return next_at
+    for driver in sole_voters:
+        if driver.raft.role != LEADER:
+            continue
+        try:
+            transition = driver.machine.offline_transition()
+            if transition is not None:
+                propose(driver, encode(transition), Future(), next_at)
+        except Exception as error:  # This is the program's code, and its error must not end the node.
+            log_raised(_logger, error, "offline_transition failed")
+    return next_at

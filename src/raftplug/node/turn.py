@@ -1,7 +1,19 @@
-"""The turn of a node's loop: receive, visit the replicas that have work, commit, apply.
+"""One turn of a node's event loop.  This is the hot path: every write passes through it.
 
-Like the rules this is written in Cython's pure-Python mode, and both cores run it.  `LoopThread` says which parts of a
-turn may move to another thread.
+A node runs one replica of each of its groups, each with a `Driver`.  A turn deals only with the drivers that have work,
+so idle groups cost nothing:
+
+1. **Receive.**  Take the *frames* that the transport has, and count the *calls* that other threads have queued.  A
+   frame holds *items*, each a message for one group.  A driver that gets an item or a call becomes *ready*.
+2. **Visit** the ready drivers, and those whose timer is due.  Each sends its messages and hands in its write.
+3. **Commit** all these writes in one transaction (`GroupCommit`).
+4. **Apply** committed entries to the state machines.  A leader does so before step 3, since callers wait for the
+   results.  A follower first commits and acknowledges, since its leader waits for that.
+
+A commit or a state machine may block.  Another thread then takes over the loop (`LoopThread`), and the present turn
+ends on the spot.  So before steps 3 and 4, all unfinished work is recorded in attributes, and none in local variables.
+
+Rare work is left to `NodeLoop`.  This file is written in Cython's pure-Python mode, and both cores run it.
 """
 
 import time
@@ -30,8 +42,8 @@ if not cython.compiled:
         from raftplug.node.loop import NodeLoop
 
 _REPLY_BYTES: Final = 64  # The most that a reply has besides the result in it.
-_NAP_S: Final = 20e-6
-_HELD_BYTES: Final = 4 << 20  # Further frames are lost while the turns hold items back.
+_NAP_S: Final = 20e-6  # Just long enough to let other threads have the GIL: see `Turn.sleep`.
+_HELD_BYTES: Final = 4 << 20  # The most that is kept while `Turn.is_holding`; further frames are dropped.
 
 
 @cython.final
@@ -41,20 +53,26 @@ class Turn:
     """Runs the turns of one node.  Only the thread that has the loop uses it, except for `calls`.
 
     Args:
-        node: does what is needed in few turns.
+        node: does the housekeeping that few turns need.
         cluster: the transport.
         clock: monotonic time, µs.
-        core: one of the two cores.
-        sender, outbox, admission, commit, agenda, measurements: the node's.
+        core: the compiled or the interpreted classes.
+        sender: this process, as its frames name it.
+        outbox: collects the items for each node and client, and sends them as frames.
+        admission: checks received frames.
+        commit: writes to the disk.
+        agenda: knows which group's timer is due next.
+        measurements: gets the durations of turns and of commits.
 
     Attributes:
         now: the time of this turn, µs.
         visited_at: the time of the last turn that visited a group, µs.
-        calls: that other threads add.
+        calls: the queue in which other threads leave proposals and functions for the loop.
         drivers: by the group's name.
         ready: the drivers to visit next, in order.  While a turn runs its jobs: those that it has not finished.
         to_self: group number, kind and body of the items that this node has sent to itself.
-        is_holding: whether received items and calls wait, while the node looks for rivals: see `Lookout`.
+        is_holding: whether received items and calls must wait, because the node is checking that its cluster has not
+            been replaced by another one: see `Lookout`.
     """
 
     now: int = cython.declare(cython.longlong, visibility="readonly")
@@ -64,7 +82,7 @@ class Turn:
     ready: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
     to_self: list[Any] = cython.declare(list, visibility="readonly")
     is_holding: bool = cython.declare(cython.bint, visibility="public")
-    _held: list[Any]  # The arguments of `_deliver`.
+    _held: list[Any]  # The items that wait while `is_holding`, each as the arguments of `_deliver`.
     _held_bytes: cython.longlong
     _node: "NodeLoop"
     _cluster: Cluster
@@ -79,13 +97,13 @@ class Turn:
     _latencies: Any
     _introduced: set[Any]
     _committed: Done
-    _by_number: dict[Any, Driver]
-    _arrived: cython.longlong  # The calls that were queued before `now` was read: only these may be judged by it.
+    _by_number: dict[Any, Driver]  # The drivers, by the number that stands for their group in frames.
+    _arrived: cython.longlong  # How many calls were queued before `now` was read.  This turn makes only these.
     _timer_at: cython.longlong  # When `NodeLoop.run_timers` is due, or earlier.
-    _answered: cython.longlong  # How many callers in this process the last turn has answered ...
-    _answered_all: cython.bint  # ... and whether no other one waits.
-    _knows_cluster: cython.bint
-    _is_fast: cython.bint
+    _answered: cython.longlong  # How many proposals the last turn has answered in groups with callers in this process.
+    _answered_all: cython.bint  # Whether it has left none of them waiting.
+    _knows_cluster: cython.bint  # Whether the cluster has its id: see `NodeLoop.learn_cluster`.
+    _is_fast: cython.bint  # The result of `run`, so far.
 
     def __init__(
         self,
@@ -101,35 +119,55 @@ class Turn:
         agenda: Agenda,
         measurements: Measurements,
     ) -> None:
-        self._node, self._cluster, self._clock, self._admission = node, cluster, clock, admission
-        self._sender, self._outbox, self._commit, self._agenda = sender, outbox, commit, agenda
-        self._durations, self._latencies = measurements.turns, measurements.commits
-        self._introduced, self._committed = node.introduced, self.committed
+        self.now = 0
+        self.visited_at = 0
         self.calls = core.Calls(clock, cluster.wake, self.run_all_calls)
-        self.drivers, self._by_number, self.ready, self.to_self = {}, {}, {}, []
-        self.now = self.visited_at = self._arrived = self._timer_at = self._answered = 0
-        self._gathering = Gathering()
-        self._answered_all = self._knows_cluster = self._is_fast = False
+        self.drivers = {}
+        self.ready = {}
+        self.to_self = []
         self.is_holding = False
         self._held = []
         self._held_bytes = 0
+        self._node = node
+        self._cluster = cluster
+        self._clock = clock
+        self._sender = sender
+        self._outbox = outbox
+        self._admission = admission
+        self._commit = commit
+        self._agenda = agenda
+        self._gathering = Gathering()
+        self._durations = measurements.turns
+        self._latencies = measurements.commits
+        self._introduced = node.introduced
+        self._committed = self.committed  # Bound once, to save an allocation for each commit.
+        self._by_number = {}
+        self._arrived = 0
+        self._timer_at = 0
+        self._answered = 0
+        self._answered_all = False
+        self._knows_cluster = False
+        self._is_fast = False
 
     # ---------------------------------------------------------------- groups
 
     def add(self, driver: Driver) -> None:
-        """Carry a group."""
+        """Begin to run a group."""
         self.drivers[driver.group] = self._by_number[group_number(driver.group)] = driver
         self._agenda.arm(driver.group, driver.deadline())
 
     def remove(self, driver: Driver) -> None:
-        """Carry a group no longer."""
+        """Stop running a group."""
         del self.drivers[driver.group], self._by_number[group_number(driver.group)]
         self.ready.pop(driver.group, None)
 
     def queue_for(self, number: object, room: cython.longlong, undeliverable: Callable[[bytes], bytes]) -> Send:
-        """The function by which the driver of a group sends; the transport has `room` bytes for one item.
+        """Return the function with which the driver of the group `number` sends an item.
 
-        `undeliverable` makes the reply that replaces a larger one.
+        Args:
+            number: stands for the group in frames.
+            room: the most bytes that the transport can carry in one item.
+            undeliverable: turns a larger reply into an error reply, so that the caller does not wait in vain.
         """
 
         def queue_item(target: Id, kind: cython.longlong, body: bytes) -> None:
@@ -142,8 +180,8 @@ class Turn:
 
         return queue_item
 
-    def marking(self, group: Name, executor: Executor) -> Executor:
-        """An executor whose `done` marks the group's driver ready: a job may outlast its turn."""
+    def visiting_after_jobs(self, group: Name, executor: Executor) -> Executor:
+        """Wrap an executor so that the end of each job makes the group's driver ready: a job may outlast its turn."""
 
         def run_job(job: Job, done: Done) -> None:
             def finish(error: Any) -> None:
@@ -158,14 +196,17 @@ class Turn:
 
     @cython.ccall
     def visit_soon(self, driver: Driver) -> None:
-        """Visit the driver in this turn, for a proposal, an append or its answer, or the end of a write."""
+        """Have this turn visit the driver, for routine work: a proposal, an append or its answer, or a finished write.
+
+        The driver may stay on its fast path, which skips timeouts, snapshots and membership.
+        """
         if driver.group in self.drivers:
             self.ready[driver.group] = driver
             driver.set_time(self.now)  # Also if it was ready: a turn that was handed over leaves it with an old time.
 
     @cython.ccall
     def mark_ready(self, driver: Driver) -> None:
-        """Visit the driver in this turn, for anything else.  Call it before touching the driver."""
+        """Have this turn visit the driver, with its fast path disabled.  Call it before changing the driver."""
         self.visit_soon(driver)
         driver.touch()
 
@@ -176,11 +217,12 @@ class Turn:
     # ------------------------------------------------------------------ turn
 
     def run(self) -> bool:
-        """One turn.  Returns whether it was a fast one: it visited a group, and needed no housekeeping."""
+        """Run one turn.  Return whether it was a fast one: it had work for a group, and needed no housekeeping."""
         frames = list(self._cluster.receive_messages())
         self._arrived = len(self.calls)
         before: cython.longlong = self.now
-        self.now = self._clock()  # After the input: leases and logged time must not be older than a request.
+        # The clock is read after the input.  Otherwise a pause in between could make an expired lease look valid.
+        self.now = self._clock()
         if self.now >= self._timer_at:
             self._node.notice_pause(before, self.now)
         if self._held and not self.is_holding:
@@ -188,21 +230,22 @@ class Turn:
         for data in frames:
             self.receive(data)
         if self.is_holding:
-            self._arrived = 0
+            self._arrived = 0  # The calls stay in their queue.
         if self._gathering.due() <= self.now:
-            self._deliver_gathered()
+            self._deliver_batch()
         self._is_fast = bool(self.ready) or self._arrived > 0
         self._visit()
         if self._commit_here() and self.ready and not self._acknowledge():
-            # A sole voter answers its callers at once.  The time stays the same: frames that arrived meanwhile have not
-            # been read, so it is not known yet which nodes are reachable.
+            # The commit has left more to do than acknowledgements: a sole voter, for one, can answer its callers now.
+            # The time stays the same.  Frames that arrived meanwhile are unread, so a later time would make peers look
+            # silent.
             self._visit()
             self._commit_here()
         return self._is_fast
 
     @cython.ccall
     def receive(self, data: Any) -> None:
-        """Admit a frame, and deliver its items."""
+        """Check a frame, and deliver its items."""
         sender: Process | None = self._admission.admit(data, self.now)
         if sender is None:
             return
@@ -221,11 +264,14 @@ class Turn:
         if self._held_bytes < _HELD_BYTES:
             for number, kind, body in self._admission.items:
                 self._held.append((sender.source, sender.nonce, number, kind, body, sender.directory_id))
-            self._held_bytes += size if self._admission.items else 0
+            if self._admission.items:
+                self._held_bytes += size
 
     @cython.cfunc
     def _deliver_held(self) -> None:
-        held, self._held = self._held, []
+        """Deliver the items that `_hold` has kept."""
+        held = self._held
+        self._held = []
         self._held_bytes = 0
         for source, nonce, number, kind, body, directory_id in held:
             try:
@@ -236,14 +282,14 @@ class Turn:
     @cython.cfunc
     def _deliver(self, source: Id, nonce: Any, number: Any, kind: Any, body: bytes, directory_id: bytes) -> None:
         """Hand an item to the driver of its group."""
-        if FRAGMENT <= kind <= RECEIPT:
+        if FRAGMENT <= kind <= RECEIPT:  # Large items travel in fragments, so that they do not hold up heartbeats.
             whole = self._node.lanes.receive(source, nonce, number, kind, body)
             if whole is None:
-                return
+                return  # No item is complete yet.
             kind, body = whole
         driver: Driver | None = self._by_number.get(number)
         if driver is None:
-            self._node.refusals.add_stray(number, source)
+            self._node.refusals.add_stray(number, source)  # This node does not run that group.
             return
         if kind == REQUEST and self._gathering.takes(driver, source, nonce, body, directory_id, self.now):
             return
@@ -251,7 +297,8 @@ class Turn:
         driver.receive(source, nonce, kind, body, directory_id)
 
     @cython.cfunc
-    def _deliver_gathered(self) -> None:
+    def _deliver_batch(self) -> None:
+        """Deliver the requests that have waited to share a round of replication."""
         driver: Driver
         for driver, source, nonce, body, directory_id in self._gathering.release():
             if driver.group in self.drivers:
@@ -262,7 +309,7 @@ class Turn:
                     self._admission.refuse(str(error))
 
     def on_progress(self, peer: Id, number: int, kind: int) -> None:
-        """Bulk data of a group is moving to or from a peer: see `Lanes`."""
+        """Record that fragments of a large item are moving to or from a peer, so that no timeout cuts that short."""
         driver: Driver | None = self._by_number.get(number)
         if driver is None:
             return
@@ -272,36 +319,45 @@ class Turn:
             driver.installer.download.on_progress(peer, self.now)
 
     def run_all_calls(self) -> None:
-        """Make the queued calls, after the last turn.  Any thread."""
+        """Make all queued calls after the last turn, so that the closed drivers refuse them.  Any thread."""
         self._run_calls(len(self.calls))
 
     @cython.cfunc
     def _run_calls(self, left: cython.longlong) -> None:
-        """Make so many of the queued calls; each is taken by one thread.  A closed driver refuses them."""
+        """Make the first `left` of the queued calls.
+
+        For speed, a call is a plain tuple.  A proposal is `(driver, transition, future, deadline)`, and any other call
+        is `(None, driver or None, function, *arguments)`.  `Calls.take` moves a run of proposals for one driver into
+        `proposals`, and returns the call that follows them, if any.
+        """
         proposals: Any = deque()
         while left > 0:
             call = self.calls.take(left, proposals)
             if proposals:
                 left -= len(proposals)
-                self._propose(proposals)  # All proposals to one driver at once.
+                self._propose(proposals)
             if call is None:
                 return
-            if call[0] is not None:
-                self.calls.put_back([call])  # A proposal to another driver.
+            is_proposal: cython.bint = call[0] is not None
+            if is_proposal:
+                self.calls.put_back([call])  # It is for another driver, and begins the next run.
                 continue
             left -= 1
-            if call[1] is not None:
-                self.mark_ready(call[1])
-            call[2](*call[3:])
+            driver = call[1]
+            function = call[2]
+            if driver is not None:
+                self.mark_ready(driver)
+            function(*call[3:])
 
     @cython.cfunc
     def _propose(self, proposals: Any) -> None:
+        """Hand a run of proposals to their driver, which takes them out of `proposals` as it goes."""
         driver: Driver = proposals[0][0]
         self.visit_soon(driver)
         try:
             driver.propose_all(proposals)
         except BaseException:
-            self.calls.put_back(proposals)  # `close` answers the others.
+            self.calls.put_back(proposals)  # The node ends, and `NodeLoop.close` must answer the rest.
             raise
 
     @cython.cfunc
@@ -310,46 +366,53 @@ class Turn:
         driver: Driver
         now: cython.longlong = self.now
         if self.to_self:
-            to_self, self.to_self = self.to_self, []
+            to_self = self.to_self
+            self.to_self = []
             for number, kind, body in to_self:
                 self._deliver(self._sender.source, self._sender.nonce, number, kind, body, self._sender.directory_id)
         if self._arrived:
-            arrived, self._arrived = self._arrived, 0
+            # Calls that came later are left for the next turn: a lease must not be judged by a time before the read.
+            arrived = self._arrived
+            self._arrived = 0
             self._run_calls(arrived)
         is_heartbeat: cython.bint = now >= self._timer_at and self._node.check_peers(now)
         if now >= self._agenda.due_at:
             self._node.visit_due(now)
+
         leads: cython.bint = False
-        visited, self.ready = self.ready, {}
+        visited = self.ready
+        self.ready = {}
         for driver in visited.values():
             self._visit_one(driver)
             leads = leads or driver.raft.role == LEADER
         if not self._knows_cluster:
             self._knows_cluster = self._node.learn_cluster()
         if is_heartbeat:
-            self._node.send_heartbeats()
+            self._node.send_heartbeats()  # After the visits: a node that is sent any other item needs none.
         self.flush()
         self._commit.collect(now)
         if now >= self._timer_at:
-            self._timer_at, self._is_fast = self._node.run_timers(now), False
+            self._timer_at = self._node.run_timers(now)
+            self._is_fast = False
         # From here on another thread may take over the loop while a commit or a state machine blocks: see `LoopThread`.
         # Its turn finds in `ready` and `_commit` what this one leaves undone.
         for driver in visited.values():
             self.ready[driver.group] = driver
-        # Followers commit first: their leader waits for that, and no caller for what they apply.
+        # A node that only follows commits first, and applies in `_acknowledge`: its leaders wait for the commit.
         if visited and (leads or self._commit.state != COLLECTING):
-            self._apply(visited, False)
+            self._apply(visited, has_answered=False)
 
     @cython.cfunc
     def _visit_one(self, driver: Driver) -> None:
-        may_write: cython.bint = self._commit.state == IDLE
+        """Let one driver send its messages, and collect its write."""
+        may_write: cython.bint = self._commit.state == IDLE  # There is one commit at a time.
         self.visited_at = self.now
         write = driver.turn(self.now, may_write)
         if write is not None:
             self._commit.add(driver, write)
         if not may_write:
-            self._commit.postpone(driver)
-        if not driver.quiet_until:
+            self._commit.postpone(driver)  # It may have something to write, and nothing else would wake it for that.
+        if not driver.quiet_until:  # The driver is not on its fast path.
             self._is_fast = False
         raft = driver.raft
         if raft.role == LEADER:
@@ -362,11 +425,11 @@ class Turn:
                 raft.commit,
             )
         if driver.take_news():
-            self._node.notice(driver)
+            self._node.on_group_changed(driver)
 
     @cython.ccall
     def flush(self) -> None:
-        """Pass the queued items to the transport."""
+        """Pass the queued items to the transport.  The first ones to a node need `NodeLoop.introduce`."""
         if not self._outbox.items:
             return
         for target in self._outbox.items:
@@ -377,15 +440,20 @@ class Turn:
 
     @cython.cfunc
     def _commit_here(self) -> cython.bint:
-        """Commit in this thread what is collected; returns False if nothing is.  The turn may end here."""
+        """Commit the collected writes in this thread; return False if there are none.  The turn may end here."""
         if self._commit.state != COLLECTING:
             return False
-        self._cluster.flush()
+        self._cluster.flush()  # Send first, so that the followers' disks work while this one does.
         self._commit.commit_here(self._committed)
         return True
 
     def committed(self, error: Any, is_here: cython.bint = True) -> None:
-        """A commit has ended, in the loop's thread or not: its writes are durable, or `error` says why they are not."""
+        """Handle the end of a commit: tell the drivers that their writes are durable.
+
+        Args:
+            error: why the commit has failed, or None.
+            is_here: whether it ran within this turn, rather than in the storage's thread.
+        """
         driver: Driver
         if self.calls.closed:
             return
@@ -404,9 +472,9 @@ class Turn:
 
     @cython.cfunc
     def _acknowledge(self) -> cython.bint:
-        """After a commit, do the rest of a turn if only followers have something to do: send their answers, and apply.
+        """After a commit, take a shortcut if all ready drivers are followers that need only acknowledge and apply.
 
-        Returns: False if a whole visit is needed.
+        Returns: whether the turn is complete; False if a whole visit is needed.
         """
         driver: Driver
         visited = self.ready.copy()
@@ -416,14 +484,17 @@ class Turn:
         for driver in visited.values():
             driver.acknowledge(self.now)
         self.flush()
-        self._apply(visited, True)
+        self._apply(visited, has_answered=True)
         return True
 
     @cython.cfunc
     def _apply(self, visited: dict[Name, Driver], has_answered: cython.bint) -> None:
-        """Let the state machines work; see `Driver.apply`.  The turn may end in each of them."""
+        """Let the state machines work, and set each group's timer.  The turn may end in any of the machines.
+
+        A driver leaves `ready` only when its work is done, so that a thread that takes over finds the others there.
+        """
         driver: Driver
-        self._cluster.flush()
+        self._cluster.flush()  # Send first: a state machine may block.
         removed = []
         for driver in visited.values():
             callers: cython.longlong = len(driver.proposals.pending) if driver.proposals.has_callers_here() else 0
@@ -444,7 +515,7 @@ class Turn:
 
     @cython.ccall
     def due(self) -> cython.longlong:
-        """When the next turn is due if nothing arrives: microseconds of the clock; 0 is at once."""
+        """Return when the next turn is due if nothing arrives, µs; 0 is at once."""
         if self.to_self or self.ready or (not self.is_holding and (len(self.calls) or self._held)):
             return 0
         return min(self._agenda.due_at, self._timer_at, self._commit.retry_at, self._gathering.due())
@@ -453,16 +524,20 @@ class Turn:
         """Wait until there is something to do."""
         now: cython.longlong = self._clock()
         self._durations.add(now - self.now)
-        self.calls.begin_sleep()  # Before the look at the queue: a call that is added after it ends the wait.
+        self.calls.begin_sleep()  # Before the queue is examined, so that a call that is added later ends the wait.
         try:
             if here.waiting:
-                release_waiting()
-            if self._answered_all:  # Their next calls come soon, and late answers of followers can join that turn.
+                release_waiting()  # Wake the threads that wait for the futures which this turn has completed.
+            if self._answered_all:
+                # Callers that were just answered will probably call again at once.  Wait briefly for that alone, so
+                # that late answers of followers join that turn instead of causing one of their own.
                 self._cluster.wait_for_wake(NEXT_CALL_S if self.due() > now else 0.0)
             if not (self._answered_all and len(self.calls)):
                 self._cluster.wait(1e-6 * max(0, self.due() - now))
         finally:
             self.calls.end_sleep()
         if 0 < len(self.calls) < self._answered:
-            time.sleep(_NAP_S)  # Callers that were answered together call together, if this thread lets them.
-        self._answered, self._answered_all = 0, False
+            # Only some of them have called again.  Let the others run too, so that they all share one commit.
+            time.sleep(_NAP_S)
+        self._answered = 0
+        self._answered_all = False

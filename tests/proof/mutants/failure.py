@@ -51,7 +51,7 @@ MUTANTS = (
         "node outlives its last working group",
         "node/loop.py",
         "NodeLoop.survives",
-        " and not each.standing.has(Status.FAILED)",
+        " and not driver.standing.has(Status.FAILED)",
         "",
         tests=(TESTS + "a_node_stops_with_its_last_working_group",),
     ),

@@ -123,8 +123,8 @@ MUTANTS = (
         "a node whose disk is full campaigns",
         LOOP,
         "NodeLoop._may_campaign",
-        "self._commit.state != WAITING_FOR_SPACE and ",
-        "",
+        "self._commit.state == WAITING_FOR_SPACE",
+        "False",
         tests=("tests/node/test_turns.py::test_a_node_whose_disk_is_full_does_not_campaign",),
     ),
     Mutant(
@@ -272,7 +272,7 @@ MUTANTS = (
         LOOP_THREAD,
         "LoopThread._watch",
         "                self._start_watching()\n                return True\n",
-        "                threads.start(self._name, self._serve, False)\n                continue\n",
+        "                threads.start(self._name, self._serve, _Role.RUNNING)\n                continue\n",
         tests=(
             "tests/node/test_thread_limit.py::test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started",
         ),
