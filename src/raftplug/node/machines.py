@@ -1,4 +1,9 @@
-"""The state machines of a node: creates them with their directories and options, and closes them."""
+"""Creates and closes the state machines of a node.
+
+A program gives each group's machine as an object, as the name of a plugin, or as a *factory* that asks for some of the
+arguments `node_id`, `group`, `directory` and `options`.  Such a factory is called only during the start, since the
+machine may open files in the data directory.  The node closes the machines that it has made in this way.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +30,18 @@ _logger = logging.getLogger("raftplug")
 
 
 class Machines(dict[str, Any]):
-    """The state machine of each group.  One whose factory asks for arguments is None until `opening`.
+    """Maps each group to its state machine.  One from a factory that asks for arguments is None until `opening`.
 
     Args:
-        groups: for each group a state machine, a factory that asks, or the name of a plugin's machine.
-        options: for the factories, by group.
+        groups: for each group a state machine, a factory, or the name of a plugin's machine.
+        options: the argument `options` for the factories, by group.
         plugins: the source of named machines.
         data_dir: the node's, if it has one.
 
     Attributes:
-        names: of the machines that come from plugins, by group.
+        names: the plugin's name for each group whose machine comes from a plugin.
+        renewable: a function that makes a new, empty machine, for each group that has one.  A machine that was given as
+            an object has none, nor has one that keeps files.
 
     Raises:
         InvalidArgument, UnknownMachine: an argument is invalid.
@@ -48,57 +55,58 @@ class Machines(dict[str, Any]):
         data_dir: str | None,
     ) -> None:
         super().__init__(groups)
-        if not isinstance(options, Mapping) or not all(isinstance(each, Mapping) for each in options.values()):
+        if not isinstance(options, Mapping) or not all(isinstance(value, Mapping) for value in options.values()):
             raise InvalidArgument('machine_options= needs a dict for each group, such as {"default": {"size": 10}}')
         if unknown := [group for group in options if group not in groups]:
             raise InvalidArgument(f"machine options for unknown group {short(unknown[0])}; groups: {listed(groups)}")
         self.names = {group: given for group, given in groups.items() if isinstance(given, str)}
+        self.renewable: dict[str, Callable[..., Any]] = {}
         self._root = None if data_dir is None else Path(data_dir, "machines")
-        self._factories: dict[str, Callable[..., Any]] = {}
-        self._directories: dict[str, Path] = {}
-        self.renewable: dict[str, Callable[..., Any]] = {}  # The factories of the machines that keep no files.
+        self._factories: dict[str, Callable[..., Any]] = {}  # Those that `opening` calls.
+        self._directories: dict[str, Path] = {}  # For the factories that ask for one.
         for group, given in groups.items():
-            what = f"the state machine of group {group!r}"
-            if isinstance(given, str):
-                factory, make = plugins.machine_factory(given), partial(plugins.machine, given)
-            else:
-                factory, make = given, partial(machine_factory.make, given, what, "the factory")
-            if options.get(group):
-                machine_factory.require_options(factory, what)
-            if asked := machine_factory.asked(factory):
-                self[group] = None
-                self._factories[group] = partial(make, group=group, options=dict(options.get(group, {})))
-            elif isinstance(given, str):
-                self[group] = make()
-            else:
-                abilities(given)
-            if (asked or isinstance(given, str)) and "directory" not in asked:
-                self.renewable[group] = self._factories.get(group, make)
-            if "directory" in asked:
-                if self._root is None:
-                    raise InvalidArgument(f"{what} needs a directory: give data_dir= instead of storage=")
-                # A group may be named "..", and some file systems ignore case.
-                self._directories[group] = self._root / ("group-" + re.sub("(?=[A-Z])", "+", group))
+            self._add(group, given, options.get(group, {}), plugins)
+
+    def _add(self, group: str, given: Any, options: Mapping[str, Any], plugins: Plugins) -> None:
+        """Check what was given for a group, and make its machine now unless that must wait for the start."""
+        what = f"the state machine of group {group!r}"
+        is_plugin = isinstance(given, str)
+        if is_plugin:
+            factory = plugins.machine_factory(given)
+            make = partial(plugins.machine, given)
+        else:
+            factory = given
+            make = partial(machine_factory.make, given, what, "the factory")
+        if options:
+            machine_factory.require_options(factory, what)
+
+        asked = machine_factory.asked(factory)
+        if asked:
+            self[group] = None
+            make = partial(make, group=group, options=dict(options))
+            self._factories[group] = make
+        elif is_plugin:
+            self[group] = make()
+        else:
+            abilities(given)  # Raises if the object is no state machine.
+            return
+
+        if "directory" not in asked:
+            self.renewable[group] = make
+        elif self._root is None:
+            raise InvalidArgument(f"{what} needs a directory: give data_dir= instead of storage=")
+        else:
+            self._directories[group] = self._root / _directory_name(group)
 
     @contextmanager
     def opening(self, node_id: Id) -> Iterator[None]:
-        """Call the factories that ask.  If that or the block fails, close their machines and remove new directories."""
+        """Call the factories, and run the rest of the node's start as the block.
+
+        If either fails, the new machines are closed and the new directories removed: a refused start leaves nothing.
+        """
         with ExitStack() as lock, ExitStack() as undo:
             if self._directories:
-                root = str(self._root)
-                with os_errors(root, "written"):
-                    owner.refuse_planted(root, below=True)
-                    new = missing(root)
-                    if system.IS_POSIX:  # A new data directory is not locked until the storage begins.
-                        lock.enter_context(closing(Directory(root, "lock"))).make()
-                    else:
-                        Path(root).mkdir(parents=True, exist_ok=True)
-                    undo.callback(remove_empty, new)
-                    for path in self._directories.values():
-                        if not path.is_dir():
-                            owner.make_directory(str(path))
-                            undo.callback(shutil.rmtree, path, ignore_errors=True)
-                    sync(root)
+                self._make_directories(lock, undo)
             undo.callback(self.close)
             for group, make in self._factories.items():
                 directory = self._directories.get(group)
@@ -107,17 +115,38 @@ class Machines(dict[str, Any]):
             yield
             undo.pop_all()
 
+    def _make_directories(self, lock: ExitStack, undo: ExitStack) -> None:
+        """Create the missing directories.  `lock` gets the lock on them, and `undo` the steps that remove them."""
+        root = str(self._root)
+        with os_errors(root, "written"):
+            owner.refuse_planted(root, below=True)
+            new_parents = missing(root)
+            if system.IS_POSIX:
+                # A new data directory is not locked until the storage begins, so two starts could share these files.
+                lock.enter_context(closing(Directory(root, "lock"))).make()
+            else:
+                Path(root).mkdir(parents=True, exist_ok=True)
+            undo.callback(remove_empty, new_parents)
+            for path in self._directories.values():
+                if not path.is_dir():
+                    owner.make_directory(str(path))
+                    undo.callback(shutil.rmtree, path, ignore_errors=True)
+            sync(root)
+
     def renew(self, node_id: Id) -> None:
-        """Replace the `renewable` machines by new ones."""
+        """Replace the `renewable` machines by empty ones, for a node that gives up its cluster to join another."""
         for group, make in self.renewable.items():
             if group in self._factories:
                 machine_factory.close(self[group])
-            self[group] = make(node_id=node_id, directory=None) if group in self._factories else make()
+                self[group] = make(node_id=node_id, directory=None)
+            else:
+                self[group] = make()
 
     def close(self) -> None:
         """Close the machines that `opening` made, each once; errors are logged."""
         for group in self._factories:
-            machine, self[group] = self[group], None
+            machine = self[group]
+            self[group] = None
             try:
                 machine_factory.close(machine)
             except BaseException as error:  # The other machines and the storage must still be closed.
@@ -125,5 +154,14 @@ class Machines(dict[str, Any]):
         self._keep_owner()
 
     def _keep_owner(self) -> None:
+        """Give the machines' files to the data directory's owner, who could not open those that a run as root made."""
         if self._directories:
             owner.inherit_below(str(self._root))
+
+
+def _directory_name(group: str) -> str:
+    """Return the name of a group's directory.
+
+    It has a prefix, since a group may be named "..".  Capitals get a "+", since some file systems ignore case.
+    """
+    return "group-" + re.sub("(?=[A-Z])", "+", group)

@@ -1,78 +1,71 @@
-"""`Node`: opens the storage and the transport, and runs the loop of a node in a thread."""
+"""`Node`, the API with which a program runs a member of a cluster in its own process.
+
+All replicas of a node belong to its event loop (`loop`), which runs in a thread of its own.  So the methods here do no
+work on them: they check their arguments, queue a call for the loop, and return a future or wait for it.  The start is
+in `startup`, and the stop in `teardown`.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
-import random
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
-from raftplug import codec, system
 from raftplug import core as chosen_core
-from raftplug._base.constants import LINEARIZABLE, NEVER, Consistency
+from raftplug import system
+from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._base.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug._base.metering import WEIGHT, nothing
 from raftplug._base.settings import Settings, settings_of
 from raftplug._compat.deprecations import StatusRow
 from raftplug._machine.adapters import view_of
 from raftplug._util import forks, threads
-from raftplug._util.foreign import described, is_interrupt, notes_of, short, text_of, type_name
+from raftplug._util.foreign import is_interrupt, short, text_of
 from raftplug._util.reporters import Reporter, collecting
-from raftplug._util.threads import Executor, Worker
+from raftplug._util.threads import Worker
 from raftplug.arguments import check_consistency, seconds
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import (
     InvalidArgument,
-    InvariantViolated,
-    MachineFailed,
     Overloaded,
-    RaftplugError,
     TooLarge,
     Unavailable,
 )
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.identity import facts
-from raftplug.identity.verdicts import Join, Restart
-from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
 from raftplug.node.monitoring.events import Event, Events, Subscription
-from raftplug.node.monitoring.health import Host
 from raftplug.node.registry.registry import Declared
-from raftplug.node.shutdown import LIMIT_US, Shutdown
-from raftplug.node.start.founding import Founding, looks
-from raftplug.node.start.joining import ClusterFound
+from raftplug.node.runtime import Runtime
+from raftplug.node.start.founding import Founding
 from raftplug.node.start.residence import Residence, place_of
+from raftplug.node.startup import StartPlan, Startup
+from raftplug.node.teardown import Teardown
 from raftplug.plugins import Plugins, default
 from raftplug.problems import Problem
 from raftplug.replica.apply import results
 from raftplug.replica.apply.applier import Query
-from raftplug.replica.apply.pace import used_by_thread
 from raftplug.replica.driver import Driver
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
-from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
-from raftplug.urls import REDIS_SCHEMES, Several, scheme_of
+from raftplug.urls import Several
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.description import cluster_name
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services
 
-_logger = logging.getLogger("raftplug")
-_REDIRECT_S = 0.1  # After a hand-over: requests that still arrive are answered with the new leader's id.
-_ANNOUNCE_S = 0.5  # While rivals run.
-_FINISH_S = 5.0  # `stop` waits so long for state machines, and then for observers and callbacks.
+_FINISH_S = 5.0  # `stop` waits so long for services, then for state machines, and then for observers and callbacks.
 
 
 class Node(forks.OfOneProcess):
@@ -166,31 +159,23 @@ class Node(forks.OfOneProcess):
         renamed: Mapping[str, str] | None = None,
     ) -> None:
         self.id = check_id(id)
-        name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
-        renamed = {} if renamed is None else renamed
-        if not isinstance(renamed, Mapping) or not all(type(each) is str for each in (*renamed, *renamed.values())):
-            raise InvalidArgument('renamed= needs the new name by the old one, such as {"Bank": "Ledger"}')
-        self._url = transport_url(url, redis, cluster)
+        name = cluster_name(cluster)
+        transport = None if isinstance(cluster, str) else cluster
+        renamed = _checked_renames(renamed)
+        self._url = transport_url(url, redis, transport)
         if (data_dir is None) == (storage is None):
             raise InvalidArgument("give data_dir=, a data directory, or storage=: a node needs durable storage")
-        if groups is None:
-            if (state_machine is None) == (machine is None):
-                raise InvalidArgument(
-                    "give either state_machine=, a state machine, or machine=, the name of an installed one"
-                )
-            groups = {check_group(group): state_machine if machine is None else machine}
-        elif state_machine is not None or machine is not None or not isinstance(groups, Mapping) or not groups:
-            raise InvalidArgument("groups= must map at least one group to its state machine")
-        for each in groups:
-            check_group(each)
+        groups = _checked_groups(groups, group, state_machine, machine)
+
         self._plugins = plugins or default()
-        self._clock = clock_of(self._url, cluster)
-        self._now_us = self._clock.now_us or chosen_core.now_us
-        self._events = Events(id, self._plugins, self._clock)
+        clock = clock_of(self._url, transport)
+        self._now_us = clock.now_us or chosen_core.now_us
+        self._events = Events(id, self._plugins, clock)
+        path = None
         if data_dir is not None:
             system.require_posix()
-        self._data_dir = None if data_dir is None else path_of(data_dir)
-        self._machines = Machines(groups, machine_options or {}, self._plugins, self._data_dir or self._scratch)
+            path = path_of(data_dir)
+        self._machines = Machines(groups, machine_options or {}, self._plugins, path or self._scratch)
         self.group = next(iter(self._machines))
         """The default group of all methods."""
         self._reporters: set[Reporter] = set()
@@ -200,13 +185,12 @@ class Node(forks.OfOneProcess):
 
             self._services = Services(self, serve, self._machines, self._plugins, self._reporters)
         self._settings = settings_of(settings)
-        self._keys = list(cluster_keys(key))  # Shared with the loop; `rotate_key` changes it in place.
         self._key = key
-        own = "memory://" if isinstance(cluster, MemoryCluster) else f"{type(cluster).__name__}://"
-        self._unsigned = unsigned(own if self._url is None else self._url, self._keys)
-        self._cluster = cluster
-        self._storage = storage
-        declared = facts.Declared(
+        self._keys = list(cluster_keys(key))  # Shared with the loop; `rotate_key` changes it in place.
+        unsigned_warning = unsigned(_url_for(transport) if self._url is None else self._url, self._keys)
+        self._prefix = prefix
+
+        start_options = facts.Declared(
             id=self.id,
             peers=check_ids(peers),
             groups=dict.fromkeys(self._machines),
@@ -216,23 +200,38 @@ class Node(forks.OfOneProcess):
             take_over=take_over,
             name=name,
         )
-        self._founding = Founding(declared, self._keys, self._clock, cluster, self._open_cluster)
-        self._declared = Declared(
-            cluster=name,
-            plugins=self._machines.names,
-            renamed=dict(renamed),
-            may_bootstrap=bootstrap,
-            services=list if self._services is None else self._services.urls,
+        self._plan = StartPlan(
+            url=self._url,
+            data_dir=path,
+            keys=self._keys,
+            unsigned_warning=unsigned_warning,
+            declared=Declared(
+                cluster=name,
+                plugins=self._machines.names,
+                renamed=renamed,
+                may_bootstrap=bootstrap,
+                services=list if self._services is None else self._services.urls,
+            ),
+            founding=Founding(start_options, self._keys, clock, transport, self._open_cluster),
+            residence=Residence(clock.wall_ms, path, place_of(self._url or "", prefix)),
+            now_us=self._now_us,
+            open_cluster=self._open_cluster,
+            reporters=self._reporters,
+            problems=self._problems,
         )
-        self._prefix = prefix
-        self._residence = Residence(self._clock.wall_ms, self._data_dir, place_of(self._url or "", prefix))
-        self._loop: NodeLoop | None = None
-        self._thread: LoopThread | None = None
-        self._workers: dict[str, Worker] = {}  # By group: the threads of slow state machines.
-        self._callbacks = Worker(f"raftplug-callbacks-{self.id}", clock=self._clock)
-        self._shutdown: Shutdown | None = None
-        self._stopping = False
-        self._is_idle = False  # After the stop: no state machine is still at work.
+        self._callbacks = Worker(f"raftplug-callbacks-{self.id}", clock=clock)
+        self._runtime = Runtime(
+            id=self.id,
+            settings=self._settings,
+            clock=clock,
+            events=self._events,
+            machines=self._machines,
+            services=self._services,
+            callbacks=self._callbacks,
+            storage=storage,
+            cluster=transport,
+        )
+        self._teardown = Teardown(self._runtime, _FINISH_S, self._record_failure)
         self.failure: BaseException | None = None
         """The error that stopped the node; None while it runs, and after `stop`."""
         self.reload_error: str | None = None
@@ -241,9 +240,10 @@ class Node(forks.OfOneProcess):
 
     def forked(self) -> None:
         """In a forked child: refuse all calls, if the node was started or has observers."""
-        if self._thread is not None or self._events.has_threads():
+        if self._runtime.thread is not None or self._events.has_threads():  # A child inherits no threads.
             super().forked()
-            self.failure, self._stopping = self._refused, True
+            self.failure = self._refused
+            self._runtime.is_stopping = True
 
     # ---------------------------------------------------------- start and stop
 
@@ -260,152 +260,13 @@ class Node(forks.OfOneProcess):
             InvalidArgument: the node was started before, the directory lacks one of the groups, or a factory failed.
         """
         self._require_own_process()
-        if self._thread is not None:
+        runtime = self._runtime
+        if runtime.thread is not None:
             raise InvalidArgument("a node can be started only once: create a new one")
-        storage = self._storage or self._founding.open(self._data_dir or "")
-        self.id = as_known(self.id, [storage.identity.node])  # 1 and "1": the stored form wins.
-        store = Worker(f"raftplug-store-{self.id}", may_wait=False, clock=self._clock)
-        loop: NodeLoop
-
-        def run() -> None:
-            nonlocal loop
-            while not self._stopping:
-                try:
-                    self._run(loop, thread)
-                except ClusterFound as found:
-                    loop = self._move(loop, found.args[0], storage, store, thread)
-
-        thread = self._thread = LoopThread(
-            f"raftplug-{self.id}",
-            run=run,
-            end=lambda error: self._end(loop, storage, store, error),
-            hand_back=lambda done, error: loop.call(None, done, error),
-            patience_s=self._settings.heartbeat_ms / 2000,
-            callbacks=self._callbacks,
-            clock=self._clock,
-        )
-        cluster, carried = self._cluster, storage.groups()
-        try:
-            if self._data_dir is None:  # Such a storage writes new groups at once.
-                self._founding.check_added(carried, lambda group: False)
-            self._founding.check_used(storage, self._data_dir, self._residence)
-            if cluster is None:
-                cluster = self._open_cluster(self.id, storage.identity.names_digest)
-                for problem in (cluster.examine_server() or {}).get("problems", ()):
-                    _logger.warning("%s", problem)
-            store.start()
-            thread.prepare()
-            if self._services is not None:
-                self._services.prepare()
-            self._founding.create_groups(storage)
-            with self._machines.opening(self.id):
-                loop = self._make_loop(storage, cluster, store, thread)
-                self._founding.check_added(carried, loop.registry.groups.is_listed)
-                self._founding.check_first(storage)
-                if self._founding.verdict == Restart(has_rivals=True):
-                    self._outlast_rivals(loop)
-                self._loop = loop
-                storage.begin()  # Last: a start that is refused has written nothing.
-        except BaseException as error:
-            self._stop_services()
-            thread.cancel()
-            self._thread = None
-            store.stop()
-            if cluster is not None:
-                cluster.close()
-            storage.close()
-            if isinstance(error, MachineFailed) and self._data_dir is not None:
-                raise MachineFailed(f"{self._data_dir}: {error}") from error.__cause__
-            raise
-        if left := loop.registry.groups.forgotten():
-            _logger.warning("the data directory has groups that were not given, and are not started: %s", listed(left))
-        if self._unsigned is not None:
-            _logger.warning("%s", self._unsigned)
-        if self._data_dir is not None:
-            note_place(self._data_dir, storage.identity.nonce)
-        self._residence.settle(storage.identity.cluster_id)
-        if self._founding.declared.take_over:
-            _logger.warning("%s displaces any other cluster under this prefix: remove take_over=True now", self.id)
-        self._storage = storage
-        self._cluster = cluster
-        self._clock.follow(self._idle_until)
-        thread.start()
-        if self._services is not None:
-            self._services.start()
+        storage = runtime.storage or self._plan.founding.open(self._plan.data_dir or "")
+        self.id = runtime.id = as_known(self.id, [storage.identity.node])  # Of 1 and "1", the stored form wins.
+        Startup(runtime, self._plan, storage, self._teardown).start()
         return self
-
-    def _outlast_rivals(self, loop: NodeLoop) -> None:
-        """Announce this node, but serve nothing, until the nodes that must give way have stopped."""
-        due = seen = 0.0
-        for passed in looks(loop.cluster, self._clock):
-            verdict = loop.joining.read(self._now_us())
-            seen = seen if verdict == Restart() else passed
-            is_alone = verdict == Restart() and passed >= seen + self._founding.blind_s
-            if isinstance(verdict, Join) or (is_alone and loop.cluster.directory_is_complete()):
-                return
-            if passed >= due:
-                due = passed + _ANNOUNCE_S
-                loop.announce(self._now_us())
-        _logger.error("nodes of a rival cluster still run, perhaps of a release up to 0.3.0: stop them")
-
-    def _make_loop(self, storage: Storage, cluster: Cluster, store: Worker, thread: LoopThread) -> NodeLoop:
-        loop = NodeLoop(
-            storage=storage,
-            cluster=cluster,
-            machines=dict(self._machines),
-            settings=self._settings,
-            executors=Executors(
-                commit=store.submit,
-                commit_here=thread.execute,
-                apply=thread.execute,
-                own_thread=self._new_worker,
-                used=used_by_thread(lambda: thread.held_up_us),
-            ),
-            clock=self._now_us,
-            generator=random.Random(storage.identity.nonce),
-            wall_ms=self._clock.wall_ms,
-            on_event=self._events.publish,
-            is_watched=self._events.is_watched,
-            keys=self._keys,
-            declared=self._declared,
-        )
-        loop.joining.declared, loop.joining.residence = self._founding.declared, self._residence
-        loop.joining.past = self._founding.past
-        loop.joining.own()  # Marks the ends of the logs.
-        if self._founding.declared.auto_join:
-            loop.joining.automate()
-        loop.joining.may_move, loop.joining.renewable = self._url is not None, self._machines.renewable
-        if self._services is not None:
-            loop.services = self._services.status
-        scheme = scheme_of(self._url) if self._url else None
-        loop.health.host = Host(
-            data_dir=self._data_dir,
-            transport="redis" if scheme in REDIS_SCHEMES else scheme,
-            auto_join=self._founding.declared.auto_join,
-            reporters=self._reporters,
-            problems=self._problems,
-        )
-        return loop
-
-    def _problems(self) -> list[Problem]:
-        problems = [] if self._services is None else self._services.problems()
-        error = self.reload_error
-        return [*problems, Problem("reload_failed", f"reload failed: {error}")] if error else problems
-
-    def _move(self, before: NodeLoop, names: bytes, storage: Storage, store: Worker, thread: LoopThread) -> NodeLoop:
-        """Replace the loop of a node without data by one at the address of the cluster that it has found."""
-        _logger.warning("%s has no data, and joins the cluster that it has found", self.id)
-        before.close()
-        if before.cluster_id is not None:
-            self._machines.renew(self.id)
-        storage.start_over(names, codec.encode(chosen_core.Configuration(()).plain()))
-        before.cluster.close()  # First: a transport that listens needs its port again.
-        before.cluster = Cluster()  # What `_end` closes, should the rest fail.
-        before.cluster = cluster = self._open_cluster(self.id, storage.identity.names_digest)
-        loop = self._make_loop(storage, cluster, store, thread)
-        loop.continue_after(before)
-        self._loop, self._cluster = loop, cluster
-        return loop
 
     def stop(self) -> None:
         """Stop: end the services, transfer leadership, snapshot each group, and close the storage and transport.
@@ -415,83 +276,40 @@ class Node(forks.OfOneProcess):
         unless one of these calls it.  In a state machine or a query it returns at once.
         """
         self._require_own_process()
-        thread, loop = self._thread, self._loop
-        if thread is None or loop is None or sys.is_finalizing():  # In the last case its threads are frozen.
-            self._stopping = True
+        runtime = self._runtime
+        thread = runtime.thread
+        loop = runtime.loop
+        # While the interpreter exits, the node's threads are frozen, and a wait for them would never end.
+        if thread is None or loop is None or sys.is_finalizing():
+            runtime.is_stopping = True
             return
         if not threads.here.may_wait:
-            with contextlib.suppress(Unavailable):
-                self._clock.start(f"raftplug-stop-{self.id}", self.stop)
-                return
-            self._stopping = True  # Without a hand-over of leadership, which would wait.
-            loop.cluster.wake()
+            self._stop_without_waiting(loop)
             return
-        self._stop_services(_FINISH_S)
+        runtime.stop_services(_FINISH_S)
         self._hand_over(loop)
         self._save(loop, thread)
-        self._stopping = True
+        runtime.is_stopping = True
         loop.cluster.wake()
         thread.join()
-        self._finish_observers()
+        self._teardown.wait_for_observers()
 
-    def _stop_services(self, timeout_s: float = 0.0) -> None:
-        if self._services is not None:
-            self._services.stop(timeout_s)
+    def _stop_without_waiting(self, loop: NodeLoop) -> None:
+        """Begin the stop from a state machine or a query.  The stop waits for these, so another thread must do it."""
+        try:
+            self._runtime.clock.start(f"raftplug-stop-{self.id}", self.stop)
+        except Unavailable:
+            # There is no thread for it.  End the loop without the hand-over and the snapshots, which would wait.
+            self._runtime.is_stopping = True
+            loop.cluster.wake()
+
+    # The nodes of `raftplug.testing` override these two steps, to imitate a crash.
 
     def _hand_over(self, loop: NodeLoop) -> None:
-        """Transfer leadership, so that stopping costs no election timeout (Ongaro 2014 §3.10)."""
-        if self._stopping or self.failure is not None:
-            return
-        over: list[Driver] = []
-
-        def begin() -> None:
-            for driver in loop.drivers.values():
-                with contextlib.suppress(RaftplugError):
-                    if driver.leader == self.id:
-                        loop.mark_ready(driver)
-                    driver.raft.transfer(None)
-                    over.append(driver)
-            begun.set()
-
-        begun = self._clock.event()
-        loop.call(None, begin)
-        until = self._clock.monotonic() + self._settings.election_timeout_ms / 1000
-        begun.wait(self._settings.election_timeout_ms / 1000)
-        while self._clock.monotonic() < until and any(driver.leader in (None, self.id) for driver in over):
-            self._clock.sleep(0.002)
-        if over:
-            self._clock.sleep(_REDIRECT_S)
+        self._teardown.hand_over(loop)
 
     def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
-        """Leave a snapshot of each group, so that the next start replays no entry: see `shutdown`."""
-        if self._stopping or self.failure is not None:
-            return
-        # In case the loop hangs.  Pauses are counted, since a snapshot's call may hold the GIL for longer than this.
-        done, left_s = self._clock.event(), LIMIT_US / 1e6 + 1
-
-        def step() -> None:
-            nonlocal left_s
-            if done.is_set() or loop.calls.closed:
-                done.set()
-                return
-            if self._shutdown is None:
-                self._shutdown = Shutdown(loop)
-            if self._shutdown.step():
-                done.set()
-            left_s = self._shutdown.patience_us / 1e6 + 1
-
-        pause_s = 0.002 + 0.00002 * len(self._machines)  # A step looks at every group.
-        while left_s > 0 and self.failure is None and not self._stopping and not thread.join(0):
-            left_s -= pause_s
-            loop.call(None, step)
-            if done.wait(pause_s):
-                break
-        done.set()
-        unsaved = {} if self._shutdown is None else dict(self._shutdown.unsaved)
-        for reason in dict.fromkeys(unsaved.values()):
-            groups = listed(group for group in unsaved if unsaved[group] == reason)
-            text = "node %s made no final snapshot of %s, because %s: the next start replays the log"
-            _logger.warning(text, self.id, groups, reason)
+        self._teardown.save(loop, thread)
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until the node has stopped, at most `timeout` seconds (None: no limit).  Returns whether it has.
@@ -502,20 +320,22 @@ class Node(forks.OfOneProcess):
         self._require_own_process()
         limit = seconds(timeout, past=True)
         threads.require_waiting("join", "another thread")
-        if self._thread is not None:
-            if not self._thread.join(None if limit is None else min(limit, threading.TIMEOUT_MAX)):
-                return False
-            self._finish_observers()
+        thread = self._runtime.thread
+        if thread is None:
+            return True
+        if not thread.join(None if limit is None else min(limit, threading.TIMEOUT_MAX)):
+            return False
+        self._teardown.wait_for_observers()
         return True
 
     def __enter__(self) -> Node:
         return self.start()
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if (
-            self._refused is None or kind is None
-        ):  # A forked child that ends by an error, or sys.exit, keeps that error.
-            self.stop()
+        is_forked_child = self._refused is not None
+        if is_forked_child and kind is not None:
+            return  # `stop` would raise there, and hide the error or the sys.exit by which the child ends.
+        self.stop()
 
     async def __aenter__(self) -> Node:
         return await threads.opened(self.start, self.stop)
@@ -546,7 +366,7 @@ class Node(forks.OfOneProcess):
         encoded = encode(transition)
         if len(encoded) > self._settings.max_transition_bytes:
             raise self._too_large(encoded)
-        loop = self._enter(len(encoded), "write", group)
+        loop = self._admit_call(len(encoded), "write", group)
         future: Future = loop.calls.propose(self._driver(loop, group), encoded, timeout)  # type: ignore[assignment]
         return future
 
@@ -563,11 +383,12 @@ class Node(forks.OfOneProcess):
         Unlike `propose`, it blocks.  Its arguments and errors are those of `Client.propose_many`; `group` defaults to
         the node's first group.
         """
-        driver = self._driver(self._running(), group)
-        seconds(timeout)
+        driver = self._driver(self._running_loop(), group)
+        seconds(timeout)  # An invalid timeout is refused even if there is nothing to send.
 
         def send(requests: list[Request]) -> None:
-            loop, until = self._running(), ends_at(self._now_us(), timeout)
+            loop = self._running_loop()
+            until = ends_at(self._now_us(), timeout)
             for encoded, future, *_ in requests:
                 if len(encoded) > self._settings.max_transition_bytes:
                     future.set_exception(self._too_large(encoded))
@@ -587,19 +408,24 @@ class Node(forks.OfOneProcess):
         group: str | None = None,
         consistency: Consistency = LINEARIZABLE,
     ) -> Future:
-        """As `read`, but returns a future."""
-        encoded = b"" if callable(query) else encode(query)
-        look = (lambda machine: query(view_of(machine))) if callable(query) else _asking(encoded)
+        """Begin a read without waiting, and return a future of its result.  See `read` for arguments and errors."""
+        if callable(query):
+            encoded = b""
+            run_query = _function_query(query)
+        else:
+            encoded = encode(query)
+            run_query = _data_query(encoded)
         if iscoroutinefunction(query):
             raise InvalidArgument("a read function must not be async")
         level = check_consistency(consistency)
         until = ends_at(self._now_us(), timeout)
+        # The weight is the number of requests that this read counts as in the metrics.  Health checks count as none.
         weight = 0 if query is nothing else WEIGHT.get()
-        loop = self._enter(len(encoded), "read" if weight else None, group)
+        loop = self._admit_call(len(encoded), "read" if weight else None, group)
         future = Future()
         future.note_weight(weight)
         driver = self._driver(loop, group)
-        loop.call(driver, driver.read, look, future, until, level, len(encoded))
+        loop.call(driver, driver.read, run_query, future, until, level, len(encoded))
         return future
 
     def read(
@@ -634,6 +460,7 @@ class Node(forks.OfOneProcess):
         threads.require_waiting("read", "read_async")
         try:
             future = self.read_async(query, timeout=limit, group=group, consistency=consistency)
+            # The loop ends the future at the limit, with the precise reason.  The extra second is for a blocked loop.
             return future.result(None if limit is None else limit + 1.0)
         except TimeoutError as error:
             if is_interrupt(error):
@@ -657,7 +484,8 @@ class Node(forks.OfOneProcess):
         """
         encoded = encode(query)
         until = ends_at(self._now_us(), timeout)
-        loop, future = self._enter(len(encoded)), Future()
+        loop = self._admit_call(len(encoded))
+        future = Future()
         driver = self._driver(loop, group)
         loop.call(driver, driver.wait, encoded, future, until)
         return future
@@ -693,8 +521,9 @@ class Node(forks.OfOneProcess):
         return StatusRow(row)
 
     def status_async(self, group: str | None = None) -> Future:
-        """As `status`, but returns a future."""
-        loop, future = self._running(), Future()
+        """Return a future of this node's row of `raftplug status` for a group, by default the first one."""
+        loop = self._running_loop()
+        future = Future()
         driver = self._driver(loop, group)
         loop.call(None, lambda: future.set_result(driver.status()))
         return future
@@ -714,10 +543,12 @@ class Node(forks.OfOneProcess):
             InvalidArgument: the key is invalid, or the node was created without one.
         """
         self._require_own_process()
-        keys, loop = cluster_keys(key), self._loop
+        keys = cluster_keys(key)
+        loop = self._runtime.loop
         if not (keys and self._keys):
             raise InvalidArgument("adding or removing the cluster key needs a restart")
-        self._key, self._keys[:] = key, keys
+        self._key = key
+        self._keys[:] = keys
         if loop is not None:
             loop.call(None, loop.sign_with, self._keys)
 
@@ -731,14 +562,16 @@ class Node(forks.OfOneProcess):
         """
         if self._url is None:
             raise InvalidArgument("this node was given an open transport with cluster=: open another one for a client")
-        return {
+        options: dict[str, Any] = {
             "url": list(self._url.urls) if isinstance(self._url, Several) else self._url,
             "prefix": self._prefix,
             "settings": self._settings,
             "key": self._key,
             "plugins": self._plugins,
-            **({"cluster": self._declared.cluster} if self._declared.cluster else {}),
         }
+        if name := self._plan.declared.cluster:
+            options["cluster"] = name
+        return options
 
     @property
     def settings(self) -> Settings:
@@ -748,7 +581,7 @@ class Node(forks.OfOneProcess):
     @property
     def leader(self) -> Id | None:
         """The id of the first group's leader, as far as this node knows; None if it knows none."""
-        return self.leaders()[self.group] if self._loop is not None else None
+        return self.leaders()[self.group] if self._runtime.loop is not None else None
 
     @property
     def is_leader(self) -> bool:
@@ -758,117 +591,126 @@ class Node(forks.OfOneProcess):
     def leaders(self) -> dict[str, Id | None]:
         """The id of each group's leader, by group, as far as this node knows."""
         self._require_own_process()
-        drivers = self._loop.drivers if self._loop is not None else {}
+        loop = self._runtime.loop
+        drivers = loop.drivers if loop is not None else {}
         return {group: drivers[group].leader if group in drivers else None for group in self._machines}
 
     # -------------------------------------------------------------- internal
+
+    # Tests and benchmarks reach the node's resources through these properties.
+
+    @property
+    def _loop(self) -> NodeLoop | None:
+        return self._runtime.loop
+
+    @property
+    def _thread(self) -> LoopThread | None:
+        return self._runtime.thread
+
+    @property
+    def _storage(self) -> Storage | None:
+        return self._runtime.storage
+
+    @property
+    def _cluster(self) -> Cluster | None:
+        return self._runtime.cluster
 
     def _too_large(self, encoded: bytes) -> TooLarge:
         limit = self._settings.max_transition_bytes
         return TooLarge(f"the transition has {len(encoded)} bytes, the limit is {limit} (max_transition_bytes)")
 
     def _driver(self, loop: NodeLoop, group: str | None) -> Driver:
+        """Return the driver of a group, by default of the first one.  Raises InvalidArgument if there is none."""
         name = self.group if group is None else group
         driver = loop.drivers.get(name) if type(name) is str else None
         if driver is None:
             raise InvalidArgument(f"this node does not host group {short(name)}; it hosts: {listed(loop.drivers)}")
         return driver
 
-    def _running(self) -> NodeLoop:
+    def _running_loop(self) -> NodeLoop:
+        """Return the loop.  Raises Unavailable if the node does not run."""
         self._require_own_process()
-        if self._loop is None or self._stopping or self.failure is not None:
-            raise Unavailable("this node is not running" + (f": {text_of(self.failure)}" if self.failure else ""))
-        return self._loop
+        runtime = self._runtime
+        if runtime.loop is None or runtime.is_stopping or self.failure is not None:
+            reason = f": {text_of(self.failure)}" if self.failure else ""
+            raise Unavailable(f"this node is not running{reason}")
+        return runtime.loop
 
-    def _enter(self, size: int = 0, kind: str | None = None, group: str | None = None) -> NodeLoop:
-        """The loop, if it accepts one more call of `size` bytes.  A refused request of a `kind` is counted."""
-        loop = self._loop
-        if loop is None or self._stopping or self.failure is not None:
-            loop = self._running()  # Raises the reason.
+    def _admit_call(self, size: int = 0, meter: str | None = None, group: str | None = None) -> NodeLoop:
+        """Return the loop, if its queue has room for one more call of `size` bytes.
+
+        Without a limit, a program that calls faster than the loop works would fill the memory.
+
+        Raises:
+            Unavailable: the node does not run.
+            Overloaded: the queue is full.  The refusal is counted in the group's `meter`, "read" or "write", if given.
+        """
+        runtime = self._runtime
+        loop = runtime.loop
+        if loop is None or runtime.is_stopping or self.failure is not None:  # Tested here, to save a call per request.
+            loop = self._running_loop()  # Raises the reason.
         if not loop.calls.admit(size, self._settings.max_pending, self._settings.max_uncommitted_bytes):
             error = Overloaded("too many calls wait for this node's event loop: try again later")
-            if kind is not None:
-                self._driver(loop, group).meters[kind].end(0, WEIGHT.get(), error)
+            if meter is not None:
+                self._driver(loop, group).meters[meter].end(0, WEIGHT.get(), error)
             raise error
         return loop
 
     def _open_cluster(self, own_id: Id, names: bytes) -> Cluster:
+        """Open a transport under the id `own_id`, for the cluster whose frames are addressed by the digest `names`."""
         options = {"own_id": own_id, "cluster": names, "prefix": self._prefix, "settings": self._settings}
         with collecting(self._reporters):
             return with_defaults(self._plugins.open_cluster(self._url or "", signed=bool(self._keys), **options))
 
-    def _run(self, loop: NodeLoop, thread: LoopThread) -> None:
-        while not self._stopping:
-            thread.begin_turn()
-            loop.turn()
-            loop.sleep()
+    def _problems(self) -> list[Problem]:
+        """Return the problems that the loop cannot see: those of the services, and the program's `reload_error`."""
+        problems = [] if self._services is None else self._services.problems()
+        if error := self.reload_error:
+            problems.append(Problem("reload_failed", f"reload failed: {error}"))
+        return problems
 
-    def _idle_until(self) -> int:
-        """When a group has work next, µs."""
-        if self._loop is None or self._loop.calls.closed:
-            return NEVER
-        return min((driver.idle_until() for driver in self._loop.drivers.values()), default=NEVER)
-
-    def _end(self, loop: NodeLoop, storage: Storage, store: Worker, error: BaseException | None) -> None:
-        """The loop has ended: by `stop`, or by an error."""
-        if error is not None:
-            self.failure = error
-            text = " ".join([text_of(error), *notes_of(error)])
-            is_internal = issubclass(type(error), InvariantViolated) or not issubclass(type(error), RaftplugError)
-            trace = (type(error), error, error.__traceback__) if is_internal else None
-            _logger.critical("node %s stops: %s: %s", self.id, type_name(error), text, exc_info=trace)
-            self._events.publish("raftplug_stopped", node=self.id, error=f"{type_name(error)}: {text}")
-        for step in (
-            self._stop_services,
-            self._finish_applies,
-            loop.joining.record,
-            loop.close,
-            self._close_machines,
-            store.stop,
-            loop.leave,
-            loop.cluster.close,
-            storage.close,
-            self._events.close,
-        ):
-            try:
-                step()
-            except Exception as raised:
-                _logger.error("while node %s stopped: %s", self.id, described(raised))
-
-        self._callbacks.stop(0)
-
-    def _finish_observers(self) -> None:
-        """Wait a bounded time for observers and callbacks, unless this is one of their threads."""
-        if not threads.here.is_own:
-            until = self._clock.monotonic() + _FINISH_S
-            self._events.close(_FINISH_S)
-            self._callbacks.join(max(0.0, until - self._clock.monotonic()))
-
-    def _finish_applies(self) -> None:
-        """Wait a bounded time for running state machines and commits."""
-        has_waited = self._shutdown is not None and self._shutdown.is_stuck
-        until = self._clock.monotonic() + (0.0 if has_waited else _FINISH_S)
-        done = [worker.stop(max(0.0, until - self._clock.monotonic())) for worker in self._workers.values()]
-        if self._thread is not None:
-            done.append(self._thread.join_jobs(max(0.0, until - self._clock.monotonic())))
-        self._is_idle = all(done)
-        if not self._is_idle:
-            text = "node %s: a state machine, or the disk, is still busy after %g s: not waiting for it"
-            _logger.error(text, self.id, _FINISH_S)
-
-    def _close_machines(self) -> None:
-        if self._is_idle:
-            self._machines.close()
-
-    def _new_worker(self, group: str) -> Executor:
-        worker = self._workers.get(group)
-        if worker is None:
-            worker = Worker(f"raftplug-apply-{self.id}-{group}", may_wait=False, clock=self._clock)
-            worker.start()
-            self._workers[group] = worker
-        return worker.submit
+    def _record_failure(self, error: BaseException) -> None:
+        self.failure = error
 
 
-def _asking(query: bytes) -> Query:
-    """A call of the machine's `query`.  Request and answer are copies, as for a client."""
+def _checked_renames(renamed: Mapping[str, str] | None) -> dict[str, str]:
+    """Return a copy of the argument `renamed`.  Raises InvalidArgument unless it maps texts to texts."""
+    if renamed is None:
+        return {}
+    if not isinstance(renamed, Mapping) or not all(type(name) is str for name in (*renamed, *renamed.values())):
+        raise InvalidArgument('renamed= needs the new name by the old one, such as {"Bank": "Ledger"}')
+    return dict(renamed)
+
+
+def _checked_groups(
+    groups: Mapping[str, Any] | None, group: str, state_machine: Any, machine: str | None
+) -> Mapping[str, Any]:
+    """Return the state machine of each group, from `groups` or else from the three arguments for a single group."""
+    if groups is None:
+        if (state_machine is None) == (machine is None):
+            raise InvalidArgument(
+                "give either state_machine=, a state machine, or machine=, the name of an installed one"
+            )
+        return {check_group(group): state_machine if machine is None else machine}
+    if state_machine is not None or machine is not None or not isinstance(groups, Mapping) or not groups:
+        raise InvalidArgument("groups= must map at least one group to its state machine")
+    for name in groups:
+        check_group(name)
+    return groups
+
+
+def _url_for(transport: Cluster | None) -> str:
+    """Return a URL that stands for a transport which the program has opened, in the check for a missing key."""
+    if isinstance(transport, MemoryCluster):
+        return "memory://"
+    return f"{type(transport).__name__}://"
+
+
+def _function_query(function: Callable[[Any], Any]) -> Query:
+    """Return a query that calls the program's function with its own state machine, not with an adapter around it."""
+    return lambda machine: function(view_of(machine))
+
+
+def _data_query(query: bytes) -> Query:
+    """Return a query that calls the machine's `query`.  Request and answer are copies, just as a client gets them."""
     return lambda machine: results.ask(machine, query, lambda answer, _: decode(answer))

@@ -1,7 +1,10 @@
-"""The services of a node: servers of plugins that run beside it, such as one for another system's protocol.
+"""Runs the *services* of a node: servers from plugins, such as one that speaks another system's protocol.
+
+A service is a coroutine function that a plugin registers for a URL scheme.  It gets the node, a group and its URL, and
+serves until it is cancelled.  If it ends before, it is started again.
 
 One thread runs one asyncio event loop for all services of a node.  No thread of the node waits for it, so a service
-that raises, hangs or blocks the loop can hold up other services, and no group.
+that raises, hangs or blocks that loop can hold up other services, but no group.
 """
 
 from __future__ import annotations
@@ -31,19 +34,30 @@ if TYPE_CHECKING:
     from raftplug.node.node import Node
 
 _logger = logging.getLogger("raftplug")
-_BACKOFF_S: Final = (0.1, 30.0)  # Before the first restart, and the longest; a service that ran for longer is sound.
-_BEAT_S: Final = 1.0
-_BLOCKED_S: Final = 3.0  # Without a beat for so long the event loop is blocked.
+_FIRST_PAUSE_S: Final = 0.1  # Before a service is restarted.  The pause doubles with each failure.
+_LONGEST_PAUSE_S: Final = 30.0  # A service that has run for longer than this begins with the first pause again.
+_BEAT_S: Final = 1.0  # So often the event loop notes the time, to show that it runs.
+_BLOCKED_S: Final = 3.0  # Without a beat for so long, the event loop counts as blocked.
 
 
 class _Service:
-    """One URL that a node serves.  The services' thread changes it, any thread reads it."""
+    """One URL that a node serves, and the state of its server.  The services' thread changes it; any thread reads it.
+
+    Attributes:
+        serve: the plugin's coroutine function.
+        url: as it was given; it may contain secrets.
+        group: the group that it serves.
+        shown: the URL for logs and for the status: without secrets, or else what its option `advertise` says.
+        error: why it ended last, if it ever has.
+    """
 
     def __init__(self, url: str, groups: Machines, plugins: Plugins) -> None:
         parts = urls.parse(url, what="serve= URL")
         self.serve: Any = plugins.service(parts.scheme)
         self.url = url.strip()
-        self.group = ",".join([value for name, value in parts.pairs if name == "group"] or [self._find(groups)])
+        named_groups = [value for name, value in parts.pairs if name == "group"]
+        # Several names are joined to one that no group has, and so are refused below.
+        self.group = ",".join(named_groups) if named_groups else self._default_group(groups)
         if self.group not in groups:
             raise InvalidArgument(
                 f"{parts.scheme}://… names the group {self.group!r}, which this node does not host; it hosts: "
@@ -51,17 +65,23 @@ class _Service:
             )
         self.shown = parts.options.get("advertise", urls.build(parts.scheme, parts.host, parts.port, parts.path))
         head, _, query = self.url.partition("?")
-        self._secret = f"{head}?" + "&".join(pair for pair in query.split("&") if not pair.startswith("group="))
+        # Any option may be a secret, except the group's name, which error messages need.
+        secret_options = [pair for pair in query.split("&") if not pair.startswith("group=")]
+        self._secret_url = f"{head}?" + "&".join(secret_options)
         self.is_running = False
         self.restarts = 0
         self.error: str | None = None
-        self.task: asyncio.Task[None] | None = None  # A loop keeps no task alive.
+        self.task: asyncio.Task[None] | None = None  # asyncio holds tasks only weakly.
         check = getattr(self.serve, "check", None)
         if check is not None:
             check(self.url)  # A service may refuse its URL, with InvalidArgument, before the node starts.
 
-    def _find(self, groups: Machines) -> str:
-        """The first group of the earliest entry in the service's `machines` that has one; `object` matches any."""
+    def _default_group(self, groups: Machines) -> str:
+        """Return the group to serve if the URL names none.
+
+        The plugin's attribute `machines` lists the state machines that it can serve, by name or class, in the order of
+        its preference.  Without that attribute it serves any.
+        """
         wanted = getattr(self.serve, "machines", object)
         kinds = list(wanted) if isinstance(wanted, list | tuple) else [wanted]
         scheme = urls.scheme_of(self.url)
@@ -69,23 +89,30 @@ class _Service:
             raise InvalidArgument(f"service {scheme!r}: `machines` must be a tuple of names and classes")
         for kind in kinds:
             for group, machine in groups.items():
-                if groups.names.get(group) == kind if isinstance(kind, str) else isinstance(machine, kind):
+                if isinstance(kind, str):
+                    if groups.names.get(group) == kind:
+                        return group
+                elif isinstance(machine, kind):
                     return group
         for group, machine in groups.items():
             if machine is None and group not in groups.names:
-                return group  # The program's own factory has not been called yet.
+                return group  # The program's own factory has not been called yet, and may make a machine that fits.
         names = " or ".join(kind if isinstance(kind, str) else kind.__name__ for kind in kinds)
         raise InvalidArgument(
             f"{scheme}://… needs a group with the state machine {names}: add one, or choose among {listed(groups)} "
             "with ?group=NAME"
         )
 
+    def state(self) -> str:
+        return "running" if self.is_running else "restarting"
+
     def without_secrets(self, text: str) -> str:
-        return without_secrets(text.replace(self.url, self.shown), self._secret)
+        """Return a text, such as an error message, with the secrets of this service's URL removed."""
+        return without_secrets(text.replace(self.url, self.shown), self._secret_url)
 
 
 class Services:
-    """The services of one node.  Any thread may call the methods.
+    """Starts, restarts and stops the services of one node, and reports their state.  Any thread may call it.
 
     Args:
         node: each service gets it.
@@ -104,14 +131,17 @@ class Services:
     ) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= must be a list of URLs")
-        self._node, self._groups, self._plugins, self._reporters = node, groups, plugins, reporters
+        self._node = node
+        self._groups = groups
+        self._plugins = plugins
+        self._reporters = reporters
         self._standby: Services | None = None
         self._services = [_Service(url, groups, plugins) for url in urls]
-        if len({each.url for each in self._services}) < len(self._services):
+        if len({service.url for service in self._services}) < len(self._services):
             raise InvalidArgument("serve= has a duplicate URL")
         self._may_run = threading.Event()
         self._stopping = False
-        self._beat_at = 0.0
+        self._beat_at = 0.0  # When the event loop last showed that it runs; 0 before `start`.
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
@@ -126,7 +156,8 @@ class Services:
         self.stop(_BLOCKED_S)
         self._stopping = False  # A failed start of the node may be repeated.
         self._may_run.clear()
-        self._stop, self._loop = asyncio.Event(), None
+        self._stop = asyncio.Event()
+        self._loop = None  # If one of the next steps fails, the thread finds no loop, and ends.
         self._thread = threads.start(f"raftplug-services-{self._node.id}", self._run)
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
@@ -144,13 +175,20 @@ class Services:
 
     @contextlib.contextmanager
     def standby(self, reason: Callable[[], str]) -> Iterator[None]:
-        """Run the `standby` of the services that have one, until `start` or the end of the block."""
-        able = [each.url for each in self._services if hasattr(each.serve, "standby") and not self._beat_at]
-        standby = self._standby = Services(self._node, able, self._groups, self._plugins, set())
-        for each in standby._services:
-            each.serve = partial(each.serve.standby, reason=reason)
+        """Run the `standby` function of the services that have one, until `start` or the end of the block.
+
+        With it a service answers health checks while the node cannot start yet, and gives `reason()` as the cause.
+        """
+        has_started = bool(self._beat_at)
+        standby_urls = [
+            service.url for service in self._services if hasattr(service.serve, "standby") and not has_started
+        ]
+        standby = Services(self._node, standby_urls, self._groups, self._plugins, set())
+        self._standby = standby
+        for service in standby._services:
+            service.serve = partial(service.serve.standby, reason=reason)
         try:
-            if able:
+            if standby_urls:
                 standby.prepare()
                 standby.start()
             yield
@@ -158,7 +196,7 @@ class Services:
             standby.stop(_BLOCKED_S)
 
     def start(self) -> None:
-        """Run the services: the node runs."""
+        """Let the services run, once the node does.  `prepare` comes first."""
         if self._standby is not None:
             self._standby.stop(_BLOCKED_S)  # It holds their ports.
         self._beat_at = time.monotonic()
@@ -180,45 +218,49 @@ class Services:
                 _logger.error(text, self._node.id, timeout_s)
 
     def urls(self) -> list[str]:
-        """The URLs of all services, as `status` shows them."""
-        return [each.shown for each in self._services]
+        """Return the URLs of all services, as `status` shows them."""
+        return [service.shown for service in self._services]
 
     def status(self, group: str) -> list[dict[str, Any]]:
-        """A group's services, each as `{"url", "state", "restarts", "error"}`.
+        """Return a group's services, each as `{"url", "state", "restarts", "error"}`.
 
         The URL is the one that `advertise=` in it names, if that is there.
         The state is "running", "restarting", or "blocked": some service blocks the event loop of all.
         """
-        is_blocked = time.monotonic() - self._beat_at > _BLOCKED_S
+        is_blocked = self._is_blocked()
         return [
             {
-                "url": each.shown,
-                "state": "blocked" if is_blocked else "running" if each.is_running else "restarting",
-                "restarts": each.restarts,
-                "error": each.error,
+                "url": service.shown,
+                "state": "blocked" if is_blocked else service.state(),
+                "restarts": service.restarts,
+                "error": service.error,
             }
-            for each in self._services
-            if each.group == group
+            for service in self._services
+            if service.group == group
         ]
 
     def problems(self) -> list[Problem]:
-        """The services that accept no connections."""
+        """Return a problem for each service that accepts no connections."""
         if self._stopping or not self._beat_at:
             return []
-        if time.monotonic() - self._beat_at > _BLOCKED_S:
+        if self._is_blocked():
             return [Problem("service_down", "a service blocks the event loop of all services")]
-        down = (each for each in self._services if each.error is not None and not each.is_running)
-        return [Problem("service_down", f"service {each.shown} is restarting: {each.error}") for each in down]
+        down = (service for service in self._services if service.error is not None and not service.is_running)
+        return [Problem("service_down", f"service {service.shown} is restarting: {service.error}") for service in down]
+
+    def _is_blocked(self) -> bool:
+        return time.monotonic() - self._beat_at > _BLOCKED_S
 
     # ------------------------------------------------- in the services' thread
 
     def _run(self) -> None:
+        """Run the event loop, from `start` until `stop`."""
         threads.here.is_own = True
         self._may_run.wait()
         if self._loop is None:
             return
         with contextlib.closing(self._loop) as loop:
-            loop.set_exception_handler(_report)
+            loop.set_exception_handler(_log_unhandled)
             main = loop.create_task(self._serve())
             while not main.done():
                 try:
@@ -230,25 +272,28 @@ class Services:
         """Keep the services running until `stop`, then cancel every task of the loop."""
         this = asyncio.current_task()
         with collecting(self._reporters):
-            for each in self._services:
-                each.task = asyncio.create_task(self._keep(each))
+            for service in self._services:
+                service.task = asyncio.create_task(self._supervise(service))
         while not self._stopping:
             self._beat_at = time.monotonic()
             with contextlib.suppress(TimeoutError, asyncio.CancelledError):
                 await asyncio.wait_for(self._stop.wait(), _BEAT_S)
+
         cancelled: set[asyncio.Task[Any]] = set()
-        while left := asyncio.all_tasks() - {this}:
-            for task in left - cancelled:  # Each once: a second time would interrupt its cleanup.
+        while left := asyncio.all_tasks() - {this}:  # A task that cleans up may start others.
+            for task in left - cancelled:  # Only once: a second cancellation would interrupt its cleanup.
                 task.cancel()
             cancelled |= left
             await asyncio.wait(left)
         await asyncio.get_running_loop().shutdown_asyncgens()
 
-    async def _keep(self, service: _Service) -> None:
+    async def _supervise(self, service: _Service) -> None:
         """Run a service until the node stops.  When it ends it is started again, after a pause that doubles."""
-        pause, logged = _BACKOFF_S[0], ""
+        pause_s = _FIRST_PAUSE_S
+        logged = ""  # A service that keeps failing with the same error is logged once.
         while not self._stopping:
-            began, service.is_running = time.monotonic(), True
+            began = time.monotonic()
+            service.is_running = True
             trace = ""
             try:
                 await service.serve(self._node, service.group, service.url)
@@ -256,12 +301,14 @@ class Services:
             except BaseException as error:  # Also SystemExit, and a CancelledError that is not from `stop`.
                 while isinstance(error, BaseExceptionGroup):  # Of a TaskGroup: the first error is the reason.
                     error = error.exceptions[0]
-                text, trace = service.without_secrets(described(error)), service.without_secrets(trace_of(error))
+                text = service.without_secrets(described(error))
+                trace = service.without_secrets(trace_of(error))
             service.is_running = False
             if self._stopping:
                 return
-            if time.monotonic() - began > _BACKOFF_S[1]:
-                pause, logged = _BACKOFF_S[0], ""
+            if time.monotonic() - began > _LONGEST_PAUSE_S:
+                pause_s = _FIRST_PAUSE_S
+                logged = ""
             service.error = text
             if text != logged:
                 logged = text
@@ -269,12 +316,12 @@ class Services:
                 if trace:
                     _logger.debug("%s", trace)
             with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(pause)
-            pause = min(2 * pause, _BACKOFF_S[1])
+                await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
             service.restarts += 1
 
 
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _log_unhandled(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log an exception that no task handles.  Python 3.11 also reports each connection whose task was cancelled."""
     if not isinstance(context.get("exception"), asyncio.CancelledError):
         loop.default_exception_handler(context)

@@ -1,11 +1,20 @@
-"""The last work of a node that stops cleanly: leave each group, apply what is committed, and save the state.
+"""The last work of a node that stops cleanly: it leaves a snapshot of each group's state.
 
-The next start then replays no entry, so it may run edited code.  A stop takes as long as it makes progress.
+The next start then replays no entry.  That matters when the code is edited in between: new code could compute other
+results from the old entries than callers have already been given.
+
+Each group goes through these stages, a little further with each call of `Shutdown.step`:
+
+1. *Leaving.*  The replica waits until the others no longer depend on its code: see `replica.agreement.departure`.
+2. It applies the committed entries that its log had at that point.
+3. Its state is frozen, and saved.
+
+A group is given up if something prevents that, such as a full disk; its log is then replayed at the next start.  There
+is no fixed time limit, since a large state takes long to save: a stop goes on for as long as it makes progress.
 """
 
 from __future__ import annotations
 
-from itertools import starmap
 from typing import Final
 
 from raftplug._base.constants import LEADER, NEVER
@@ -18,21 +27,21 @@ from raftplug.replica.driver import Driver
 LIMIT_US: Final = 10_000_000
 """The stop is given up once no group has made progress for so long."""
 CAPTURE_US: Final = 60_000_000
-"""Likewise while a state machine is in one call for a snapshot; a second more for each MB of its last snapshot."""
+"""The limit while a state machine is in a call for a snapshot, which shows no progress until it returns."""
 STUCK_US: Final = 5_000_000
 """A state machine that spends so long on one job, other than a snapshot, is given up."""
 
 
 class Shutdown:
-    """Only the thread that has the loop uses it.
+    """Brings the groups of a stopping node to their final snapshots.  Only the thread that has the loop uses it.
 
     Args:
         loop: of the node, which has handed over its leaderships as far as it could.
 
     Attributes:
         unsaved: the groups that were given up, with the reason.
-        is_stuck: whether a state machine was among the reasons.
-        patience_us: for how long the stop may make no progress now.
+        is_stuck: whether a group was given up because its state machine does not return.
+        patience_us: how long the stop may go without progress, in its present stage.
     """
 
     def __init__(self, loop: NodeLoop) -> None:
@@ -40,113 +49,156 @@ class Shutdown:
         self.is_stuck = False
         self.patience_us = LIMIT_US
         self._loop = loop
-        self._began = self._advanced_at = loop.now
+        self._began = loop.now
+        self._advanced_at = loop.now  # When `_progress` last changed.
         self._leaving = list(loop.drivers.values())
-        # The last entry of each group that is still at work: a caller may have its result from another node already.
-        self._open: dict[Driver, int] = {}
+        # The groups that have left and are not saved yet, each with the last entry that its snapshot should include.
+        # At first that is the end of its log, since a caller may have that entry's result from another node already.
+        self._saving: dict[Driver, int] = {}
         self._progress: list[object] = []
         loop.is_stopping = True
 
     def step(self) -> bool:
-        """Go on as far as possible; returns whether the node may stop now.  Call it again after a few milliseconds."""
+        """Go on as far as possible.  Return whether the node may stop now; if not, call again in a few milliseconds."""
         self._leaving = [driver for driver in self._leaving if not self._has_left(driver)]
-        if self._progress != (progress := [*starmap(_progress_of, self._open.items())]):
-            self._progress, self._advanced_at = progress, self._loop.now
-        self.patience_us = max(map(_patience_of, self._open), default=LIMIT_US)
-        for driver, last in list(self._open.items()):
-            if self._is_saved(driver, last):
-                del self._open[driver]
+
+        progress = [_progress_of(driver, last) for driver, last in self._saving.items()]
+        if progress != self._progress:
+            self._progress = progress
+            self._advanced_at = self._loop.now
+        self.patience_us = max(map(_patience_of, self._saving), default=LIMIT_US)
+
+        for driver, last in list(self._saving.items()):
+            if self._save(driver, last):
+                del self._saving[driver]
             elif (reason := self._obstacle(driver)) is not None:
                 self.unsaved[driver.group] = reason
-                del self._open[driver]
-        for driver in self._loop.drivers.values():  # A leader that applies nothing would block its group.
-            if (
-                driver.raft.role == LEADER
-                and driver.standing.has(Status.STOPPING)
-                and len(driver.raft.configuration.voters) > 1
-            ):
+                del self._saving[driver]
+        self._resign_frozen_leaders()
+        return not self._saving and not self._leaving
+
+    def _resign_frozen_leaders(self) -> None:
+        """Step down where the hand-over has failed: a leader that applies nothing would block its group."""
+        for driver in self._loop.drivers.values():
+            is_frozen_leader = driver.raft.role == LEADER and driver.standing.has(Status.STOPPING)
+            if is_frozen_leader and len(driver.raft.configuration.voters) > 1:
                 self._loop.mark_ready(driver)
                 driver.raft.resign()
-        return not (self._open or self._leaving)
 
     def _has_left(self, driver: Driver) -> bool:
-        if driver.group in self._loop.drivers:
-            self._loop.mark_ready(driver)
-            phase = driver.agreement.departure.step(self._loop.now)
-            if phase is Phase.LEAVING:
-                return False
-            driver.execution.drains = phase is Phase.DRAINING
-            self._open[driver] = driver.raft.log.last_index
+        """Go on with a replica's departure.  Once that is over, enter the group into `_saving` and return True."""
+        if driver.group not in self._loop.drivers:
+            return True  # It was removed meanwhile.
+        self._loop.mark_ready(driver)
+        phase = driver.agreement.departure.step(self._loop.now)
+        if phase is Phase.LEAVING:
+            return False
+        driver.execution.drains = phase is Phase.DRAINING
+        self._saving[driver] = driver.raft.log.last_index
         return True
 
-    def _is_saved(self, driver: Driver, last: int) -> bool:
-        raft, execution, able = driver.raft, driver.execution, driver.abilities
+    def _save(self, driver: Driver, last: int) -> bool:
+        """Go on towards a group's snapshot at the entry `last`.  Return True once nothing more is to be done."""
         if driver.group not in self._loop.drivers or driver.is_witness is not False:
-            return True
+            return True  # There is no state to save.
         if driver.diverged is not None:
-            return not driver.compaction.is_at_work()
-        if not able.snapshots or able.on_disk or not driver.settings.snapshot_entries:
-            return True
+            return not driver.compaction.is_at_work()  # Its state differs from the group's, and must not be saved.
+        abilities = driver.abilities
+        if not abilities.snapshots or abilities.on_disk or not driver.settings.snapshot_entries:
+            return True  # The machine cannot make snapshots, keeps its state on disk itself, or they are switched off.
         if not driver.standing.may_vote:
-            return False
-        if not driver.standing.has(Status.STOPPING):
-            if driver.replay.deadline() < NEVER:
-                self._loop.mark_ready(driver)
-                driver.replay.resume()
-            is_soon = self._loop.now - self._began < 2000 * driver.settings.heartbeat_ms
-            if is_soon and raft.leader is not None and (raft.applicable() < last or not driver.standing.may_save):
-                return False  # The notice of the commit index, or a seal, is on its way.
-            last = self._open[driver] = min(last, raft.commit)
-            if driver.standing.may_apply and (driver.applied < last or self._is_verifying(driver)):
+            return False  # The replica has stopped, which `_obstacle` reports.
+
+        is_frozen = driver.standing.has(Status.STOPPING)
+        if not is_frozen:
+            if not self._catch_up(driver, last):
                 return False
             self._loop.mark_ready(driver)
             if self._needs_no_snapshot(driver):
                 driver.standing.change(Status.STOPPING, True)
                 return True
-            execution.freeze()
+            driver.execution.freeze()
         return driver.job.since is None and driver.compaction.is_saved(driver.applied)
+
+    def _catch_up(self, driver: Driver, last: int) -> bool:
+        """Let a replica apply its log up to the entry `last`.  Return True once it has got as far as it can."""
+        raft = driver.raft
+        if driver.replay.deadline() < NEVER:
+            # Since its start the replica waits for a leader to confirm entries that it knows to be committed.
+            self._loop.mark_ready(driver)
+            driver.replay.resume()
+
+        # The leader's notice of its commit index, or a *seal* (its checksum of the results), may be on its way.  That
+        # is worth a wait of two heartbeats.
+        has_just_begun = self._loop.now - self._began < 2000 * driver.settings.heartbeat_ms
+        if has_just_begun and raft.leader is not None and (raft.applicable() < last or not driver.standing.may_save):
+            return False
+
+        last = min(last, raft.commit)
+        self._saving[driver] = last
+        if not driver.standing.may_apply:
+            return True
+        return driver.applied >= last and not self._is_verifying(driver)
 
     @staticmethod
     def _needs_no_snapshot(driver: Driver) -> bool:
-        """Before its first seal, an empty group's snapshot would count as data.  Only timers could need one."""
+        """Return whether a group is so new that it is better left without a snapshot.
+
+        Before the group's first seal, a snapshot of its empty state would make the directory count as one with data.
+        Nothing is lost without it, unless the machine has timers, which edited code might replay differently.
+        """
         verifier = driver.agreement.verifier
         replays_alike = not driver.abilities.has_time or verifier.code.id == STABLE
         return replays_alike and not verifier.trail.verified and driver.compaction.is_empty()
 
     @staticmethod
     def _is_verifying(driver: Driver) -> bool:
-        """Whether the state is on its way to a seal, or the present job may put it there."""
-        may_be = driver.job.since is not None and driver.applier.is_checked and driver.applier.running() is not None
-        return may_be or driver.standing.has(Status.VERIFYING)
+        """Return whether the state waits to be compared with a seal, or may do so after the job that is running."""
+        is_in_job = driver.job.since is not None
+        is_applying_checked = is_in_job and driver.applier.is_checked and driver.applier.running() is not None
+        return is_applying_checked or driver.standing.has(Status.VERIFYING)
 
     def _obstacle(self, driver: Driver) -> str | None:
-        took = self._loop.now - self._began
+        """Return why a group's snapshot must be given up, for the log; None while it is worth waiting for."""
+        now = self._loop.now
         if not driver.standing.may_vote:
             return "the replica has stopped"
         if self._loop.is_disk_full() or driver.compaction.has_given_up:
             return "the disk is full"
         if driver.compaction.has_failed_at_stop():
             return "the state machine failed to make one"
-        if driver.standing.has(Status.STOPPING) and driver.job.since is None and driver.applied < driver.replay.until:
+        job_began = driver.job.since
+        if driver.standing.has(Status.STOPPING) and job_began is None and driver.applied < driver.replay.until:
             return "its replay is not complete"
         installer = driver.installer
-        if installer.is_stalled(self._loop.now) or (installer.coming is not None and driver.raft.leader is None):
+        if installer.is_stalled(now) or (installer.coming is not None and driver.raft.leader is None):
             return "a newer one was on its way from a leader"
-        since = driver.job.since
-        if since is not None and since <= self._loop.now - STUCK_US and not driver.compaction.is_saving():
-            self.is_stuck = took >= STUCK_US
+
+        is_job_overdue = job_began is not None and now - job_began >= STUCK_US
+        if is_job_overdue and not driver.compaction.is_saving():
+            self.is_stuck = now - self._began >= STUCK_US  # A job from before the stop gets the full time too.
             return "the state machine does not return" if self.is_stuck else None
-        is_idle = self._loop.now - self._advanced_at >= self.patience_us
-        return f"it has made no progress for {self.patience_us // 1_000_000} seconds" if is_idle else None
+        if now - self._advanced_at >= self.patience_us:
+            return f"it has made no progress for {self.patience_us // 1_000_000} seconds"
+        return None
 
 
 def _progress_of(driver: Driver, last: int) -> object:
-    """A value that changes while a group gets nearer to its last snapshot."""
-    making, coming, download = driver.snapshots.making, driver.installer.coming, driver.installer.download
-    made = making and (making.taken, len(making.ready))
-    return min(driver.applied, last), made, coming and coming.stage, download and download.have
+    """Return a value that changes whenever a group gets nearer to its final snapshot."""
+    making = driver.snapshots.making
+    coming = driver.installer.coming
+    download = driver.installer.download
+    applied = min(driver.applied, last)
+    own_snapshot = making and (making.taken, len(making.ready))
+    installation = coming and coming.stage
+    downloaded = download and download.have
+    return applied, own_snapshot, installation, downloaded
 
 
 def _patience_of(driver: Driver) -> int:
-    current = driver.snapshots.current
-    return CAPTURE_US + (current.size if current else 0) if driver.compaction.is_saving() else LIMIT_US
+    """Return how long a group may show no progress, µs."""
+    if not driver.compaction.is_saving():
+        return LIMIT_US
+    previous = driver.snapshots.current
+    previous_bytes = previous.size if previous else 0
+    return CAPTURE_US + previous_bytes  # A second more for each MB that the state had last time.

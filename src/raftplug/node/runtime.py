@@ -1,0 +1,81 @@
+"""The state that the three parts of a node share: its API (`node`), its start (`startup`) and its stop (`teardown`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftplug._base.constants import NEVER
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
+from raftplug._util.threads import Clock, Executor, Worker
+from raftplug.node.loop import NodeLoop
+from raftplug.node.loop_thread import LoopThread
+from raftplug.node.machines import Machines
+from raftplug.node.monitoring.events import Events
+from raftplug.storage.interface import Storage
+from raftplug.transport.cluster import Cluster
+
+if TYPE_CHECKING:
+    from raftplug.node.services import Services
+
+
+@dataclass(kw_only=True, slots=True, eq=False)
+class Runtime:
+    """The resources of one node, and how far its life has got.  Any thread may read it.
+
+    Attributes:
+        id: of the node.
+        settings: the timeouts and limits.
+        clock: the source of time and threads; a virtual one in tests.
+        events: delivers the node's events to subscribers and plugins.
+        machines: the state machine of each group.
+        services: the servers of plugins; None if the node has none.
+        callbacks: the thread for the callbacks of futures, which may block and so must not run in the loop.
+        storage: None until the start, unless the program gave an open one.
+        cluster: the transport; None until the start, unless the program gave an open one.
+        loop: None until the start.  It is replaced if a node without data moves to a cluster that it has found.
+        thread: runs the loop; None until the start, and again after a start that failed.
+        machine_workers: the threads of state machines that are too slow to run in the loop, by group.
+        is_stopping: whether the loop has been told to end.
+        has_failed: whether an error has ended the loop.
+    """
+
+    id: Id
+    settings: Settings
+    clock: Clock
+    events: Events
+    machines: Machines
+    services: Services | None
+    callbacks: Worker
+    storage: Storage | None
+    cluster: Cluster | None
+    loop: NodeLoop | None = None
+    thread: LoopThread | None = None
+    machine_workers: dict[str, Worker] = field(default_factory=dict)
+    is_stopping: bool = False
+    has_failed: bool = False
+
+    def is_ending(self) -> bool:
+        """Return whether the loop has ended or is about to, so that nobody should wait for its turns."""
+        return self.is_stopping or self.has_failed
+
+    def machine_executor(self, group: str) -> Executor:
+        """Return the executor of a group's own thread, which is started on first use.  Raises Unavailable."""
+        worker = self.machine_workers.get(group)
+        if worker is None:
+            worker = Worker(f"raftplug-apply-{self.id}-{group}", may_wait=False, clock=self.clock)
+            worker.start()
+            self.machine_workers[group] = worker
+        return worker.submit
+
+    def stop_services(self, timeout_s: float = 0.0) -> None:
+        """Cancel the services, if there are any, and wait at most `timeout_s` seconds for their end."""
+        if self.services is not None:
+            self.services.stop(timeout_s)
+
+    def idle_until(self) -> int:
+        """Return when a group has work next, µs.  A virtual clock may skip the time until then."""
+        if self.loop is None or self.loop.calls.closed:
+            return NEVER
+        return min((driver.idle_until() for driver in self.loop.drivers.values()), default=NEVER)

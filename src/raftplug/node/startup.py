@@ -1,0 +1,296 @@
+"""The start of a node: opens its storage and transport, builds its loop, and lets a thread run that.
+
+A start can be refused late, for example when a state machine does not accept the stored snapshot.  It must then leave
+the disk as it was, and may be tried again.  So everything that can fail comes first, including the creation of threads,
+which wait until they are released.  The first write, `Storage.begin`, comes last.
+
+Whether the node bootstraps a cluster, joins one, restarts or is refused is decided in `start/`.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Final
+
+from raftplug import codec
+from raftplug import core as chosen_core
+from raftplug._base.ids import Id, listed
+from raftplug._util.reporters import Reporter
+from raftplug._util.threads import Worker
+from raftplug.errors import MachineFailed
+from raftplug.identity.verdicts import Join, Restart
+from raftplug.node.assembly import Executors
+from raftplug.node.loop import NodeLoop
+from raftplug.node.loop_thread import LoopThread
+from raftplug.node.monitoring.health import Host
+from raftplug.node.registry.registry import Declared
+from raftplug.node.runtime import Runtime
+from raftplug.node.start.founding import Founding, looks
+from raftplug.node.start.joining import ClusterFound
+from raftplug.node.start.residence import Residence
+from raftplug.node.teardown import Teardown
+from raftplug.problems import Problem
+from raftplug.replica.apply.pace import used_by_thread
+from raftplug.storage.interface import Storage
+from raftplug.storage.place import note_place
+from raftplug.transport.cluster import Cluster
+from raftplug.urls import REDIS_SCHEMES, scheme_of
+from raftplug.wire.cluster_key import Key
+
+_logger = logging.getLogger("raftplug")
+_ANNOUNCE_S: Final = 0.5  # The time between two records of a node that waits for a rival cluster to stop.
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StartPlan:
+    """What a start needs of the node's arguments, besides its `Runtime`.
+
+    Attributes:
+        url: of the transport; None if the program gave an open one.
+        data_dir: None if the program gave an open storage.
+        keys: the cluster's keys; `Node.rotate_key` changes this list in place.
+        unsigned_warning: a warning that messages are not signed, if one is due.
+        declared: what the node's configuration says about its cluster.
+        founding: decides between bootstrap, join and restart, and raises the refusals.
+        residence: the record of where this data directory ran last, by which copies of it are recognized.
+        now_us: returns the monotonic time, µs.
+        open_cluster: opens a transport, given this node's id and the address of its cluster's frames.
+        reporters: the listeners of transports and services, which report their own problems.
+        problems: returns the problems of the services and of the program, for the node's status.
+    """
+
+    url: str | None
+    data_dir: str | None
+    keys: list[Key]
+    unsigned_warning: str | None
+    declared: Declared
+    founding: Founding
+    residence: Residence
+    now_us: Callable[[], int]
+    open_cluster: Callable[[Id, bytes], Cluster]
+    reporters: set[Reporter]
+    problems: Callable[[], list[Problem]]
+
+
+class Startup:
+    """One attempt to start a node.  If it succeeds, it lives on as the body of the loop's thread.
+
+    Args:
+        runtime: gets the loop, its thread, the storage and the transport.
+        plan: the node's arguments.
+        storage: open, but not written yet.  It is closed if the start fails.
+        teardown: closes everything once the loop has ended.
+    """
+
+    _loop: NodeLoop  # Set before the thread is released.
+
+    def __init__(self, runtime: Runtime, plan: StartPlan, storage: Storage, teardown: Teardown) -> None:
+        self._runtime = runtime
+        self._plan = plan
+        self._storage = storage
+        self._cluster = runtime.cluster
+        self._store_worker = Worker(f"raftplug-store-{runtime.id}", may_wait=False, clock=runtime.clock)
+        self._thread = LoopThread(
+            f"raftplug-{runtime.id}",
+            run=self._run_turns,
+            end=lambda error: teardown.close(self._loop, storage, self._store_worker, error),
+            hand_back=lambda done, error: self._loop.call(None, done, error),
+            patience_s=runtime.settings.heartbeat_ms / 2000,  # Half a heartbeat, so that no heartbeat is missed.
+            callbacks=runtime.callbacks,
+            clock=runtime.clock,
+        )
+
+    def start(self) -> None:
+        """Start the node, or undo everything and raise one of the errors that `Node.start` lists."""
+        runtime = self._runtime
+        data_dir = self._plan.data_dir
+        runtime.thread = self._thread
+        stored_groups = self._storage.groups()
+        try:
+            self._open(stored_groups)
+        except BaseException as error:
+            self._undo()
+            if isinstance(error, MachineFailed) and data_dir is not None:
+                raise MachineFailed(f"{data_dir}: {error}") from error.__cause__
+            raise
+
+        self._record_start()
+        runtime.storage = self._storage
+        runtime.cluster = self._cluster
+        runtime.clock.follow(runtime.idle_until)
+        self._thread.start()
+        if runtime.services is not None:
+            runtime.services.start()
+
+    def _open(self, stored_groups: Collection[str]) -> None:
+        """Take all steps that may fail.  `stored_groups` are those that the storage had before this start."""
+        runtime = self._runtime
+        storage = self._storage
+        founding = self._plan.founding
+
+        if self._plan.data_dir is None:
+            # A storage that the program has opened writes new groups at once, so they must be refused beforehand.
+            founding.check_added(stored_groups, lambda group: False)
+        # Before the transport is opened: a copy of a running node must not read that node's inbox.
+        founding.check_used(storage, self._plan.data_dir, self._plan.residence)
+        if self._cluster is None:
+            self._cluster = self._plan.open_cluster(runtime.id, storage.identity.names_digest)
+            for problem in (self._cluster.examine_server() or {}).get("problems", ()):
+                _logger.warning("%s", problem)
+
+        self._store_worker.start()
+        self._thread.prepare()
+        if runtime.services is not None:
+            runtime.services.prepare()
+
+        founding.create_groups(storage)
+        with runtime.machines.opening(runtime.id):
+            self._loop = self._make_loop(self._cluster)
+            founding.check_added(stored_groups, self._loop.registry.groups.is_listed)
+            founding.check_first(storage)
+            if founding.verdict == Restart(has_rivals=True):
+                self._wait_for_rivals_to_stop()
+            runtime.loop = self._loop
+            storage.begin()  # Last: a start that is refused has written nothing.
+
+    def _undo(self) -> None:
+        """Release what a failed start has opened, so that it can be tried again."""
+        self._runtime.stop_services()
+        self._thread.cancel()
+        self._runtime.thread = None
+        self._store_worker.stop()
+        if self._cluster is not None:
+            self._cluster.close()
+        self._storage.close()
+
+    def _record_start(self) -> None:
+        """Log the warnings of a start that has succeeded, and note in the data directory where it runs."""
+        plan = self._plan
+        if forgotten := self._loop.registry.groups.forgotten():
+            text = "the data directory has groups that were not given, and are not started: %s"
+            _logger.warning(text, listed(forgotten))
+        if plan.unsigned_warning is not None:
+            _logger.warning("%s", plan.unsigned_warning)
+        if plan.data_dir is not None:
+            note_place(plan.data_dir, self._storage.identity.nonce)
+        plan.residence.settle(self._storage.identity.cluster_id)
+        if plan.founding.declared.take_over:
+            text = "%s displaces any other cluster under this prefix: remove take_over=True now"
+            _logger.warning(text, self._runtime.id)
+
+    def _wait_for_rivals_to_stop(self) -> None:
+        """Announce this node, but serve nothing, until the nodes of a *rival* cluster have given way.
+
+        A rival serves the same groups under the same prefix.  Its nodes stop when they read this node's record.  Were
+        both to serve meanwhile, clients could write to either.
+        """
+        loop = self._loop
+        now_us = self._plan.now_us
+        announce_at_s = 0.0
+        rival_seen_s = 0.0
+        for passed_s in looks(loop.cluster, self._runtime.clock):
+            verdict = loop.joining.read(now_us())
+            if isinstance(verdict, Join):
+                return
+            if verdict != Restart():
+                rival_seen_s = passed_s
+            elif passed_s >= rival_seen_s + self._plan.founding.blind_s and loop.cluster.directory_is_complete():
+                # The extra wait is for a rival with this node's id: the own record hides it until it renews its own.
+                return
+            if passed_s >= announce_at_s:
+                announce_at_s = passed_s + _ANNOUNCE_S
+                loop.announce(now_us())
+        _logger.error("nodes of a rival cluster still run, perhaps of a release up to 0.3.0: stop them")
+
+    def _make_loop(self, cluster: Cluster) -> NodeLoop:
+        """Create a loop that runs on real threads, and tell its parts of the node's arguments."""
+        runtime = self._runtime
+        plan = self._plan
+        thread = self._thread
+        loop = NodeLoop(
+            storage=self._storage,
+            cluster=cluster,
+            machines=dict(runtime.machines),
+            settings=runtime.settings,
+            executors=Executors(
+                commit=self._store_worker.submit,
+                commit_here=thread.execute,
+                apply=thread.execute,
+                own_thread=runtime.machine_executor,
+                used=used_by_thread(lambda: thread.held_up_us),
+            ),
+            clock=plan.now_us,
+            generator=random.Random(self._storage.identity.nonce),
+            wall_ms=runtime.clock.wall_ms,
+            on_event=runtime.events.publish,
+            is_watched=runtime.events.is_watched,
+            keys=plan.keys,
+            declared=plan.declared,
+        )
+
+        joining = loop.joining
+        joining.declared = plan.founding.declared
+        joining.residence = plan.residence
+        joining.past = plan.founding.past
+        joining.own()  # This marks the ends of the logs, so that later writes are noticed as those of this run.
+        if plan.founding.declared.auto_join:
+            joining.automate()
+        joining.may_move = plan.url is not None  # A transport that the program has opened cannot be opened again.
+        joining.renewable = runtime.machines.renewable
+
+        if runtime.services is not None:
+            loop.services = runtime.services.status
+        scheme = scheme_of(plan.url) if plan.url else None
+        loop.health.host = Host(
+            data_dir=plan.data_dir,
+            transport="redis" if scheme in REDIS_SCHEMES else scheme,
+            auto_join=plan.founding.declared.auto_join,
+            reporters=plan.reporters,
+            problems=plan.problems,
+        )
+        return loop
+
+    # ---------------------------------------------- in the thread that has the loop
+
+    def _run_turns(self) -> None:
+        """Run the loop until the node stops.  Each thread that takes the loop over calls this anew."""
+        runtime = self._runtime
+        thread = self._thread
+        while not runtime.is_stopping:
+            loop = self._loop
+            try:
+                while not runtime.is_stopping:
+                    thread.begin_turn()
+                    loop.turn()
+                    loop.sleep()
+            except ClusterFound as found:
+                self._move_to(names_digest=found.args[0])
+
+    def _move_to(self, names_digest: bytes) -> None:
+        """Replace the loop of a node without data by one that joins the cluster which the node has found.
+
+        Frames are addressed by a digest of the cluster's first groups and voters.  A node that was started before it
+        could see that cluster has a transport and a storage for another digest, so both must begin anew.
+        """
+        runtime = self._runtime
+        old_loop = self._loop
+        _logger.warning("%s has no data, and joins the cluster that it has found", runtime.id)
+        old_loop.close()
+        if old_loop.cluster_id is not None:
+            runtime.machines.renew(runtime.id)  # They may have applied entries of the cluster that is given up.
+        no_members = codec.encode(chosen_core.Configuration(()).plain())
+        self._storage.start_over(names_digest, no_members)
+
+        # Should a step fail, `Teardown.close` closes `old_loop.cluster`.  So that is never a closed transport.
+        old_loop.cluster.close()  # First: a transport that listens needs its port again.
+        old_loop.cluster = Cluster()
+        cluster = self._plan.open_cluster(runtime.id, self._storage.identity.names_digest)
+        old_loop.cluster = cluster
+
+        loop = self._make_loop(cluster)
+        loop.continue_after(old_loop)
+        self._loop = runtime.loop = loop
+        runtime.cluster = cluster

@@ -1,0 +1,193 @@
+"""The stop of a node.
+
+A clean stop begins in the thread that calls `Node.stop`, while the loop still runs:
+
+1. `hand_over` passes each leadership to another node.
+2. `save` has the loop make a final snapshot of each group (`shutdown`).
+
+Then the loop ends, as it also does after a fatal error:
+
+3. `close`, in the loop's thread, answers the pending calls and closes everything.
+4. `wait_for_observers`, in a thread that waits for the node, lets the last events and callbacks be delivered.
+
+State machines, services and callbacks are the program's code, and may hang.  So every wait for them is bounded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftplug._base.ids import listed
+from raftplug._util import threads
+from raftplug._util.foreign import described, notes_of, text_of, type_name
+from raftplug._util.threads import Worker
+from raftplug.errors import InvariantViolated, RaftplugError
+from raftplug.node.loop import NodeLoop
+from raftplug.node.loop_thread import LoopThread
+from raftplug.node.runtime import Runtime
+from raftplug.node.shutdown import LIMIT_US, Shutdown
+from raftplug.replica.driver import Driver
+from raftplug.storage.interface import Storage
+
+_logger = logging.getLogger("raftplug")
+_POLL_S: Final = 0.002
+_POLL_S_PER_GROUP: Final = 0.00002  # A step of `Shutdown` examines every group, so many groups need longer pauses.
+_REDIRECT_S: Final = 0.1  # After a hand-over, requests that still arrive are answered with the new leader's id.
+
+
+class Teardown:
+    """Stops one node.
+
+    Args:
+        runtime: the node's resources.
+        patience_s: the longest wait for state machines, and then for observers and callbacks.
+        on_failure: is told the error that has ended the loop.
+    """
+
+    def __init__(self, runtime: Runtime, patience_s: float, on_failure: Callable[[BaseException], None]) -> None:
+        self._runtime = runtime
+        self._patience_s = patience_s
+        self._on_failure = on_failure
+        self._shutdown: Shutdown | None = None
+        self._are_machines_idle = False
+
+    # ------------------------------------------------------- while the loop runs
+
+    def hand_over(self, loop: NodeLoop) -> None:
+        """Transfer the node's leaderships, so that its stop costs no election timeout (Ongaro 2014 §3.10)."""
+        runtime = self._runtime
+        if runtime.is_ending():
+            return
+        clock = runtime.clock
+        transferring: list[Driver] = []
+        has_begun = clock.event()
+
+        def begin_transfers() -> None:
+            for driver in loop.drivers.values():
+                with contextlib.suppress(RaftplugError):  # The replica does not lead, or has no successor.
+                    if driver.leader == runtime.id:
+                        loop.mark_ready(driver)
+                    driver.raft.transfer(None)
+                    transferring.append(driver)
+            has_begun.set()
+
+        loop.call(None, begin_transfers)
+        timeout_s = runtime.settings.election_timeout_ms / 1000  # A longer wait would save nothing.
+        deadline = clock.monotonic() + timeout_s
+        has_begun.wait(timeout_s)
+        while clock.monotonic() < deadline and any(driver.leader in (None, runtime.id) for driver in transferring):
+            clock.sleep(_POLL_S)
+        if transferring:
+            clock.sleep(_REDIRECT_S)
+
+    def save(self, loop: NodeLoop, thread: LoopThread) -> None:
+        """Have the loop leave a snapshot of each group, so that the next start replays no entry."""
+        runtime = self._runtime
+        if runtime.is_ending():
+            return
+        done = runtime.clock.event()
+        # `Shutdown` limits the stop, but only while the loop runs.  This budget is for a loop that hangs, and each step
+        # renews it.  It is spent by pauses, not by the clock: one call for a snapshot may hold the GIL for longer.
+        budget_s = LIMIT_US / 1e6 + 1
+
+        def step() -> None:
+            nonlocal budget_s
+            if done.is_set() or loop.calls.closed:
+                done.set()
+                return
+            if self._shutdown is None:
+                self._shutdown = Shutdown(loop)
+            if self._shutdown.step():
+                done.set()
+            budget_s = self._shutdown.patience_us / 1e6 + 1
+
+        pause_s = _POLL_S + _POLL_S_PER_GROUP * len(runtime.machines)
+        while budget_s > 0 and not runtime.is_ending() and not thread.join(0):
+            budget_s -= pause_s
+            loop.call(None, step)
+            if done.wait(pause_s):
+                break
+        done.set()  # Steps that are still queued now do nothing.
+        self._log_unsaved_groups()
+
+    def _log_unsaved_groups(self) -> None:
+        """Log one warning for each reason why groups have no final snapshot."""
+        if self._shutdown is None:
+            return
+        unsaved = dict(self._shutdown.unsaved)  # A copy, since the loop's thread may be in a step.
+        for reason in dict.fromkeys(unsaved.values()):
+            groups = listed(group for group in unsaved if unsaved[group] == reason)
+            text = "node %s made no final snapshot of %s, because %s: the next start replays the log"
+            _logger.warning(text, self._runtime.id, groups, reason)
+
+    # --------------------------------------------------- after the loop has ended
+
+    def close(self, loop: NodeLoop, storage: Storage, store_worker: Worker, error: BaseException | None) -> None:
+        """Close everything.  `error` is what has ended the loop, or None after `Node.stop`."""
+        runtime = self._runtime
+        if error is not None:
+            self._report_failure(error)
+        steps = (
+            runtime.stop_services,
+            self._wait_for_jobs,
+            loop.joining.record,  # Brings the record of this run up to date.
+            loop.close,  # Before the transport is closed: it sends the last answers.
+            self._close_machines,
+            store_worker.stop,  # Before the storage is closed: a commit may be under way.
+            loop.leave,
+            loop.cluster.close,
+            storage.close,
+            runtime.events.close,
+        )
+        for step in steps:
+            try:
+                step()
+            except Exception as raised:  # The other steps must still run, or the data directory would stay locked.
+                _logger.error("while node %s stopped: %s", runtime.id, described(raised))
+        runtime.callbacks.stop(0)
+
+    def _report_failure(self, error: BaseException) -> None:
+        """Tell the program, the log and the observers which error has ended the loop."""
+        runtime = self._runtime
+        self._on_failure(error)
+        runtime.has_failed = True
+        text = " ".join([text_of(error), *notes_of(error)])
+        # An expected error says in its text what to do.  Only a bug needs a traceback.
+        is_bug = issubclass(type(error), InvariantViolated) or not issubclass(type(error), RaftplugError)
+        trace = (type(error), error, error.__traceback__) if is_bug else None
+        _logger.critical("node %s stops: %s: %s", runtime.id, type_name(error), text, exc_info=trace)
+        runtime.events.publish("raftplug_stopped", node=runtime.id, error=f"{type_name(error)}: {text}")
+
+    def _wait_for_jobs(self) -> None:
+        """Wait a bounded time for the state machines and commits that still run in other threads."""
+        runtime = self._runtime
+        deadline = runtime.clock.monotonic()
+        has_waited_already = self._shutdown is not None and self._shutdown.is_stuck
+        if not has_waited_already:
+            deadline += self._patience_s
+        have_ended = [worker.stop(self._seconds_until(deadline)) for worker in runtime.machine_workers.values()]
+        if runtime.thread is not None:
+            have_ended.append(runtime.thread.join_jobs(self._seconds_until(deadline)))
+        self._are_machines_idle = all(have_ended)
+        if not self._are_machines_idle:
+            text = "node %s: a state machine, or the disk, is still busy after %g s: not waiting for it"
+            _logger.error(text, runtime.id, self._patience_s)
+
+    def _close_machines(self) -> None:
+        """Close the state machines, unless one is still at work: a machine never gets two calls at a time."""
+        if self._are_machines_idle:
+            self._runtime.machines.close()
+
+    def wait_for_observers(self) -> None:
+        """Wait a bounded time for the observers of events and the callbacks of futures."""
+        if threads.here.is_own:
+            return  # One of them is the caller.  It would wait for itself, or for one that waits for it.
+        deadline = self._runtime.clock.monotonic() + self._patience_s
+        self._runtime.events.close(self._patience_s)
+        self._runtime.callbacks.join(self._seconds_until(deadline))
+
+    def _seconds_until(self, deadline: float) -> float:
+        return max(0.0, deadline - self._runtime.clock.monotonic())
