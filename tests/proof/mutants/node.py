@@ -244,7 +244,7 @@ MUTANTS = (
     Mutant(
         "a leader that hears nothing asks its followers to quiesce",
         "replica/leader/quiescence.py",
-        "Quiescence.turn",
+        "Quiescence._ask_followers",
         " and progress.contact >= recent",
         "",
         tests=(
