@@ -1,4 +1,9 @@
-"""The state that a class made before it had the base class `Replicated`.  It is not tracked, and has version 0."""
+"""The state of a class that has gained the base class `Replicated`, while its group still has the earlier form.
+
+Members that run the class without the base (classes/bare.py) roll no failed call back, and store plain data.  Until the
+last of them is upgraded, a node with the base class must do the same, or the replicas would differ.  Such a state has
+version 0, and is not tracked.  The upgrade to version 1 ends that.
+"""
 
 from __future__ import annotations
 
@@ -16,45 +21,74 @@ from raftplug.classes.tracking.sharing import counterparts, replaced
 
 
 class BareState:
-    """Replaces the content of a `State` by that of a snapshot, or by the initial one, and executes its requests."""
+    """Executes the requests of a `State` as a class without the base class would.
+
+    Args:
+        state: its content is replaced by untracked attributes.
+        snapshot: has these attributes; without it, they are those of `__init__`.
+    """
+
+    _added: set[str]
+    """The attributes that members without the base class lack.  They are in no snapshot, and begin anew in `leave`."""
 
     def __init__(self, state: State, snapshot: Snapshot | None = None) -> None:
-        if snapshot is not None and not (type(snapshot.data) is dict and {str}.issuperset(map(type, snapshot.data))):
+        if snapshot is not None and not _are_attributes(snapshot.data):
             raise ValueError("the snapshot is not that of a plain class")
-        self._state, (initial, _) = state, state.initial()
-        if snapshot is None:  # `_added` has the attributes that members without the base class lack.
-            self._added = {name for name, each in initial.items() if type(each) not in bare.PLAIN}
+        self._state = state
+        attributes, _ = state.initial()
+        if snapshot is None:
+            # A class without the base class can have had only plain data.
+            self._added = {name for name, value in attributes.items() if type(value) not in bare.PLAIN}
         else:
-            initial = bare.restored(initial, stored := deepcopy(snapshot.data))
-            self._added = initial.keys() - stored.keys() - state.definition.defaults.keys()
-        object.__setattr__(state.subject, "__dict__", initial)
-        state.version, state.timers, state.size = 0, Timers({}), None
+            stored = deepcopy(snapshot.data)
+            attributes = bare.restored(attributes, stored)
+            self._added = attributes.keys() - stored.keys() - state.definition.defaults.keys()
+        object.__setattr__(state.subject, "__dict__", attributes)
+        state.version = 0
+        state.timers = Timers({})
+        state.size = None
 
-    def _kept(self) -> dict[str, Any]:
-        return {name: each for name, each in vars(self._state.subject).items() if name not in self._added}
+    def _common_attributes(self) -> dict[str, Any]:
+        """Return the attributes that all members have."""
+        return {name: value for name, value in vars(self._state.subject).items() if name not in self._added}
 
     def snapshot(self, index: int, term: int) -> Snapshot:
-        return Snapshot(index, term, bare.stored_form(self._kept(), []))
+        """Return a snapshot that a member without the base class can load."""
+        return Snapshot(index, term, bare.stored_form(self._common_attributes(), []))
 
     def leave(self) -> None:
-        """Track the state, at version 1."""
+        """Turn the state into a tracked one of version 1, with the attributes and timers that `__init__` has gained."""
         state = self._state
-        (initial, timers), kept = state.initial(), self._kept()
-        added = {name: each for name, each in initial.items() if name in self._added}
-        attributes = {**kept, **replaced(added, counterparts(initial, kept) if state.rules.completes else {})}
+        initial, timers = state.initial()
+        common = self._common_attributes()
+        added = {name: value for name, value in initial.items() if name in self._added}
+        # A new attribute may refer to an object of an old one.  It must then get the stored object, not a fresh one.
+        shared = counterparts(initial, common) if state.rules.completes else {}
+        attributes = {**common, **replaced(added, shared)}
         state.begin(dict(sorted(attributes.items())), 1, timers)
 
     def call(self, request: Any, methods: Any, pending: Callable[[str], Exception]) -> Any:
-        """Execute a request for one of these methods; `pending` makes the error for one that needs the base class."""
-        state, outer = self._state, here.state
+        """Execute a request for one of these methods.
+
+        `pending` makes the error for a request that members without the base class could not execute.
+        """
+        state = self._state
         if methods is state.definition.writes:
             bare.require_plain(state.subject, self._added)
         if type(request) is dict and TYPED in request:
             raise pending("a method with such arguments")
-        if methods is state.definition.reads and (name := call_in(request, methods)[0]) in state.definition.properties:
-            raise pending(name)
-        state.at, here.state = None, state
+        if methods is state.definition.reads:
+            name, _, _ = call_in(request, methods)
+            if name in state.definition.properties:
+                raise pending(name)
+        outer = here.state
+        state.at = None
+        here.state = state
         try:
             return bare.call(state.subject, request, methods)
         finally:
             here.state = outer
+
+
+def _are_attributes(data: Any) -> bool:
+    return type(data) is dict and all(type(name) is str for name in data)

@@ -29,11 +29,14 @@ def as_list(name: str, signature: Signature, args: tuple[Any, ...], kwargs: dict
     """Return a valid call with positional arguments only; None if it cannot be written so."""
     request = [name, *args]
     unplaced = dict(kwargs)
-    for parameter in list(signature.parameters.values())[len(args) :]:
+    later_parameters = list(signature.parameters.values())[len(args) :]
+    for parameter in later_parameters:
         if not unplaced or parameter.kind is not parameter.POSITIONAL_OR_KEYWORD:
             break
         if parameter.name not in unplaced and type(parameter.default) not in _SCALARS:
-            break  # A tuple, a sentinel or a shared list would not arrive as itself.
+            # Its default would have to fill the gap, but a tuple, a sentinel or a shared list does not arrive as
+            # itself.
+            break
         request.append(unplaced.pop(parameter.name, parameter.default))
     return None if unplaced else request
 
@@ -57,16 +60,27 @@ def takes_keywords(client: Any, left: Callable[[], float | None]) -> bool:
         try:
             client.upgrade_protocol(_attempt_seconds(left()))
         except Unconfirmed:
-            client.members(left())  # An election is no sign of an old member, so wait for a leader and try again.
-            with suppress(Unconfirmed):
-                client.upgrade_protocol(_attempt_seconds(left()))
+            if _upgrade_after_election(client, left):
                 return True
             _next_attempts[client] = time.monotonic() + _PAUSE_S
         except Unavailable:
             return False
         else:
             return True
-    return bool((client.info(left())["protocol"] or 1) >= CLOSES_SESSIONS)
+    protocol: int = client.info(left())["protocol"] or 1
+    return protocol >= CLOSES_SESSIONS
+
+
+def _upgrade_after_election(client: Any, left: Callable[[], float | None]) -> bool:
+    """Wait for a leader, try the upgrade once more, and return whether it succeeded.
+
+    The first attempt may have timed out in an election, which is no sign of an old member.
+    """
+    client.members(left())
+    with suppress(Unconfirmed):
+        client.upgrade_protocol(_attempt_seconds(left()))
+        return True
+    return False
 
 
 def _attempt_seconds(left: float | None) -> float:

@@ -1,4 +1,9 @@
-"""`Replicated`: the base of a plain class whose calls are atomic, and whose state changes only through the log."""
+"""`Replicated`: the base of a plain class whose calls are atomic, and whose state changes only through the log.
+
+The metaclass does most of the work.  When a subclass is defined, it wraps the replicated methods so that no direct call
+bypasses the log, and scans their code for clocks, randomness and I/O.  When the class is instantiated, it gives the
+object its `ReplicatedMachine`, which runs `__init__` and tracks the attributes.
+"""
 
 from __future__ import annotations
 
@@ -32,34 +37,31 @@ def unchecked(function: F) -> F:
 
     Use it where these affect neither the state nor a result, such as a timing that is only logged.
     """
-    for each in (function, getattr(function, "__wrapped__", function)):
-        setattr(each, UNCHECKED, True)
+    setattr(function, UNCHECKED, True)
+    setattr(getattr(function, "__wrapped__", function), UNCHECKED, True)
     return function
 
 
 class _Meta(ABCMeta):
+    """Prepares each subclass of `Replicated`, and makes its instances."""
+
     def __init__(cls, name: str, bases: tuple[type, ...], members: dict[str, Any], **options: Any) -> None:
         super().__init__(name, bases, members, **options)
         if not any(isinstance(base, _Meta) for base in bases):
-            return
+            return  # This is `Replicated` itself.
         if members.get("__slots__"):
             raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__")
         type.__setattr__(cls, HOOK, _adapter)
         definition.reserve(cls)
         note_import(cls)
-        for each in definition.marked(cls):
-            method = getattr(cls, each)
-            if not hasattr(method, "_raftplug_method") or method._raftplug_method is not method.__wrapped__:
-                if not hasattr(method, "__name__"):  # A decorator's `__get__` has bound it to None.
-                    method = as_method(inspect.getattr_static(cls, each))
-                type.__setattr__(cls, each, _guarded(name, each, method))
-        for each in members.keys() - {*definition.marked(cls), definition.MIGRATE}:
-            if each in vars(cls) and (each in definition.OPERATORS or not each.startswith("_")):
-                type.__setattr__(cls, each, isolated_read(vars(cls)[each]))
+        _guard_writes(cls, name)
+        _isolate_reads(cls, members)
         safety.check(cls, [*definition.marked(cls), definition.MIGRATE])
 
     def __call__(cls: type[T], *args: Any, **kwargs: Any) -> T:
-        kind, outer = STANDS_FOR.get(cls, cls), here.state
+        """Return a new object with a machine of its own, or one without if it is to be a part of another."""
+        kind = STANDS_FOR.get(cls, cls)  # `cls` may be the tracked subclass of a stored object.
+        outer = here.state  # The state whose call or `__init__` makes this object, if any.
         if outer is not None and nested.nests(outer.rules, outer.is_initializing) and outer.types.name_of(kind):
             inner: T = object.__new__(kind)
             vars(inner).update(deepcopy(definition.definition_of(kind).defaults))
@@ -72,11 +74,15 @@ class _Meta(ABCMeta):
 
     @property
     def __signature__(cls) -> inspect.Signature:
-        """That of the constructor, by which a factory asks for its options."""
-        return definition.signature_in(cls, "__init__") if cls.__init__ is not object.__init__ else inspect.Signature()  # type: ignore[misc]
+        """The signature of `__init__`, by which a factory asks for its options.  `inspect` would find `__call__`."""
+        if cls.__init__ is object.__init__:  # type: ignore[misc]
+            return inspect.Signature()
+        return definition.signature_in(cls, "__init__")
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if may_change() and not name.startswith(("__", "_abc_impl")) and not scratch.is_decorators(name):
+        """Refuse an assignment to the class within a call: no rollback would undo it, and no snapshot hold it."""
+        is_pythons_own = name.startswith(("__", "_abc_impl"))
+        if may_change() and not is_pythons_own and not scratch.is_decorators(name):
             raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
         super().__setattr__(name, value)
 
@@ -85,22 +91,44 @@ def _adapter(subject: Any) -> Any:
     return subject._raftplug_machine
 
 
+def _guard_writes(kind: type, class_name: str) -> None:
+    """Wrap each replicated method of a new class, unless a base class has done so."""
+    for name in definition.marked(kind):
+        method = getattr(kind, name)
+        # `wraps` copies the attribute to a decorator around a guarded method, but that wraps something else.
+        is_guarded = hasattr(method, "_raftplug_method") and method._raftplug_method is method.__wrapped__
+        if is_guarded:
+            continue
+        if not hasattr(method, "__name__"):  # A decorator's `__get__` has bound it to None.
+            method = as_method(inspect.getattr_static(kind, name))
+        type.__setattr__(kind, name, _guarded(class_name, name, method))
+
+
+def _isolate_reads(kind: type, members: dict[str, Any]) -> None:
+    """Let the reads of a new class run apart from their thread's context variables, as they do on a node."""
+    for name in members.keys() - {*definition.marked(kind), definition.MIGRATE}:
+        is_public = name in definition.OPERATORS or not name.startswith("_")
+        if is_public and name in vars(kind):
+            type.__setattr__(kind, name, isolated_read(vars(kind)[name]))
+
+
 def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a replicated method for direct calls."""
+    """Wrap a replicated method, so that a direct call is a part of a transition, is made one, or is refused."""
     refuse_cache(method)
     inner = inspect.unwrap(method)
+    # The body of such a function would run only after the atomic call has ended.
     if inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner):
         raise InvalidArgument(f"{owner}.{name} is replicated, so it must be a plain method, without async or yield")
 
     @wraps(method)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if here.state is not None and here.state.subject is self:
-            return method(self, *args, **kwargs)
+            return method(self, *args, **kwargs)  # A call of this object is under way.
         machine = getattr(self, nested.MACHINE, None)
         if machine is None:
-            return method(self, *args, **kwargs)
+            return method(self, *args, **kwargs)  # It is a record in another object, whose call covers it.
         if here.state is not None and not here.state.is_initializing:
-            here.state.commit.has_called_apart = True
+            here.state.commit.has_called_apart = True  # The outer state's checksum will not show this change.
         if machine.is_attached:
             raise ReadOnlyState(
                 f"{owner}.{name} is replicated, and a node runs this object: call it through raftplug.proxy, or from "
@@ -147,9 +175,10 @@ class Replicated(Tracked, metaclass=_Meta):
     """Increase it to convert the stored state with `migrate`.  A change of behavior needs no new version."""
 
     def __setattr__(self, name: str, value: Any) -> None:
+        # `__dict__` is a tracked dict, and `object.__setattr__` would write past its methods.
         if name in self.__dict__:
             self.__dict__[name] = value
-        elif hasattr(type(getattr(type(self), name, None)), "__set__"):
+        elif hasattr(type(getattr(type(self), name, None)), "__set__"):  # A property, or another descriptor.
             object.__setattr__(self, name, value)
         elif not scratch.is_unneeded_lock(name):
             self.__dict__[name] = value
@@ -161,12 +190,13 @@ class Replicated(Tracked, metaclass=_Meta):
             object.__delattr__(self, name)
 
     def _content_(self) -> Any:
+        """Return the attributes for another object's snapshot, which may hold them only to convert this to a record."""
         if not here.joins_apart:
             raise InvalidTransition(f"no snapshot can hold this {type(self).__name__}, which has its own machine")
         return dict(vars(self))
 
     def _raftplug_nested(self, inner: Any, name: str, /, *args: Any, **kwargs: Any) -> None:
-        """The method of a timer that a nested object has set."""
+        """Run a timer that a nested object has set.  Timers name only methods of the outer object."""
         getattr(type(inner), name).__get__(inner)(*args, **kwargs)
 
     def __reduce_ex__(self, protocol: Any) -> Any:

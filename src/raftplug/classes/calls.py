@@ -1,21 +1,35 @@
-"""The requests that stand for the calls of a class's methods.
+"""The requests that stand for the calls of a class's methods: what proxies write, and machines read.
 
-A transition or query is a list: the method's name, then its arguments.  Other calls are {FORM: [name, args, kwargs]}:
+Requests are plain data in the log, so these forms can never change.
 
-"raftplug.call"   it has keyword arguments; release 0.1.1 refuses it
-"raftplug.typed"  an argument is no plain data; a node whose class lacks the base class refuses it
+**Calls.**  A transition or a query is a list: the method's name, then its arguments.  Two kinds of call have another
+form, so that a node which would misread them refuses them instead:
 
-Two further queries wait.  {"raftplug.wait": [query, digest]} is answered with [digest, answer] once the answer has
-another digest; with None in its place, once the answer is true.  {"raftplug.version": n} waits for that version.
+{"raftplug.call": [name, args, kwargs]}    It has keyword arguments.  Release 0.1.1 refuses it.
+{"raftplug.typed": [name, args, kwargs]}   An argument is no plain data.  A class without the base class refuses it.
 
-{"raftplug.once": [key, seconds, call], "raftplug.marks": marks} is a call with an idempotency key.  The marks are
-optional, and release 0.4.0 ignores them; it refuses a fourth element, False, which leaves a bug unkept.
-{"raftplug.handling": [id, request]} is a request of the worker that has this message.  In a group of keyed objects,
-each request for one object is {"key": key, "call": request}.  The other names below are requests for the whole group.
+**Queries that wait.**
 
-{"raftplug.atomically": [request, ...]} has calls and deletions of keyed objects, and may be the call of a
-"raftplug.once".  The query {"raftplug.shaped": None} is answered once the group has protocol 4, which executes those.
+{"raftplug.wait": [query, digest]}   answers [digest, answer] once the answer has another digest.
+{"raftplug.wait": [query, None]}     answers once the answer is true.
+{"raftplug.version": n}              waits for that version of the class.
+{"raftplug.sealed": None}            answers whether the group has had a seal.
+{"raftplug.shaped": None}            answers whether the group has protocol 4.
 
+**Requests around a call.**
+
+{"raftplug.once": [key, seconds, call]}   The call has an idempotency key.  With False as a fourth element, an exception
+                                          that is a bug is not kept as its outcome; release 0.4.0 refuses that form.
+                                          A second item, "raftplug.marks", may have the request fingerprints
+                                          (ledger/marks.py); release 0.4.0 ignores it.
+{"raftplug.handling": [id, request]}      The request comes from the worker that handles this message.
+{"key": key, "call": request}             The request is for one of a group's keyed objects.
+{"raftplug.atomically": [request, ...]}   Calls and deletions of keyed objects, all or none; from protocol 4 on.  It
+                                          may be the call of a "raftplug.once".
+
+The other names below are requests for the whole group.
+
+**Failed timers.**
 The requests for failed timers are plain data, so a caller needs no class.  Ids are those of failures, and "" precedes
 them all.  Before protocol 5, a group refuses the two transitions as it does any unknown request.
 
@@ -37,46 +51,61 @@ from typing import Any, Final
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument, TooLarge
 
+# Calls, and the requests around them.
 CALL: Final = "raftplug.call"
 TYPED: Final = "raftplug.typed"
-VERSION: Final = "raftplug.version"
-WAIT: Final = "raftplug.wait"
 ONCE: Final = "raftplug.once"
 MARKS: Final = "raftplug.marks"
 HANDLING: Final = "raftplug.handling"
+
+# Queries that wait.
+VERSION: Final = "raftplug.version"
+WAIT: Final = "raftplug.wait"
 SEALED: Final = "raftplug.sealed"
 SHAPED: Final = "raftplug.shaped"
+
+# The requests of workers for messages; `Ledger` executes them.
 RECEIVE: Final = "raftplug.receive"
 ACKNOWLEDGE: Final = "raftplug.acknowledge"
 DEFER: Final = "raftplug.defer"
 READY: Final = "raftplug.ready"
 BACKLOG: Final = "raftplug.backlog"
 CLASSES: Final = "raftplug.classes"
+
+# Failed timers.
 FAILED_TIMERS: Final = "raftplug.failed_timers"
 TIMER_FAILURES: Final = "raftplug.timer_failures"
 TIMER_ARGUMENTS: Final = "raftplug.timer_arguments"
 RETRY_TIMERS: Final = "raftplug.retry_timers"
 DISCARD_TIMERS: Final = "raftplug.discard_timers"
+
+# Keyed objects.
 KEYS: Final = "raftplug.keys"
 COUNT: Final = "raftplug.count"
 DELETE: Final = "raftplug.delete"
 ATOMICALLY: Final = "raftplug.atomically"
+
 MOST_CALLS: Final = 100
+"""In one transaction."""
 MOST_KEYS: Final = 1_000
+"""In one page of keys."""
 LONGEST_KEY: Final = 1_000
 NEEDS_SHAPES: Final = "once every member runs raftplug 0.5 or later"
+"""The end of an error for a feature that needs protocol 4."""
 UNKNOWN: Final = "a list is wanted"
-"""How every release begins its error for a request that is no call."""
+"""How every release begins its error for a request that is no call.  Callers recognize older nodes by it."""
 MARK: Final = "_raftplug_replicated"
-"""The attribute of a marked method; `functools.wraps` passes it on."""
+"""The attribute that `@replicated` sets on a method; `functools.wraps` passes it on."""
 
 
 def checked_key(key: object, what: str = "an object's key") -> str:
-    """The key as an exact str, or InvalidArgument."""
+    """Return a valid key as an exact `str`, and raise InvalidArgument for any other."""
     if type(key) is str and key.isascii() and 0 < len(key) <= LONGEST_KEY:
         return key
-    if isinstance(key, str) and 0 < len(key) <= LONGEST_KEY and key.encode(errors="replace").decode() == key:
-        return str.__str__(key)
+    if isinstance(key, str) and 0 < len(key) <= LONGEST_KEY:
+        is_unicode = key.encode(errors="replace").decode() == key  # A lone surrogate cannot be stored.
+        if is_unicode:
+            return str.__str__(key)  # A subclass, such as an Enum, may have a `__str__` of its own.
     raise InvalidArgument(f"{what} must be a str of 1 to {LONGEST_KEY:,} Unicode characters, not {short(key)}")
 
 
@@ -87,13 +116,22 @@ def check_count(count: int) -> None:
 
 
 def arity_of(signature: inspect.Signature) -> range:
-    """The numbers of arguments that a call without keywords may have.  Such a call needs no `Signature.bind`."""
-    parameters = signature.parameters.values()
-    if any(each.kind is each.KEYWORD_ONLY and each.default is each.empty for each in parameters):
-        return range(0)
-    positional = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    most = sys.maxsize if any(each.kind is each.VAR_POSITIONAL for each in parameters) else len(positional) + 1
-    return range(sum(each.default is each.empty for each in positional), most)
+    """Return the numbers of arguments that a call without keywords may have.
+
+    Testing that range saves such a call the slow `Signature.bind`.
+    """
+    least = 0
+    end = 1
+    for parameter in signature.parameters.values():
+        is_required = parameter.default is parameter.empty
+        if parameter.kind is parameter.KEYWORD_ONLY and is_required:
+            return range(0)
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            end = sys.maxsize
+        elif parameter.kind <= parameter.POSITIONAL_OR_KEYWORD:
+            least += is_required
+            end += 1
+    return range(least, end)
 
 
 def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -115,7 +153,12 @@ def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], k
 
 
 def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple[str, list[Any], dict[str, Any]]:
-    """The method's name, the positional and the keyword arguments of a request.
+    """Return the method's name, the positional and the keyword arguments of a request.
+
+    Args:
+        request: a list, or a dict of one of the `forms`.
+        names: the methods that may be called.
+        forms: those that the machine understands.
 
     Raises:
         ValueError: it is no call of a method in `names`.
@@ -125,6 +168,7 @@ def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple
         match next(iter(request.items())):
             case form, [name, list(arguments), dict(keywords)] if form in forms:
                 request = [name, *arguments]
-    if type(request) is not list or not request or type(request[0]) is not str or request[0] not in names:
+    has_name = type(request) is list and request and type(request[0]) is str
+    if not has_name or request[0] not in names:
         raise ValueError(f"{UNKNOWN}: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}")
     return request[0], request[1:], keywords

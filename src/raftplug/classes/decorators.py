@@ -1,4 +1,8 @@
-"""The decorators of a replicated method that are objects, or that do not say what they wrap."""
+"""Lets a replicated method have other decorators, also ones that return an object in place of a function.
+
+raftplug needs a function, with the name and the signature of the user's method.  This module finds that method inside
+a decorator's object, and refuses the decorators that cannot work on a replicated method.
+"""
 
 from __future__ import annotations
 
@@ -14,37 +18,48 @@ from raftplug._util.signatures import closure_of
 from raftplug.errors import InvalidArgument
 
 ORDER: Final = "put @raftplug.replicated first, above the method's other decorators"
+"""The advice in errors about the order of decorators."""
 _NO_METHODS: Final = (type, property, cached_property, staticmethod, classmethod, partial, partialmethod)
 
 
 def held_by(wrapper: Any) -> list[Any]:
-    """The callable objects that a wrapper keeps in its closure or its attributes."""
+    """Return the callable objects that a wrapper keeps in its closure or its attributes."""
     if type(wrapper) is FunctionType:
         return list(filter(callable, closure_of(wrapper).values()))
-    with suppress(AttributeError):  # Of a proxy.
+    with suppress(AttributeError):  # A proxy, as of wrapt, would answer `__dict__` with that of what it wraps.
         return [object.__getattribute__(wrapper, "__wrapped__")]
     return list(filter(callable, getattr(wrapper, "__dict__", {}).values()))
 
 
 def as_method(member: Any) -> Callable[..., Any]:
-    """A function that calls a decorator's object as a method, with the name and the signature of what that wraps."""
+    """Return a function that calls a decorator's object as a method, with the name and signature of what that wraps.
+
+    Raises:
+        InvalidArgument: the object is no method with `self`, or it is a cache.
+    """
     refuse_cache(member)
-    inner = [each for each in held_by(member) if inspect.isfunction(each) or hasattr(each, "__wrapped__")]
-    if isinstance(member, _NO_METHODS) or not (callable(member) or hasattr(member, "__get__")) or not inner:
+    wrapped = [held for held in held_by(member) if inspect.isfunction(held) or hasattr(held, "__wrapped__")]
+    can_be_called = callable(member) or hasattr(member, "__get__")
+    if isinstance(member, _NO_METHODS) or not can_be_called or not wrapped:
         raise InvalidArgument(
             f"replicated marks a method, not {short(member)}: it needs a `def` with self, and no property, "
             "staticmethod, classmethod or partialmethod in either order"
         )
 
-    @wraps(inner[0])
+    @wraps(wrapped[0])
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        bound = member.__get__(self, type(self)) if hasattr(type(member), "__get__") else partial(member, self)
-        return bound(*args, **kwargs)
+        if hasattr(type(member), "__get__"):
+            return member.__get__(self, type(self))(*args, **kwargs)
+        return member(self, *args, **kwargs)
 
     return method
 
 
 def refuse_cache(method: Any) -> None:
-    """Raise InvalidArgument if a cache would skip a repeated call, on the replicas that have not restarted since."""
-    if hasattr(inspect.unwrap(method, stop=lambda each: hasattr(each, "cache_info")), "cache_info"):
+    """Raise InvalidArgument if a method has a cache, such as `lru_cache`, among its decorators.
+
+    A cache would skip a repeated call, but not on a replica that has restarted since.  So the replicas would differ.
+    """
+    cache_or_function = inspect.unwrap(method, stop=lambda layer: hasattr(layer, "cache_info"))
+    if hasattr(cache_or_function, "cache_info"):
         raise InvalidArgument(f"{method.__qualname__} is replicated, so it cannot have a cache in either order")

@@ -1,4 +1,8 @@
-"""The caller's side of failed timers: listing, retrying and discarding them.  `Outbox` offers these steps."""
+"""The caller's side of failed timers: listing, retrying and discarding them.  `Outbox` offers these steps.
+
+The methods are generators of `Steps`, from which facade.py makes the blocking and the async methods.  Lists and bulk
+changes go page by page, so that no single request holds up the group.  calls.py has the forms of the requests.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,8 @@ from raftplug.facade import Steps
 
 
 class _Fields(NamedTuple):
+    """The fields of `FailedTimer` that programs may unpack.  A fifth one would break those programs."""
+
     key: str
     method: str
     error: str
@@ -51,10 +57,10 @@ class FailedTimerSteps:
         """
         position = "" if after is None else _id_of(after)
         most = sys.maxsize if limit is None else whole(limit, "limit", 1, sys.maxsize)
-        rows, last = yield from self._page(position, most)
+        rows, latest_id = yield from self._page(position, most)
         found = [_failed_timer(*row) for row in rows]
-        # It ends at the failure that was the latest at first, even if timers fail faster than it reads.
-        while rows and last is not None and found[-1].id < last and len(found) < most:
+        # Stop at the failure that was the latest at first.  Otherwise timers that keep failing would make this endless.
+        while rows and latest_id is not None and found[-1].id < latest_id and len(found) < most:
             rows, _ = yield from self._page(found[-1].id, most - len(found))
             found += [_failed_timer(*row) for row in rows]
         return found
@@ -76,8 +82,12 @@ class FailedTimerSteps:
             raise InvalidArgument(f"expected an item of failed_timers(), not {short(timer)}")
         if not _was_kept(_id_of(timer)):
             return None
-        found = yield from Calls(self._group.route, timer.key or None).read({calls.TIMER_ARGUMENTS: timer.id})
-        return None if found is None else (tuple(found[0]), found[1])
+        its_object = Calls(self._group.route, timer.key or None)
+        arguments = yield from its_object.read({calls.TIMER_ARGUMENTS: timer.id})
+        if arguments is None:
+            return None
+        args, kwargs = arguments
+        return tuple(args), kwargs
 
     def _retry_timer(self, timer: FailedTimer | str) -> Steps[bool]:
         """Make a failed timer, given as an object or an id, due at once.  Return False if it is not kept any more.
@@ -100,9 +110,14 @@ class FailedTimerSteps:
         return self._resolve_all(calls.DISCARD_TIMERS)
 
     def _resolve_one(self, action: str, id: str) -> Steps[bool]:
+        """Retry or discard one timer, and return whether it was kept."""
         return _was_kept(id) and (yield from self._group.propose({action: id}))
 
     def _resolve_all(self, action: str) -> Steps[int]:
+        """Retry or discard the timers that have failed so far, and return their number.
+
+        A retried timer that fails again gets an id behind `last`, so it is not retried twice.
+        """
         rows, last = yield from self._page("", 1)
         if not rows or last is None:
             return 0

@@ -1,4 +1,9 @@
-"""`replicated` marks the methods of a plain class that change its state; see `raftplug.classes`."""
+"""`replicated` marks the methods of a plain class that change its state; see `raftplug.classes`.
+
+A decorator runs before its class exists, and cannot know whether that derives from `Replicated`.  So it returns a
+placeholder, which Python tells of the finished class through `__set_name__`.  The placeholder then puts the method in
+its own place, and makes a class without the base class a state machine (bare.py).
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Mark:
-    """Stands for a method until its class is complete.  Another decorator takes it for the function, and keeps it."""
+    """The placeholder for a marked method.
+
+    It passes for a function, since a decorator above `@replicated` gets it in place of one.  Such a decorator keeps it,
+    and calls it for as long as the class lives.
+    """
 
     # No annotations here: from Python 3.14 on, a decorator would take them for the method's.
     __class__ = FunctionType  # type: ignore[assignment]
@@ -42,14 +51,20 @@ class _Mark:
         return self if subject is None else MethodType(self, subject)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Another decorator calls the method.  Outside a transition, that decorator has hidden the mark."""
-        if here.state is None and (bare.is_query.get() or (args and getattr(args[0], MACHINE, None) is not None)):
-            raise InvalidArgument(f"{self.__wrapped__.__qualname__} was not called as a replicated method: {ORDER}")
+        """Run the method for a decorator above the mark."""
+        if here.state is None:  # noqa: SIM102
+            # No transition is under way.  So that decorator has hidden the mark, and raftplug takes the method for a
+            # read or a helper: its changes would bypass the log.
+            if bare.is_query.get() or (args and getattr(args[0], MACHINE, None) is not None):
+                raise InvalidArgument(f"{self.__wrapped__.__qualname__} was not called as a replicated method: {ORDER}")
         return scratch.run_method(partial(self.__wrapped__, *args, **kwargs))
 
     def __set_name__(self, owner: type, name: str) -> None:
-        method, member = self.__wrapped__, vars(owner).get(name, self)
-        if member is not self:  # A decorator has passed this call on, as those of wrapt do.
+        """Replace this placeholder by the method, now that the class is complete."""
+        method = self.__wrapped__
+        member = vars(owner).get(name, self)
+        if member is not self:
+            # The class holds a decorator's proxy, which has passed this call on, as those of wrapt do.  Keep it.
             method = as_method(member)
             method = scratch.around_decorator(method, is_above_mark=True)
             setattr(method, PROXIED, True)
@@ -67,4 +82,6 @@ def replicated(method: F) -> F:
     Raises:
         InvalidArgument: the argument is no method, or one without `self`, or a cache.
     """
-    return method if type(method) is _Mark else cast("F", _Mark(method))
+    if type(method) is _Mark:
+        return method
+    return cast("F", _Mark(method))
