@@ -1,7 +1,9 @@
 # cython: language_level=3, binding=False, nonecheck=True, auto_pickle=False, optimize.unpack_method_calls=False
 """The parts of `classes/` that work on each call or each value, compiled from the files that the Python core imports.
 
-It is an extension of its own, so that a process without a `Replicated` class loads nothing of that package.
+`core/manifest.py` lists the same files.  They share one namespace here, so their module-level names must not collide.
+
+This is an extension of its own, so that a process without a `Replicated` class loads nothing of that package.
 """
 
 from __future__ import annotations

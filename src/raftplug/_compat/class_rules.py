@@ -1,7 +1,14 @@
-"""The rules of earlier releases for a `Replicated` class.
+"""The rules of earlier releases for a `Replicated` class, and how a caller gets past their refusals.
 
-Those of 0.3.0 hold until a group's first seal, and for its snapshots.  Those of 0.4.0 hold from then until protocol 4,
-and those of 0.5.0 until protocol 5.
+A replayed entry must have the outcome that it had at first, so each part of a log has the `Rules` of one release:
+
+    until the group's first seal    release 0.3.0
+    from then until protocol 4      release 0.4.0
+    until protocol 5                release 0.5.0
+
+Earlier rules refuse the requests for later features.  That is usually temporary: a new group begins with the earliest
+rules, and an upgraded one leaves them soon.  So a caller recognizes such a refusal, waits for the later rules, and
+repeats its call.  A refusal is itself an outcome and cannot be changed, so only its text identifies it.
 """
 
 from __future__ import annotations
@@ -12,41 +19,60 @@ from dataclasses import fields, replace
 from typing import Any, Final
 
 from raftplug._base.protocol import HAS_SHAPES, KEEPS_VALUES, NO_MACHINE_VERSION
-from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
+from raftplug._compat.marks import counted_size
 from raftplug.classes.calls import ATOMICALLY, HANDLING, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
 from raftplug.errors import QueryFailed, TransitionFailed, Unavailable, UpgradePending
 from raftplug.facade import Steps
-from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.earlier_types import NEEDS_SEALS, earlier_types
+from raftplug.typed.shapes import is_frozen_attrs
 from raftplug.typed.types import Types
+
+_POLL_S: Final = 0.5
 
 
 class _Rules030(Rules):
-    def accepted(self, types: Types, is_initial: bool = False) -> Types:
-        return types if is_initial else earlier_types(types.narrower or types)
+    """The methods in which release 0.3.0 differs."""
 
-    def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
-        """That release knows no fields of attrs classes."""
-        plain = {name for name, kind in earlier_types(types).classes().items() if is_frozen_attrs(kind)}
-        classes: dict[str, Any] = {name: [] if name in plain else each for name, each in interface["classes"].items()}
+    def accepted(self, types: Types, is_initial: bool = False) -> Types:
+        if is_initial:
+            return types
+        return earlier_types(types.narrower or types)
+
+    def interface_to_store(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
+        """List frozen attrs classes without fields: that release takes them for plain classes.
+
+        The `Loader` of a snapshot puts the fields back.
+        """
+        frozen_attrs = {name for name, kind in earlier_types(types).classes().items() if is_frozen_attrs(kind)}
+        classes = dict(interface["classes"])
+        for name in frozen_attrs.intersection(classes):
+            classes[name] = []
         return {**interface, "classes": classes}
 
     def limit(self, additions: Any, is_migrating: bool) -> None:
-        additions.adds_private, additions.calls_factories = False, not is_migrating
+        additions.adds_private = False
+        additions.calls_factories = not is_migrating
 
 
-_RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
-_RULES_050: Final = replace(
-    PRESENT,
+class _Rules050(Rules):
+    """The method in which release 0.5.0 differs."""
+
+    def quota_for_fingerprints(self, request: Any, fingerprints: list[Any], were_sent: bool) -> int:
+        return counted_size(request, fingerprints, were_sent)
+
+
+_RULES_030: Final = _Rules030(**{switch.name: False for switch in fields(Rules)})
+_RULES_050: Final = _Rules050(
     declares_everywhere=False,
     ignores_licenses=False,
     checks_objects=False,
     guards_values=False,
     drops_scratch=False,
-    follows_keywords=False,
+    matches_moved_keywords=False,
     keeps_failed_timers=False,
-    has_free_marks=False,
-    keeps_defaults=False,
+    limits_fingerprints=False,
+    has_field_history=False,
     replaces_dict=False,
     explains_keys=False,
 )
@@ -57,12 +83,15 @@ _RULES_040: Final = replace(
     has_transactions=False,
     has_own_types=False,
     has_shapes=False,
-    has_marks=False,
-    has_reserve=False,
+    has_fingerprints=False,
+    has_handler_reserve=False,
     has_alarms=False,
     has_serials=False,
-    isolates=False,
+    isolates_context=False,
 )
+
+
+# On a node
 
 
 def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
@@ -71,28 +100,27 @@ def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
         return _RULES_030
     if protocol < HAS_SHAPES:
         return _RULES_040
-    return _RULES_050 if protocol < KEEPS_VALUES else PRESENT
+    if protocol < KEEPS_VALUES:
+        return _RULES_050
+    return PRESENT
 
 
 def rules_of_snapshot(interface: dict[str, Any]) -> Rules:
     """Return the rules by which a snapshot with this interface loads."""
-    return PRESENT if "timers" in interface or "early_fields" in interface else _RULES_030
-
-
-def restore_fields(interface: dict[str, Any], types: Types) -> None:
-    """Give a snapshot's interface the fields that `stored` has left out."""
-    for name, kind in types.classes().items():
-        if interface["classes"].get(name) == [] and is_frozen_attrs(kind):
-            interface["classes"][name] = list(shape_of(kind).names)
+    has_later_keys = "timers" in interface or "early_fields" in interface  # Release 0.3.0 writes neither.
+    return PRESENT if has_later_keys else _RULES_030
 
 
 def needs_alarms(raised: Exception) -> bool:
-    """On a node: whether these rules have refused `logged.call_at`."""
+    """Return whether an exception says that earlier rules have refused `logged.call_at`."""
     return type(raised) is UpgradePending and NEEDS_SHAPES in str(raised)
 
 
+# In a caller.  `waiting(query, seconds)` makes a read that may wait, and `left()` returns the seconds that remain.
+
+
 def lacking_feature(error: TransitionFailed | QueryFailed, keeps_bugs: bool) -> str | None:
-    """In a caller: what these rules have refused of a call, as the `what` of `awaiting_shapes`."""
+    """If a call was refused for a feature of protocol 4, return the `what` for `awaiting_shapes`."""
     if error.kind == UpgradePending.__name__ and NEEDS_SHAPES in error.message:
         return "logged.call_at works"
     if not keeps_bugs and UNKNOWN in error.message and ONCE in error.message:
@@ -101,24 +129,26 @@ def lacking_feature(error: TransitionFailed | QueryFailed, keeps_bugs: bool) -> 
 
 
 def lacks_reserve(error: TransitionFailed) -> bool:
-    """Whether these rules did not know the request of a message's handler."""
+    """Return whether earlier rules have refused a request because it was marked as that of a message's handler."""
     return HANDLING in error.message
 
 
 def awaiting_seals(
     error: TransitionFailed | QueryFailed, has_key: bool, waiting: Callable[..., Any], left: Callable[[], float | None]
 ) -> Steps[bool]:
-    """Return whether these rules refused a call, and have ended while time was `left`.
+    """If a call was refused because its group has no seal yet, wait for one.  Return whether to repeat the call.
 
-    A refusal is the outcome of an entry, so it cannot get a kind of its own: only its text tells.
+    Raises:
+        Unavailable: the call has an idempotency key, and the group got no seal in time.
     """
-    lacks_keys = has_key and UNKNOWN in str(error) and ONCE in str(error)
-    if lacks_keys or str(getattr(error, "message", "")).endswith(NEEDS_SEALS):
-        with suppress(QueryFailed):
-            while left() != 0:  # No entry of the machine tells of the seal, so it asks repeatedly.
-                if (yield from waiting({SEALED: None}, 0.5)):
+    refused_key = has_key and UNKNOWN in str(error) and ONCE in str(error)
+    refused_type = str(getattr(error, "message", "")).endswith(NEEDS_SEALS)
+    if refused_key or refused_type:
+        with suppress(QueryFailed):  # A node of release 0.3.0 does not know the query.
+            while left() != 0:  # A seal is no entry of the machine and wakes no reader, so this must poll.
+                if (yield from waiting({SEALED: None}, _POLL_S)):
                     return True
-    if lacks_keys:
+    if refused_key:
         raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
     return False
 
@@ -126,8 +156,9 @@ def awaiting_seals(
 def awaiting_transactions(
     error: TransitionFailed | QueryFailed, waiting: Callable[..., Any], left: Callable[[], float | None]
 ) -> Steps[bool]:
-    """Likewise for a request for a group of keyed objects as a whole."""
-    if error.kind != "ValueError" or error.fields is not None or "per key: use raftplug.objects" not in error.message:
+    """If a call to several keyed objects was refused as unknown, wait for protocol 4.  Return whether to repeat it."""
+    is_from_raftplug = error.kind == "ValueError" and error.fields is None
+    if not (is_from_raftplug and "per key: use raftplug.objects" in error.message):
         return False
     return (yield from awaiting_shapes("calls to several objects work", waiting, left, ATOMICALLY))
 
@@ -135,15 +166,24 @@ def awaiting_transactions(
 def awaiting_shapes(
     what: str, waiting: Callable[..., Any], left: Callable[[], float | None], key: str | None
 ) -> Steps[bool]:
-    """Return True once the group has protocol 4; `key` is any one if it has keyed objects.
+    """Return True once the group has protocol 4.
+
+    Args:
+        what: the feature that needs it, as the beginning of a sentence.
+        waiting: makes a read that may wait.
+        left: returns the seconds that the call has left.
+        key: any key if the group has keyed objects, and otherwise None.
 
     Raises:
-        Unavailable: no time is `left`.  Its text begins with `what`.
+        Unavailable: no time is left.
     """
-    never: Any = {VERSION: NO_MACHINE_VERSION}  # A pause that release 0.4.0 knows.
+    # To pause between polls, wait for a version that never comes.  Release 0.4.0 knows this query too.
+    pause: Any = {VERSION: NO_MACHINE_VERSION}
+    if key is not None:
+        pause = {"key": key, "call": pause}
     while (seconds := left()) != 0:
-        with suppress(QueryFailed):
+        with suppress(QueryFailed):  # A node of release 0.4.0 does not know the query.
             if (yield from waiting({SHAPED: None}, seconds)):
                 return True
-        yield from waiting(never if key is None else {"key": key, "call": never}, min(0.5, seconds or 0.5))
+        yield from waiting(pause, min(_POLL_S, seconds or _POLL_S))
     raise Unavailable(f"{what} {NEEDS_SHAPES}") from None

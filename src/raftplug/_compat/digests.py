@@ -1,4 +1,11 @@
-"""The digest by which a receipt of release 0.4.0, or of its rules, knows its call."""
+"""The digest by which an idempotency record from before protocol 4 knows its call.
+
+A digest is one hash of the method's name and of all arguments that are no defaults.  An edit of the class can change
+it: a new field appears in an argument, or a parameter gets another default.  A retry from the edited code would then
+look like another call, and be refused.  Today's request fingerprints have a hash for each part, but a digest cannot be
+taken apart.  So this module guesses: it computes the digests that the retry would have had before each possible edit,
+the smallest edits first, within a bound on the work.
+"""
 
 from __future__ import annotations
 
@@ -9,73 +16,129 @@ from itertools import chain, combinations, islice
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug.classes.ledger.marks import defaults_of, ordered
+from raftplug.classes.calls import CALL, TYPED, call_in
+from raftplug.classes.ledger.marks import canonical, defaults_of
+from raftplug.classes.ledger.once import IdempotentRequest
+from raftplug.classes.ledger.receipts import DIGEST_BYTES
+from raftplug.typed.shapes import UNSET
 from raftplug.typed.types import Types
 
-DIGEST_BYTES: Final = 16
 _SEARCHED_BYTES: Final = 32 << 10
+"""The bytes that the guesses for one call may hash together."""
 
-_Part = tuple[str, Any]  # A class and its field; or an empty name and a parameter.
+_Part = tuple[str, Any]
+"""What an edit may have changed: the names of a class and of its field, or an empty name and that of a parameter."""
+_Keeps = Callable[[str, Any, Any], bool]
+"""Says of a class's name, a field and its value whether the digest includes them."""
 
 
-def digests_of(
-    name: str, signature: Signature, types: Types, args: list[Any], kwargs: Any, marks: Any = None
-) -> Iterator[bytes]:
-    """Yield the digest of a call, then those that it may have had before an edit.
-
-    An edit may have added any field that has its default here, and changed the default of any parameter.  It may
-    also have moved the parameters that the call names.  The call's `marks` list their order in the caller's code.
-    """
+def digests_of(once: IdempotentRequest) -> Iterator[bytes]:
+    """Yield the digest of a request, then those that it may have had before an edit."""
+    definition = once.definition
+    name, args, kwargs = call_in(once.request, definition.writes, (CALL, TYPED))
+    signature = definition.writes[name]
     given = signature.bind(*args, **kwargs).arguments
-    yield from _digests(name, signature, types, given, [])
-    match marks:
-        case [[_, list(callers_order), *_]] if kwargs:
-            yield from _digests(name, signature, types, given, callers_order)
-
-
-def _digests(name: str, signature: Signature, types: Types, given: Any, order: list[Any]) -> Iterator[bytes]:
-    """Yield the digests of a call with these bound arguments.  The parameters in `order` have their places in it."""
-    places = {
-        key: key if parameter.kind is parameter.KEYWORD_ONLY else position
-        for position, (key, parameter) in enumerate(signature.parameters.items())
-    }
-    moved = {key: position for position, key in enumerate(order) if type(key) is str and key in places}
-    values = {key: moved.get(key, places[key]) for key in {**moved, **places} if key in given}
-    defaults = {key: signature.parameters[key].default for key in values}
-    usual = {key for key, default in defaults.items() if type(given[key]) is type(default) and given[key] == default}
-
-    def data(keeps: Callable[[str, Any, Any], bool], changed: tuple[_Part, ...] = ()) -> bytes:
-        sent = [key for key in values if (key in usual) == (("", key) in changed)]
-        return codec.encode([name, [[values[key], _sorted(given[key], keeps)] for key in sent]], codec.SNAPSHOT_DEPTH)
-
-    def note(kind: str, field: Any, value: Any) -> bool:
-        if defaults_of(types, kind).get(field) == codec.encode(ordered(value), codec.SNAPSHOT_DEPTH):
-            fields[kind, field] = codec.encode(value)
-        return True
-
-    first = data(lambda *_: True)
-    yield blake2b(first, digest_size=DIGEST_BYTES).digest()
-    if len(first) > _SEARCHED_BYTES:
+    digests = _Call(name, signature, given, []).digests(definition.types)
+    if once.fingerprints is None:
+        yield next(digests)  # Release 0.4.0 made no guesses, and its refusals must stay refusals.
         return
-    fields: dict[_Part, bytes] = {}
-    data(note)
-    parts = [*fields, *(("", key) for key in values if key in usual)]
-    edits = chain.from_iterable(combinations(parts, count) for count in range(1, len(parts) + 1))
-    for edit in islice(edits, _SEARCHED_BYTES // len(first)):
-        added = {each: fields.get(each) for each in edit}
-        earlier = data(lambda kind, field, value: added.get((kind, field)) != codec.encode(value), edit)  # noqa: B023
-        yield blake2b(earlier, digest_size=DIGEST_BYTES).digest()
+    yield from digests
+    if kwargs and once.rules.matches_moved_keywords:
+        # A digest has positions, and an edit may have moved a parameter.  The fingerprint has the caller's order.
+        match once.fingerprints:
+            case [[_, list(callers_order), *_]]:
+                yield from _Call(name, signature, given, callers_order).digests(definition.types)
 
 
-def _sorted(plain: Any, keeps: Callable[[str, Any, Any], bool]) -> Any:
+class _Call:
+    """A call in the form that is hashed.
+
+    Args:
+        name, signature: those of the method.
+        given: the arguments, by parameter.
+        order: parameters that have their positions in this list, not those in the signature.
+    """
+
+    def __init__(self, name: str, signature: Signature, given: Any, order: list[Any]) -> None:
+        self._name = name
+        self._given = given
+        places = {
+            key: key if parameter.kind is parameter.KEYWORD_ONLY else position
+            for position, (key, parameter) in enumerate(signature.parameters.items())
+        }
+        moved = {key: position for position, key in enumerate(order) if type(key) is str and key in places}
+        self._places = {key: moved.get(key, places[key]) for key in {**moved, **places} if key in given}
+        self._at_default = [key for key in self._places if _is_same(given[key], signature.parameters[key].default)]
+
+    def digests(self, types: Types) -> Iterator[bytes]:
+        """Yield its digest, then one for each combination of the parts that an edit may have changed."""
+        present = self._encoded(lambda *_: True)
+        yield _digest(present)
+        if len(present) > _SEARCHED_BYTES:
+            return
+        fields = self._fields_at_default(types)
+        parts = [*fields, *(("", key) for key in self._at_default)]
+        edits = chain.from_iterable(combinations(parts, count) for count in range(1, len(parts) + 1))
+        for edit in islice(edits, _SEARCHED_BYTES // len(present)):
+            yield _digest(self._encoded_before(edit, fields))
+
+    def _fields_at_default(self, types: Types) -> dict[_Part, bytes]:
+        """Return the fields in the arguments that have their defaults, which an edit may have added, and the values."""
+        found: dict[_Part, bytes] = {}
+
+        def note(kind: str, field: Any, value: Any) -> bool:
+            if defaults_of(types, kind).get(field) == codec.encode(canonical(value), codec.SNAPSHOT_DEPTH):
+                found[kind, field] = codec.encode(value)
+            return True
+
+        self._encoded(note)
+        return found
+
+    def _encoded_before(self, edit: tuple[_Part, ...], fields: dict[_Part, bytes]) -> bytes:
+        """Return the call as it was before an edit that added these fields, and changed these parameters' defaults."""
+        added = {part: fields.get(part) for part in edit}
+        return self._encoded(lambda kind, field, value: added.get((kind, field)) != codec.encode(value), edit)
+
+    def _encoded(self, keeps: _Keeps, edit: tuple[_Part, ...] = ()) -> bytes:
+        """Return the bytes to hash.  An argument that equals its default is left out, unless that default is new."""
+        arguments = [
+            [place, _sorted(self._given[key], keeps)]
+            for key, place in self._places.items()
+            if key not in self._at_default or ("", key) in edit
+        ]
+        return codec.encode([self._name, arguments], codec.SNAPSHOT_DEPTH)
+
+
+def _is_same(value: Any, default: Any) -> bool:
+    return type(value) is type(default) and value == default
+
+
+def _digest(data: bytes) -> bytes:
+    return blake2b(data, digest_size=DIGEST_BYTES).digest()
+
+
+def _sorted(plain: Any, keeps: _Keeps) -> Any:
+    """Return plain data with its dicts in one order, and its objects with only the fields that `keeps` accepts."""
     match plain:
         case {"~object": [str(kind), dict(fields)]} if len(plain) == 1:
-            kept = {key: each for key, each in fields.items() if keeps(kind, key, each)}
-            if type(unset := kept.get("~unset")) is dict and len(kept) < len(fields):  # Of a pydantic model.
-                kept["~unset"] = {"~tuple": [each for each in unset.get("~tuple", ()) if each in kept]}
-                if not kept["~unset"]["~tuple"]:
-                    del kept["~unset"]
+            kept = {field: value for field, value in fields.items() if keeps(kind, field, value)}
+            if len(kept) < len(fields):
+                _shorten_unset(kept)
             return {"~object": [kind, _sorted(kept, keeps)]}
         case dict():
             return {key: _sorted(plain[key], keeps) for key in sorted(plain, key=codec.encode)}
-    return [_sorted(each, keeps) for each in plain] if type(plain) in (list, tuple) else plain
+    if type(plain) in (list, tuple):
+        return [_sorted(item, keeps) for item in plain]
+    return plain
+
+
+def _shorten_unset(fields: dict[Any, Any]) -> None:
+    """A pydantic model lists the fields that were not set.  Remove from that list those that it did not have yet."""
+    unset = fields.get(UNSET)
+    if type(unset) is not dict:
+        return
+    names = [name for name in unset.get("~tuple", ()) if name in fields]
+    if names:
+        fields[UNSET] = {"~tuple": names}
+    else:
+        del fields[UNSET]

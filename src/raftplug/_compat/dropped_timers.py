@@ -1,4 +1,8 @@
-"""`DroppedTimers`: until protocol 5, a timer that raises is dropped, and only a note of the last 100 remains."""
+"""`DroppedTimers`: until protocol 5, a timer that raises is dropped, and only a note of the last 100 remains.
+
+Today it stays in its object, and can be retried (classes/ledger/failed_timers.py).  The notes that a group made before
+are still listed, ahead of the timers that are kept.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import Any, Final
 
 from raftplug.problems import Problem
 
-MOST_LISTED: Final = 100
+_MOST_NOTES: Final = 100
 _REPORTED_S: Final = 600
 _REMEDY: Final = (
     "See `raftplug.outbox(...).failed_timers()` and the node's log. Correct the method, and set the timer again. "
@@ -29,22 +33,32 @@ class DroppedTimers:
         self.notes = notes
 
     def add(self, key: str, method: str, error: str, wall_us: int) -> None:
+        """Note a dropped timer, and forget the oldest note if there are too many."""
         self.total += 1
-        self.notes = [*self.notes, [key, method, error, wall_us]][-MOST_LISTED:]
+        self.notes = [*self.notes, [key, method, error, wall_us]][-_MOST_NOTES:]
 
     def clear(self) -> None:
+        """Forget the notes.  The total stays."""
         self.notes = []
+
+    def rows(self, after: str) -> list[list[Any]]:
+        """Return the notes whose ids follow `after`, as rows of a page of failed timers."""
+        return dropped_timer_rows(self.notes, after)
 
     def problems(self) -> Iterator[Problem]:
         """Report the last one for ten minutes."""
         for _, method, error, wall_us in self.notes[-1:]:
             if time.time() - wall_us / 1e6 < _REPORTED_S:
-                kind = error.partition(":")[0]  # Keys and texts are the application's data.
+                kind = error.partition(":")[0]  # A report omits keys and texts, which are the application's data.
                 text = f"the timer {method} raised {kind}, and was dropped; {self.total:,} have failed so far"
                 yield Problem("timer_failed", text, _REMEDY)
 
 
 def dropped_timer_rows(notes: list[list[Any]], after: str) -> list[list[Any]]:
-    """Return the notes as rows of a page of failed timers.  Their ids sort before those of all kept timers."""
-    rows: list[list[Any]] = [[f"-{position:03}", key, None, *rest] for position, (key, *rest) in enumerate(notes)]
-    return [row for row in rows if row[0] > after]
+    """Return the notes whose ids follow `after`, as rows of a page of failed timers."""
+    rows = []
+    for position, (key, *description) in enumerate(notes):
+        id = f"-{position:03}"  # The dash sorts before the digits in the ids of kept timers.
+        if id > after:
+            rows.append([id, key, None, *description])
+    return rows

@@ -1,4 +1,13 @@
-"""`Atomic`: the part of a `State` that every call uses.  Both cores run it."""
+"""`Atomic`: makes a call change the state wholly or not at all, and keeps the checksums of its changes.
+
+It is the base class of `State` (state.py), and has only what every call uses, so that this can be compiled.
+
+`run` opens an undo log, in which the tracked containers and records note what they had before each change.  If the call
+raises, the log is rolled back.  Otherwise `Commit.finish` checks the new values, and returns a checksum of the changes.
+
+A group of keyed objects has only one `State` and one instance of the user's class, a flyweight.  `parts` and `resume`
+exchange the object that this instance stands for, without copying anything.
+"""
 
 import weakref
 from collections.abc import Callable
@@ -28,7 +37,10 @@ if not cython.compiled:
 
 T = TypeVar("T")
 
-ATTRIBUTES_TAG, TIMERS_TAG = 2, 3
+# The tags of a state's two roots, from which those of all its objects derive; see `Tracked._tag_`.
+ATTRIBUTES_TAG = 2
+TIMERS_TAG = 3
+# The checksums are polynomial hashes.  Their moduli keep each product within 64 bits.
 FACTOR = cython.declare(cython.longlong, 1_000_003)
 _PRIME_40 = cython.declare(cython.longlong, (1 << 40) - 87)
 _PRIME_32 = cython.declare(cython.longlong, (1 << 32) - 5)
@@ -37,20 +49,26 @@ _assign: Final = object.__setattr__
 
 @cython.cclass
 class Atomic:
-    """Makes the calls of a state atomic, and exchanges its object for another.
+    """Runs the calls of one state atomically.
 
     Attributes:
-        rules: those of the present entry; `follow` sets them.
-        version: see `State`.
-        interface: that of the class at this version; see `Definition`.
+        subject: the user's object.
+        definition: what is known of its class in this code.
+        types: the declared types, without the fields that are hidden (see `State`).
+        commit: finishes each call.
+        aside: the stored fields that this code must not see, and that snapshots keep.
+        rules: those of the present entry; `State.follow` sets them.
+        version: the version of the class that is in effect.  This code's may be a later one.
+        interface: the attributes, methods and fields of the class at that version; see `Definition`.
         chain: the checksum of all changes so far.
-        effects: the checksum of the changes since the owner last reset it.
-        changes: likewise, with the detail of `Commit` and the order of the calls.
+        changes: the checksum of the changes since the machine last took it, which a group with seals compares.
+        effects: the weaker one of a group without seals.  It ignores the order of the calls, and `Commit.detail`.
         log: the undo log of the present call; None outside a call.
-        at: time and randomness of the present call; None in `__init__`.
+        at: the entry of the present call, with its time; None in `__init__`.
+        random: the generator behind `logged.random`; None until the entry uses it.
         captures: weak references to the snapshots that are being written.
-        size: None until `measured`, and after any change that is not a call.
-        admit: for `Commit.finish` while there is a size, which it must update.
+        size: what the state counts for against the quota.  None until `measured`, and after a change that is no call.
+        admit: updates `size` at the end of a call, and raises to refuse the call.
         emit: takes a message of the present call, and returns its id; None where there can be none.
         serial: returns the serial number of the present call; None where that of `at` holds.
         is_deleted: whether a call has asked for the deletion of its keyed object.
@@ -77,45 +95,56 @@ class Atomic:
     emit: Callable[[Any], str] | None = cython.declare(object, visibility="public")
     serial: Callable[[], int] | None = cython.declare(object, visibility="public")
     is_deleted: bool = cython.declare(cython.bint, visibility="public")
+    # The number of objects that the garbage collector's tuning (tracking/collector.py) was last told.
     _noted: int = cython.declare(cython.longlong, visibility="public")
     _constants: Constants = cython.declare(object, visibility="public")
     _factories: Factories = cython.declare(object, visibility="public")
+    # The frozen constants of the class's code, by the names that they have in a snapshot.
     _frozen: dict[str, Any] = cython.declare(dict, visibility="public")
 
     @cython.ccall
     def has_shape(self) -> cython.bint:
-        """Whether only logged shapes add to the state."""
+        """Return whether the state has had a logged schema, so that only such schemas add to it."""
         return "shape" in self.interface
 
     @cython.ccall
     def parts(self) -> tuple[Any, ...]:
-        """What belongs to the present object rather than to its class; calls change the parts in place."""
+        """Return the attributes, the timers and the layout of the present object, for `resume`.
+
+        The *layout* is what depends on the version and the schema that the object has.  Calls change the attributes and
+        the timers in place, so the result stays valid.
+        """
         commit = self.commit
-        rules = self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types
-        return self.subject.__dict__, self.timers, rules
+        layout = self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types
+        return self.subject.__dict__, self.timers, layout
 
     @cython.ccall
     def resume(self, parts: tuple[Any, ...], chain: cython.longlong) -> None:
         """Go on with the object that had these `parts` and this `chain`."""
         commit = self.commit
-        commit.attributes, self.timers, rules = parts
-        self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types = rules
+        commit.attributes, self.timers, layout = parts
+        self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types = layout
         _assign(self.subject, "__dict__", commit.attributes)
-        self.chain, self.changes, self.size = chain, 0, None
+        self.chain = chain
+        self.changes = 0
+        self.size = None
 
     def logged_timers(self) -> Timers:
-        """The timers as the leader's code has them; with a shape, those that only this code holds count too."""
+        """Return the timers as the logged schema has them, also those for which only this code lacks the method.
+
+        The deadline of a keyed object is replicated, so it must not depend on this replica's code.
+        """
         if self.timers.held and self.has_shape():
             return Timers(self.timers.table, self.interface.get("held", ()))
         return self.timers
 
     @cython.ccall
     def measured(self) -> Size:
-        """Return `size`, after measuring the state if there is none; outside a call."""
+        """Return `size`, after measuring the state if there is none.  Call this only outside a call."""
         if self.size is None:
-            roots, commit = [self.subject.__dict__, self.timers.table], self.commit
-            if self.has_shape():
-                self.size = Size(roots, commit.types, commit.hidden_attributes)
+            roots = [self.subject.__dict__, self.timers.table]
+            if self.has_shape():  # What only this code has must not count, or replicas would refuse different calls.
+                self.size = Size(roots, self.commit.types, self.commit.hidden_attributes)
             else:
                 self.size = Size(roots, self.definition.types)
         return self.size
@@ -126,26 +155,30 @@ class Atomic:
 
     @cython.cfunc
     def run(self, work: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-        """As `atomically`."""
+        """Call `work(*arguments)` atomically.  Only compiled code can call this; other code calls `atomically`."""
         if self.captures:
-            self.captures = [each for each in self.captures if each() is not None]
-            for reference in self.captures:
-                if (capture := reference()) is not None:
-                    capture.is_overtaken = True
+            self._overtake_captures()
         log: list[Entry] = []
-        outer, here.state, self.log = here.state, self, log
+        outer = here.state  # A call may make or call another `Replicated` object.
+        here.state = self
+        self.log = log
         try:
             if self._constants.values:
-                work, arguments = self._watching_constants, (work, arguments)
-            result = fresh().run(work, *arguments) if self.rules.isolates else work(*arguments)
+                arguments = (work, arguments)
+                work = self._watching_constants
+            result = fresh().run(work, *arguments) if self.rules.isolates_context else work(*arguments)
             if (self.commit.hidden_attributes or self.commit.types.hidden) and self.has_shape():
+                # Other replicas lack what only this code has, so it must keep its initial value.
                 provisional.undo_changes(log, self.commit)
-            checksum = self.commit.finish(log, self.admit if self.size is not None else None) if log else 0
+            checksum = 0
+            if log:
+                checksum = self.commit.finish(log, self.admit if self.size is not None else None)
         except BaseException:
             roll_back(log)
             raise
         finally:
-            here.state, self.log = outer, None
+            here.state = outer
+            self.log = None
         if checksum:
             self.count(checksum, self.commit.detail)
             if self.commit.count - self._noted >= collector.LARGE:
@@ -153,7 +186,17 @@ class Atomic:
                 collector.note(self, self._noted, False)
         return result
 
+    @cython.cfunc
+    def _overtake_captures(self) -> None:
+        """Tell the snapshots that are being written that a call begins, and forget those that have ended."""
+        self.captures = [reference for reference in self.captures if reference() is not None]
+        for reference in self.captures:
+            capture = reference()
+            if capture is not None:
+                capture.is_overtaken = True
+
     def _watching_constants(self, work: Callable[..., T], arguments: tuple[Any, ...]) -> T:
+        """Call `work`, and fail it if it changes a container outside the state, which no snapshot would hold."""
         self._constants.begin()
         try:
             return work(*arguments)
@@ -162,14 +205,15 @@ class Atomic:
 
     @cython.ccall
     def count(self, checksum: cython.longlong, detail: Any = 0) -> None:
-        """Add a change to the checksums."""
+        """Add a change to the checksums.  Only `changes` includes the `detail`."""
         self.chain = (self.chain * FACTOR + checksum) % _PRIME_40
         self.effects = (self.effects + checksum) & MASK
-        rest: cython.longlong = detail % _PRIME_32
-        self.changes = (self.changes * FACTOR + checksum + rest) % _PRIME_32
+        reduced_detail: cython.longlong = detail % _PRIME_32
+        self.changes = (self.changes * FACTOR + checksum + reduced_detail) % _PRIME_32
 
     @cython.ccall
     def _capture(self, is_small: cython.bint) -> Capture:
+        """Begin a snapshot of the present object, without its hidden attributes."""
         commit = self.commit
         attributes = dict.copy(self.subject.__dict__)
         for name in commit.hidden_attributes:
@@ -180,15 +224,19 @@ class Atomic:
         )
 
     def dump(self) -> bytes:
-        """The bytes of a small state, without their header."""
-        return b"".join(self._capture(True).parts(b"", int))
+        """Return the snapshot of a small state without its header, as the row of a keyed object has it."""
+        return b"".join(self._capture(True).parts(b"", int))  # `int` ignores the count that it is given.
 
-    def load_next(self, loader: Loader, rules: tuple[Any, ...], chain: int, body: bytes) -> bool:
-        """Go on with the object in the `dump` of a state like the loader's; `rules` is the last of its `parts`."""
-        roots = [TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG)]
-        is_whole = loader.load_next(body, self.subject, roots)
-        self.resume((roots[0], Timers(roots[1]), rules), chain)
-        return is_whole
+    def load_next(self, loader: Loader, layout: tuple[Any, ...], chain: int, body: bytes) -> bool:
+        """Go on with the object in a `dump`, which has the loader's header and this layout (see `parts`).
+
+        Return whether this code has the classes of all its values.
+        """
+        attributes = TrackedDict.empty(ATTRIBUTES_TAG)
+        timers = TrackedDict.empty(TIMERS_TAG)
+        has_all_classes = loader.load_next(body, self.subject, [attributes, timers])
+        self.resume((attributes, Timers(timers), layout), chain)
+        return has_all_classes
 
 
 if not cython.compiled:

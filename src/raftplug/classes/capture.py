@@ -1,4 +1,12 @@
-"""`Capture`: writes the format of `snapshots.py` while calls go on.  Both cores run it."""
+"""`Capture`: writes a snapshot of a `Replicated` object while calls go on.  snapshots.py describes the format.
+
+Writing a large state takes seconds, and copying it first would stop the calls for about as long.  So a capture copies
+on write.  Another thread walks the objects and writes them one by one.  Meanwhile each call tells the capture before it
+changes an object (`preserve`), and if that object is not written yet, the capture keeps a shallow copy of it.
+
+That fails for an *untracked* object: one that entered the state past the tracking, as through `heapq`.  Nothing tells
+of its changes.  A capture that meets one is valid only if no call has begun, and `State.capture` then pauses the calls.
+"""
 
 import enum
 import threading
@@ -28,42 +36,45 @@ if not cython.compiled:
     from raftplug.classes.snapshots import NEW, PARSED, PART_BYTES, SEEN, UNTRACKED
     from raftplug.classes.tracking.commit import immutable_form
 
-_POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}
+_POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}  # How a snapshot names containers.
 _NATIVE: Final = frozenset({list, dict, bytearray, memoryview, msgpack.ExtType, msgpack.Timestamp})
-_BATCH: Final = 15  # Values that are packed as one list, whose header of one byte is dropped.
+"""The types that msgpack would pack by itself, although `_form` must see them."""
+_BATCH: Final = 15
+"""So many values are packed by one call of msgpack, as a list.  Up to 15, its header is one byte, which is dropped."""
 _SHARDS: Final = 31
 
 
 class _Boxed(NamedTuple):
-    """Hides a value from msgpack, which would pack it without asking."""
+    """Hides a `_NATIVE` value from msgpack, which then passes it to `Capture._form`."""
 
     value: Any
 
 
 @cython.cfunc
 def _boxed(values: list[Any]) -> list[Any]:
+    """Return the values with the `_NATIVE` ones boxed.  Those are rare, so it usually copies nothing."""
     for value in values:
         if type(value) in _NATIVE:
-            return [_Boxed(each) if type(each) in _NATIVE else each for each in values]
+            return [_Boxed(item) if type(item) in _NATIVE else item for item in values]
     return values
 
 
 @cython.final
 @cython.cclass
 class Capture:
-    """The state at one moment.  Calls go on while another thread takes its bytes: they `preserve` what they change.
+    """The state at one moment.  One thread takes its `parts`, while the machine's thread calls `preserve`.
 
     Args:
-        subject: the machine's object.
-        roots: dicts that hold the whole state; the capture keeps a copy.
-        types, factories, constants: what has a name.
+        subject: the user's object.
+        roots: a copy of its attributes, and its timers.
+        types, factories, constants: give names to classes, to the factories of defaultdicts, and to frozen constants.
         check_key: raises for a value that cannot be a key.
-        aside: fields that are written with their objects.
+        aside: stored fields that this code does not see.  They are written with their objects.
         is_small: whether the state has few objects.
 
     Attributes:
-        is_overtaken: whether a call has begun since the moment.
-        has_untracked: whether it has met an object whose changes nothing preserves.
+        is_overtaken: whether a call has begun since that moment.
+        has_untracked: whether it has met an untracked object.
         is_canonical: set it for bytes that are only compared.  They lack what equal states may differ in: the order of
             attributes and fields, and which frozen objects are the same.
     """
@@ -76,12 +87,12 @@ class Capture:
     _types: Types
     _factories: Factories
     _check_key: Callable[..., None]
-    _constants: dict[int, str]
-    _frozen: list[Any]
-    _table: list[Any]
-    _numbers: list[Any]
-    _written: cython.longlong
-    _preserved: dict[int, tuple[Tracked, Any]]
+    _constants: dict[int, str]  # Their names, by id.
+    _frozen: list[Any]  # The frozen objects that were met.  Holding them keeps their ids from being reused.
+    _table: list[Any]  # The mutable objects that were met.  An object's position is its number in the snapshot.
+    _numbers: list[Any]  # Dicts with the positions in those two lists, by id.
+    _written: cython.longlong  # The number of the next object to write.
+    _preserved: dict[int, tuple[Tracked, Any]]  # By id: an object that has changed, and its earlier content.
     _lock: Any
     _attributes: Any
 
@@ -98,22 +109,25 @@ class Capture:
     ) -> None:
         self._aside = aside
         self.is_overtaken = self.has_untracked = self.is_canonical = False
-        self._types, self._factories, self._check_key = types, factories, check_key
-        self._constants = {id(each): name for name, each in reversed(constants.items())} if constants else {}
+        self._types = types
+        self._factories = factories
+        self._check_key = check_key
+        # In reverse, so that a constant with several names gets the first.
+        self._constants = {id(value): name for name, value in reversed(constants.items())} if constants else {}
         self._frozen = []
         self._table = [subject, *roots]
-        # By id, in many dicts: growing or freeing a single one would hold the GIL for too long.
+        # Many dicts, since growing or freeing a single one would hold the GIL for too long.
         self._numbers = [{}] if is_small else [{} for _ in range(_SHARDS)]
-        for number, each in enumerate(self._table):
-            self._number(each, number)
-        self._written = 1
+        for number, known in enumerate(self._table):
+            self._number(known, number)
+        self._written = 1  # Object 0, the user's own, has no content.
         self._preserved = {}
         self._lock = threading.Lock()
         self._attributes = vars(subject)  # A value in the state may be this dict itself.
         self._number(self._attributes, 1)
-        for each in roots[0].values():
-            if type(each) is TrackedList:  # `heapq` would change it without notice.
-                self.preserve(each)
+        for value in roots[0].values():
+            if type(value) is TrackedList:  # `heapq` would change it without notice, so copy it now.
+                self.preserve(value)
 
     @cython.cfunc
     def _number(self, value: Any, new: Any) -> Any:
@@ -126,59 +140,74 @@ class Capture:
         """Keep the content of an object that is about to change, unless it is kept or written already."""
         key = id(target)
         number = self._numbers[key % len(self._numbers)].get(key)
-        if key not in self._preserved and (number is None or number >= self._written):
-            with self._lock:
+        is_unwritten = number is None or number >= self._written
+        if is_unwritten and key not in self._preserved:
+            with self._lock:  # The writer may be copying this object right now.
                 self._preserved[key] = target, target._content_()
 
     def parts(self, header: bytes, done: Callable[[int], object]) -> Iterator[bytes]:
-        """The bytes of the snapshot; `done` is called at their end, with the number of objects."""
+        """Yield the bytes of the snapshot.  At their end, call `done` with the number of objects.
+
+        Raises:
+            InvalidTransition: a value could not be loaded again, or an untracked object may have changed.
+        """
         pack = msgpack.Packer(default=self._form, strict_types=True).pack
         part = bytearray(header)
         while self._written < len(self._table):  # It grows meanwhile.
             target = self._table[self._written]
             content = self._take_content(target)
-            for batch in _batches(content) if 2 * len(content) >= _BATCH else (_whole(content),):
+            batches = _batches(content) if 2 * len(content) >= _BATCH else (_whole(content),)
+            for batch in batches:
                 part += pack(_boxed(batch))[1:]
                 if len(part) >= PART_BYTES:
                     yield bytes(part)
                     part.clear()
             if self.has_untracked and isinstance(target, dict | set):
-                for key in content:
+                for key in content:  # No call has checked the keys that entered past the tracking.
                     self._check_key(key, types=self._types)
         done(len(self._table))
         if self.has_untracked and self.is_overtaken:
             raise InvalidTransition("untracked objects may have changed meanwhile; the next snapshot pauses the calls")
-        for numbers in self._numbers:
+        for numbers in self._numbers:  # One by one, for the same reason as there are many.
             numbers.clear()
         yield bytes(part)
 
     @cython.cfunc
     def _take_content(self, target: Any) -> Any:
-        """Return what to write of the next object."""
+        """Return the items or the fields that the next object had at the capture's moment."""
         with self._lock:
-            kept = self._preserved.pop(id(target), None) if self._preserved else None
-            content = kept[1] if kept else target._content_() if isinstance(target, Tracked) else _content(target)
+            preserved = self._preserved.pop(id(target), None) if self._preserved else None
+            if preserved:
+                _, content = preserved
+            elif isinstance(target, Tracked):
+                content = target._content_()
+            else:
+                content = _untracked_content(target)
             self._written += 1
         is_record = issubclass(type(target), Record)
-        if is_record and target._rest_:
+        if is_record and target._rest_:  # Stored fields for which this code's class has no slot.
             content.update(target._rest_)
         if self._types.hidden:
             content = self._types.visible(content, target.__class__)
         if self._aside.names:
             content = self._aside.whole(target, content)
-        if self.is_canonical and (target is self._table[1] or is_record):
+        if self.is_canonical and (is_record or target is self._table[1]):  # Object 1 has the attributes.
             content = dict(sorted(content.items()))
         return content
 
     def _form(self, value: Any) -> Any:
+        """Return the map that stands for a value in the snapshot.  msgpack calls this for all but plain scalars."""
         if isinstance(value, Tracked):
             return self._reference(value, value._tag_)
-        value = value.value if type(value) is _Boxed else value
+        if type(value) is _Boxed:
+            value = value.value
         if type(value) is tuple:
             return {"~tuple": _boxed(list(value))}
-        kind, types = STANDS_FOR.get(type(value), type(value)), self._types
+        types = self._types
+        kind = STANDS_FOR.get(type(value), type(value))
         if kind in SCALARS:
             if (kind is datetime or kind is time) and not reloads_zone(value):
+                # A zone that cannot be loaded by its name would fail the load.  Only that of pydantic has a form.
                 if is_parsed(value):
                     return {"~object": [PARSED, immutable_form(value, types)]}
                 raise types.unsupported(value.tzinfo)
@@ -186,29 +215,41 @@ class Capture:
         if types.stored_name(kind):
             return immutable_form(value, types)
         if kind is CarriedValue:
-            is_object = value.tag == "~object"
-            return {value.tag: [_boxed([*each]) if is_object and type(each) is tuple else each for each in value.parts]}
+            return _carried_form(value)
         if isinstance(value, frozenset):
             self._check_key(value, types=types)
             return immutable_form(value, types)
         if isinstance(value, enum.Enum):
-            if isinstance(value, enum.Flag) or type(value).__members__.get(value.name) is value:
-                return {"~enum": [self._name(value), member_name(value)]}
-            self._check_key(value.value, types=types)  # `_missing_` made the member, and will again.
-            return {"~enum": [self._name(value), None, value.value]}
+            return self._enum_form(value)
         if kind in TRACKED or not shape_of(kind).is_frozen:
             self.has_untracked = True
             return self._reference(value, UNTRACKED)
+        return self._frozen_form(value, kind)
+
+    @cython.cfunc
+    def _enum_form(self, member: Any) -> Any:
+        if isinstance(member, enum.Flag) or type(member).__members__.get(member.name) is member:
+            return {"~enum": [self._name(member), member_name(member)]}
+        # The Enum's `_missing_` has made this member from a value, and will again.
+        self._check_key(member.value, types=self._types)
+        return {"~enum": [self._name(member), None, member.value]}
+
+    @cython.cfunc
+    def _frozen_form(self, value: Any, kind: Any) -> Any:
+        """Return the fields of a frozen object, and an identity by which all its occurrences load as one object."""
         number = self._number(value, len(self._frozen))
         if number == len(self._frozen):
             self._frozen.append(value)
-        fields, identity = types.visible(shape_of(kind).read(value), kind), self._constants.get(id(value), number)
+        identity = self._constants.get(id(value), number)
+        fields = self._types.visible(shape_of(kind).read(value), kind)
         fields = self._aside.whole(value, fields)
         if self.is_canonical:
-            fields, identity = dict(sorted(fields.items())), 0
+            fields = dict(sorted(fields.items()))
+            identity = 0
         return {"~object": [self._name(value), list(fields), _boxed(list(fields.values())), identity]}
 
     def _name(self, value: Any) -> str:
+        """Return the declared name of an object's class.  Raise if a load could not rebuild the object."""
         kind = value.__class__
         name: str | None = kind.__name__ if issubclass(kind, CarriedRecord) else self._types.name_of(kind)
         if name is None or not (shape_of(kind).is_whole or issubclass(kind, enum.Enum)):
@@ -217,22 +258,33 @@ class Capture:
 
     @cython.cfunc
     def _reference(self, value: Any, tag: int | None) -> Any:
+        """Return the map for a mutable object.  One that is met for the first time joins the table, to be written."""
         number = self._number(value, len(self._table))
         if number < len(self._table):
             return {SEEN: number}
         self._table.append(value)
         position = _POSITIONS.get(STANDS_FOR.get(type(value), type(value)))
-        if position is None:
+        if position is None:  # It is a record, not a container.
             return {NEW: [self._name(value), tag]}
+        # The option is a deque's `maxlen`, or a defaultdict's factory.
         option = None if type(value) is TrackedDict or type(value) is TrackedList else option_of(value)
         if option is None:
             return {NEW: [position, tag]}
-        return {NEW: [position, tag, self._factories.name_of(option) if isinstance(value, defaultdict) else option]}
+        if isinstance(value, defaultdict):
+            option = self._factories.name_of(option)
+        return {NEW: [position, tag, option]}
+
+
+def _carried_form(value: Any) -> Any:
+    """Return the map from which the stand-in for a value of an unknown class was loaded."""
+    if value.tag != "~object":
+        return {value.tag: list(value.parts)}
+    return {value.tag: [_boxed([*part]) if type(part) is tuple else part for part in value.parts]}
 
 
 @cython.cfunc
 def _whole(content: Any) -> list[Any]:
-    """The only batch of a small object."""
+    """Return the only batch of a small object: the number of its values, and these."""
     if type(content) is list:
         return [len(content), *content]
     values = [2 * len(content)]
@@ -242,18 +294,23 @@ def _whole(content: Any) -> list[Any]:
 
 
 def _batches(content: Any) -> Iterator[list[Any]]:
-    """The number of an object's values, and these."""
-    is_list = type(content) is list
-    values = chain([len(content) * (1 if is_list else 2)], content if is_list else chain.from_iterable(content.items()))
+    """Yield the number of an object's values, and these, in batches."""
+    if type(content) is list:
+        values = chain([len(content)], content)
+    else:
+        values = chain([2 * len(content)], chain.from_iterable(content.items()))
     while batch := [*islice(values, _BATCH)]:
         yield batch
 
 
-def _content(untracked: Any) -> Any:
-    if isinstance(untracked, dict):
-        return dict(untracked.items())
-    kind = STANDS_FOR.get(type(untracked), type(untracked))
-    return list(in_order(untracked)) if kind in TRACKED else shape_of(kind).read(untracked)
+def _untracked_content(target: Any) -> Any:
+    """Return a shallow copy of an ordinary object: a dict of its items or fields, or a list."""
+    if isinstance(target, dict):
+        return dict(target.items())
+    kind = STANDS_FOR.get(type(target), type(target))
+    if kind in TRACKED:
+        return list(in_order(target))
+    return shape_of(kind).read(target)
 
 
 if not cython.compiled:

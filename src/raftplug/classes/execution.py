@@ -1,4 +1,20 @@
-"""`Executor`: the part of a `ReplicatedMachine` that every call, read and timer passes.  Both cores run it."""
+"""`Executor`: executes the calls, reads and timers of a `Replicated` object.
+
+It is the base class of `ReplicatedMachine` (machine.py), and has only what each request passes, so that this can be
+compiled.  A transition goes through these steps, of which keyed/execution.py overrides `_route`:
+
+    apply_at   takes out the requests that are for the ledger or for failed timers
+    _route     finds the object; here there is only one
+    _call      sends a call with an idempotency key through `_once`, which may answer it from its record
+    _apply     decodes the arguments, and refuses a call that must wait for an upgrade
+    _run_call  makes the call atomic, applies the quota, and publishes its messages
+    _execute   calls the user's method, and encodes the result
+
+A query goes through `query`, `_read`, `_ask` and `_answer` in the same way.
+
+During a rollout this code may be *ahead* of the state: its class has a later version, which takes effect only once all
+members run it.  Until then it must refuse whatever the earlier class could not execute, or the replicas would differ.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, MappingView
@@ -8,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import core
 from raftplug._base.constants import LARGEST_RESULT
-from raftplug._compat.class_rules import needs_alarms
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Wait
@@ -18,7 +33,7 @@ from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import CALL, TYPED, call_in
 from raftplug.classes.evolution import provisional
 from raftplug.classes.ledger.ledger import OTHER, Ledger
-from raftplug.classes.ledger.once import Once
+from raftplug.classes.ledger.once import IdempotentRequest
 from raftplug.classes.tracking.current import Entry, here
 from raftplug.classes.tracking.nested import timer_name
 from raftplug.core import _cy as cython
@@ -31,42 +46,53 @@ if not cython.compiled:
     from raftplug.classes.tracking.sizes import UNLIMITED
 
     if TYPE_CHECKING:
-        from raftplug._compat.bare_state import BareState
         from raftplug.classes.evolving import EvolvingState
 
 ALL: Final = "state"
-"""The topic of all reads that wait."""
+"""The topic by which every read that waits can be woken."""
 _logger = logging.getLogger("raftplug.machine")
 _FORMS: Final = (CALL, TYPED)
 _POSTPONED_US: Final = 10_000_000
-_SCALARS: Final = frozenset({*ATOMS, int})
+_SCALARS: Final = frozenset({*ATOMS, int})  # They need no decoding.
 _LAZY: Final = (MappingView, Iterator)
 _MOST_ITEMS: Final = 1_000_000
-_SMALL: Final = (type(None), bool, int, float)
+_SMALL: Final = (type(None), bool, int, float)  # A result of these types cannot be too large.
 
 
 @cython.cclass
 class Executor:
-    """Executes the requests for one object.  `ReplicatedMachine` sets the attributes, and has the rare cases."""
+    """Executes the requests for one object.  `ReplicatedMachine` sets the attributes, and has the rare cases.
+
+    Attributes:
+        subject: the user's object.
+        state: its attributes and timers.
+        ledger: what the group keeps beside its objects.
+        is_attached: whether a replica drives it.
+    """
 
     subject: Any = cython.declare(object, visibility="public")
     state: "EvolvingState" = cython.declare(Atomic, visibility="public")
     ledger: Ledger = cython.declare(object, visibility="public")
     is_attached: bool = cython.declare(cython.bint, visibility="public")
-    # It takes the requests until the base class is in effect.
-    _bare: "BareState | None" = cython.declare(object, visibility="public")
-    # That of the present object.
+    # A `legacy.BareState`, which takes the requests while members may run the class without the base class; else None.
+    _bare: Any = cython.declare(object, visibility="public")
+    # The topic that wakes the reads which wait for the present object.
     _topic: str = cython.declare(object, visibility="public")
-    # That of the present call; 0 if no limit applies, as to raftplug's own changes.
+    # The quota of the present call; 0 if no limit applies, as to raftplug's own changes.
     _quota: int = cython.declare(object, visibility="public")
-    # Whether the present call is one of several, whose messages are published together.
+    # Whether the present call is a part of a transaction, which publishes the messages of all of its calls at the end.
     _holds_messages: bool = cython.declare(cython.bint, visibility="public")
-    _has_serial: cython.bint  # Whether the present call has asked for its serial number.
+    # Whether the present call has asked for its serial number.
+    _has_serial: cython.bint
+
+    # Transitions
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
+        """Execute a transition, and return its result as plain data."""
         rules = self.state.rules
+        # Before the first seal, the ledger's requests are unknown ones, unless the group has had messages.
         if type(transition) is dict and len(transition) == 1 and (rules.has_ledger or self.ledger.backlog.limit):
-            if calls.HANDLING in transition and rules.has_reserve:
+            if calls.HANDLING in transition and rules.has_handler_reserve:
                 id, request = transition[calls.HANDLING]
                 with self.ledger.backlog.handling(calls.checked_key(id, "a message's id"), at):
                     return self._route(request, at)
@@ -79,152 +105,158 @@ class Executor:
 
     @cython.cfunc
     def _route(self, transition: Any, at: ApplyContext) -> Any:
+        """Execute a request on the object that it is for."""
         result = self._call(transition, at)
         if self.state.timers.suspects:
             self._forget_removed_timers()
         return result
 
     def _forget_removed_timers(self) -> None:
-        """Update the index of failed timers, after the present object may have cancelled some."""
+        """Take the failed timers that the present object has lost out of the ledger's index.
+
+        The index has no undo log.  So this must follow a change, once that can no longer be rolled back.
+        """
         self.ledger.failed_timers.forget(here.key or "", self.state.timers.take_removed())
 
     def _call(self, transition: Any, at: ApplyContext) -> Any:
-        """Execute a request for one object."""
-        rules, once = self.state.rules, transition.get(calls.ONCE) if type(transition) is dict else None
-        if isinstance(once, (list, tuple)) and rules.has_ledger and not self._bare:  # noqa: SIM102
-            if len(once) == 3 or (len(once) == 4 and once[3] is False and rules.has_marks):
-                return self._once(transition, partial(self._apply, once[2]), at)
+        """Execute a request for the present object, with or without an idempotency key."""
+        once = transition.get(calls.ONCE) if type(transition) is dict else None
+        # A form that these rules do not know goes on to `_apply`, which refuses it as their release did.
+        if isinstance(once, (list, tuple)) and self.state.rules.has_ledger and not self._bare:
+            has_option = len(once) == 4 and once[3] is False and self.state.rules.has_fingerprints
+            if len(once) == 3 or has_option:
+                call = once[2]
+                return self._once(transition, partial(self._apply, call), at)
         return self._apply(transition, at)
 
     @cython.ccall
     def _once(self, transition: Any, work: Callable[..., Any], at: ApplyContext) -> Any:
-        """Call `work(at)`, unless the present object, or else the group, has a receipt for this idempotency key."""
-        once = Once(transition, self.state.definition, self.state.rules)
-        first = partial(self._first_call, work, at)
-        if not (self.ledger.backlog.messages and self.state.rules.has_reserve):
-            return self.ledger.receipts.once(here.key or "", once, at, first)
-        with self.ledger.backlog.handling(once.key, at):
-            return self.ledger.receipts.once(here.key or "", once, at, first)
+        """Call `work(at)`, unless the present object, or else the group, has a record for this idempotency key."""
+        request = IdempotentRequest(transition, self.state.definition, self.state.rules)
+        first_call = partial(self._first_call, work, at)
+        if not (self.ledger.backlog.messages and self.state.rules.has_handler_reserve):
+            return self.ledger.receipts.once(here.key or "", request, at, first_call)
+        # A key that contains the id of a message shows that the caller is its handler.
+        with self.ledger.backlog.handling(request.key, at):
+            return self.ledger.receipts.once(here.key or "", request, at, first_call)
 
     def _first_call(self, work: Callable[..., Any], at: ApplyContext) -> Any:
+        # The record takes room even if the call changes nothing, and cannot be refused once the call has run.
         if self._is_full(at.max_state_bytes):
             raise QuotaExceeded("the quota is reached: delete data without an idempotency key, or raise it")
         return work(at)
 
     @cython.ccall
-    def _used(self) -> Any:
-        """The bytes that count against the quota."""
-        size = self.state.size
-        return self.ledger.receipts.size + self.ledger.failed_timers.size + (0 if size is None else size.total)
-
-    @cython.cfunc
-    def _is_full(self, quota: int) -> cython.bint:
-        size = self.state.measured()
-        if 0 < quota <= self._used():
-            size.settle()
-        return bool(0 < quota <= self._used())
-
-    def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
-        """At the end of a call: count its changes, or refuse them."""
-        size, quota = self.state.size, self._quota
-        room = quota - self.ledger.receipts.size - self.ledger.failed_timers.size if quota else UNLIMITED
-        if size is not None and not size.admit(log, copies, room):
-            raise QuotaExceeded(
-                f"the state would exceed its quota of {quota:,} bytes: delete data, or raise max_state_bytes"
-            )
-
-    @cython.cfunc
-    def _emitting(
-        self, at: ApplyContext, work: Callable[..., Any], arguments: tuple[Any, ...], is_behind: cython.bint
-    ) -> Any:
-        """Make a call, and publish its messages if it succeeds; `is_behind` if the class has a later version."""
-        backlog, self.state.emit = self.ledger.backlog, self._emit
-        self._quota = self.state.rules.has_quota and (at.max_state_bytes or UNLIMITED)
-        self.state.serial, self._has_serial = self._serial, False
-        if self.state.size is None:
-            self.state.measured()
+    def _apply(self, transition: Any, at: ApplyContext) -> Any:
+        """Execute a call of a replicated method on the present object."""
+        state = self.state
+        # A leader whose class has the base class logs a time before any call.  So this entry comes from members
+        # without it, and must be executed as they did.
+        if not (at.wall_us or at.has_tick) and not self._bare and here.key is None:
+            self._leave_untracked()
+        if self._bare:
+            return self._bare.call(transition, state.definition.writes, self._pending)
+        state.at = at
+        state.random = None
+        chain_before = state.chain
+        is_ahead: cython.bint = state.version < state.definition.version
+        if is_ahead and state.rules.keeps_early:
+            state.keep_early()
+        if state.rules.has_origins:
+            state.commit.enter(at.index)
         try:
-            result = self.state.before_upgrade(work, *arguments) if is_behind else self.state.run(work, arguments)
+            call = self._call_in(transition, "writes")
+            result = self._run_call(at, self._execute, call, is_ahead)
+        except Exception as raised:
+            attach_fields(raised, state.rules.accepted(state.types))  # So that the caller can rebuild the exception.
+            raise
+        if state.chain != chain_before:
+            at.touch(self._topic)
+        return result
+
+    @cython.cfunc
+    def _call_in(self, request: Any, role: str) -> tuple[str, list[Any], dict[str, Any]]:
+        """Return the method's name and the decoded arguments of a request.  `role` is "writes" or "reads".
+
+        Raises:
+            UpgradePending: this code is ahead, and a replica whose class has the state's version would refuse the call.
+        """
+        state = self.state
+        methods = state.definition.writes if role == "writes" else state.definition.reads
+        name, args, kwargs = call_in(request, methods, _FORMS)
+        is_ahead = state.version < state.definition.version
+        if is_ahead:
+            if self._awaits_migration():
+                raise self._pending(name)
+            earlier_parameters = state.interface[role].get(name)
+            if earlier_parameters is None:
+                raise self._pending(name)
+            used_parameters = methods[name].bind_partial(*args, **kwargs).arguments.keys()
+            if not used_parameters <= {*earlier_parameters}:
+                raise self._pending(name)
+        if not kwargs and _are_scalars(args):
+            return name, args, kwargs
+        # A read is no entry, so earlier rules need not restrict its types.
+        types = state.rules.accepted(state.types) if role == "writes" else state.types
+        known = state.interface["classes"]
+        try:
+            return name, types.decode(args, known), {key: types.decode(value, known) for key, value in kwargs.items()}
+        except Undeclared:
+            if is_ahead:
+                raise self._pending(name) from None
+            raise
+
+    @cython.cfunc
+    def _awaits_migration(self) -> cython.bint:
+        """Return whether no method may run yet, since it would miss the values that `migrate` is going to move."""
+        state = self.state
+        return state.version < state.definition.version and state.shaper.needs_migrated_state()
+
+    def _pending(self, name: str) -> UpgradePending:
+        """Return the error for a call that works only once this code's version is in effect."""
+        return UpgradePending(
+            f"this call of {name} needs version {self.state.definition.version} of {type_name(self.subject)}, which "
+            "is in effect once every member runs it"
+        )
+
+    @cython.cfunc
+    def _run_call(
+        self, at: ApplyContext, work: Callable[..., Any], arguments: tuple[Any, ...], is_ahead: cython.bint
+    ) -> Any:
+        """Run a method or a timer atomically and under the quota.  If it succeeds, publish its messages."""
+        state = self.state
+        backlog = self.ledger.backlog
+        state.emit = self._emit
+        state.serial = self._serial
+        self._has_serial = False
+        self._quota = (at.max_state_bytes or UNLIMITED) if state.rules.has_quota else 0
+        if state.size is None:
+            state.measured()  # A call only updates the size, so it must be known before.
+        try:
+            result = state.before_upgrade(work, *arguments) if is_ahead else state.run(work, arguments)
             if self._has_serial:
                 self.ledger.spend_serial(at)
             if backlog.emitted and not self._holds_messages:
                 backlog.publish(at)
             return result
         except BaseException:
-            self.state.is_deleted = False
+            state.is_deleted = False  # The undo log does not cover this request.
             raise
         finally:
-            self.state.emit, self.state.serial, self._quota = None, None, 0
+            state.emit = None
+            state.serial = None
+            self._quota = 0
             if backlog.emitted and not self._holds_messages:
                 backlog.emitted.clear()
 
-    def _serial(self) -> int:
-        assert self.state.at is not None
-        self._has_serial = self.state.rules.has_serials
-        return self.ledger.next_serial(self.state.at)
-
-    def _emit(self, message: Any) -> str:
-        assert self.state.at is not None
-        plain = self.state.rules.accepted(self.state.types).encode(message)
-        return self.ledger.backlog.emit(here.key or "", plain, self.state.at)
-
-    @cython.ccall
-    def _apply(self, transition: Any, at: ApplyContext) -> Any:
-        state = self.state
-        # No leader has logged a time, so none had the base class.
-        if not (at.wall_us or at.has_tick) and not self._bare and here.key is None:
-            self._leave_untracked()
-        if self._bare:
-            return self._bare.call(transition, state.definition.writes, self._pending)
-        state.at, state.random, before = at, None, state.chain
-        if state.version < state.definition.version and state.rules.keeps_early:
-            state.keep_early()
-        if state.rules.has_origins:
-            state.commit.enter(at.index)
-        try:
-            name, args, kwargs = self._call_in(transition, "writes")
-            result = self._emitting(at, self._execute, (name, args, kwargs), state.version < state.definition.version)
-        except Exception as raised:
-            attach_fields(raised, state.rules.accepted(state.types))
-            raise
-        if state.chain != before:
-            at.touch(self._topic)
-        return result
-
-    @cython.cfunc
-    def _call_in(self, request: Any, role: str) -> tuple[str, list[Any], dict[str, Any]]:
-        """The call in a request, unless a replica whose class has the state's version would refuse it."""
-        state = self.state
-        methods = state.definition.writes if role == "writes" else state.definition.reads
-        name, args, kwargs = call_in(request, methods, _FORMS)
-        is_behind = state.version < state.definition.version
-        if is_behind:
-            if self._awaits_migration():
-                raise self._pending(name)
-            parameters = state.interface[role].get(name)
-            if parameters is None or not methods[name].bind_partial(*args, **kwargs).arguments.keys() <= {*parameters}:
-                raise self._pending(name)
-        if not kwargs and _are_scalars(args):
-            return name, args, kwargs
-        types = state.rules.accepted(state.types) if role == "writes" else state.types
-        decode, known = types.decode, state.interface["classes"]
-        try:
-            return name, decode(args, known), {key: decode(each, known) for key, each in kwargs.items()}
-        except Undeclared:
-            if is_behind:
-                raise self._pending(name) from None
-            raise
-
-    def _pending(self, name: str) -> UpgradePending:
-        return UpgradePending(
-            f"this call of {name} needs version {self.state.definition.version} of {type_name(self.subject)}, which "
-            "is in effect once every member runs it"
-        )
-
     def _execute(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Call a method, and return its result as plain data that can be delivered."""
+        """Call a method, and return its result as plain data.
+
+        The result is encoded within the atomic call.  So one that cannot be delivered fails the call, which then
+        changes nothing.
+        """
         result = self.state.definition.functions[name](self.subject, *args, **kwargs)
-        if result is None or (type(result) is int and abs(result) >> 63 == 0):
+        if result is None or (type(result) is int and abs(result) >> 63 == 0):  # The commonest results are plain.
             return result
         try:
             plain = self.state.rules.accepted(self.state.types).encode(result)
@@ -235,34 +267,93 @@ class Executor:
             raise TooLarge(f"the result has {size} bytes, more than can be delivered: nothing was changed")
         return plain
 
+    def _serial(self) -> int:
+        """Answer `logged.serial` within a call."""
+        assert self.state.at is not None
+        self._has_serial = self.state.rules.has_serials
+        return self.ledger.next_serial(self.state.at)
+
+    def _emit(self, message: Any) -> str:
+        """Take a message within a call, and return its id."""
+        assert self.state.at is not None
+        plain = self.state.rules.accepted(self.state.types).encode(message)
+        return self.ledger.backlog.emit(here.key or "", plain, self.state.at)
+
+    def take_changes(self) -> int:
+        """Return the checksum of the changes since this was last called.  Replicas compare it with the seals."""
+        changes = self.state.changes
+        self.state.changes = 0
+        return changes
+
+    # The quota
+
+    @cython.ccall
+    def _ledger_bytes(self) -> Any:
+        """Return what the ledger counts for against the quota.  Messages have a limit of their own."""
+        return self.ledger.receipts.size + self.ledger.failed_timers.size
+
+    @cython.ccall
+    def _used(self) -> Any:
+        """Return the bytes that count against the quota."""
+        size = self.state.size
+        state_bytes = 0 if size is None else size.total
+        return self._ledger_bytes() + state_bytes
+
+    @cython.cfunc
+    def _is_full(self, quota: int) -> cython.bint:
+        """Return whether there is a quota, and it is used up."""
+        size = self.state.measured()
+        if 0 < quota <= self._used():
+            size.settle()  # The total may still include cycles that have left the state.  Decide by the exact size.
+        return bool(0 < quota <= self._used())
+
+    def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
+        """At the end of a call, add its changes to the state's size.  Raise QuotaExceeded to have them rolled back."""
+        size = self.state.size
+        quota = self._quota
+        room = quota - self._ledger_bytes() if quota else UNLIMITED
+        if size is not None and not size.admit(log, copies, room):
+            raise QuotaExceeded(
+                f"the state would exceed its quota of {quota:,} bytes: delete data, or raise max_state_bytes"
+            )
+
+    # Queries
+
     def query(self, request: Any) -> Any:
+        """Answer a query with plain data, or with a `Wait`."""
         if type(request) is dict and len(request) == 1:
             if calls.SEALED in request:
                 return self.state.rules.has_ledger or Wait(ALL, answer=False)
             if calls.SHAPED in request:
-                return self.state.rules.has_shapes  # No entry of the machine ends a wait for it.
+                return self.state.rules.has_shapes  # No entry of the machine would end a wait for it, so callers poll.
             if calls.TIMER_FAILURES in request:
                 return self._timer_failures(request[calls.TIMER_FAILURES])
-            if (answer := self.ledger.query(request)) is not OTHER:
+            answer = self.ledger.query(request)
+            if answer is not OTHER:
                 return answer
         return fresh().run(self._read, request)
 
     def _read(self, request: Any) -> Any:
+        """Answer a query on the object that it is for."""
         return self._ask(request)
 
     @cython.ccall
     def _ask(self, request: Any) -> Any:
-        """Answer a query of one object."""
+        """Answer a query on the present object."""
         state = self.state
-        if isinstance(request, dict) and (answer := self._wait(request)) is not OTHER:
-            return answer
+        if isinstance(request, dict):
+            answer = self._wait(request)
+            if answer is not OTHER:
+                return answer
         if self._bare:
             return self._bare.call(request, state.definition.reads, self._pending)
         if state.commit.hidden_attributes and state.has_shape():
+            # This code has attributes that the logged schema lacks.  The answer should not depend on them.
             return provisional.answer(self.subject, state.commit.hidden_attributes, partial(self._answer, request))
         return self._answer(request)
 
     def _answer(self, request: Any) -> Any:
+        """Call the read or the property that a query names, and return its answer as plain data."""
         state = self.state
         try:
             name, args, kwargs = self._call_in(request, "reads")
@@ -270,52 +361,69 @@ class Executor:
                 answer = getattr(type(self.subject), name).fget(self.subject, *args, **kwargs)
             else:
                 answer = bound_method(self.subject, name)(*args, **kwargs)
-            is_lazy = (
-                type(answer) not in _SCALARS
-                and isinstance(answer, _LAZY)
-                and not self.state.types.name_of(type(answer))
-            )
-            return self.state.types.encode(_listed(answer) if is_lazy else answer)
+            is_lazy = type(answer) not in _SCALARS and isinstance(answer, _LAZY)
+            if is_lazy and not state.types.name_of(type(answer)):  # An iterator of a declared class is sent as such.
+                answer = _listed(answer)
+            return state.types.encode(answer)
         except Exception as raised:
             attach_fields(raised, state.types)
             raise
 
+    # Timers
+
     @cython.ccall
     def _run_timers(self, at: ApplyContext, most: int, random: Any) -> int:
-        """Call the timers that are due, and return their number.  One that raises is postponed or kept as failed."""
+        """Run up to `most` of the present object's timers that are due, and return their number."""
         state = self.state
-        state.at, state.random = at, random
+        state.at = at
+        state.random = random
         if state.rules.keeps_early and not self._bare and state.version < state.definition.version:
             state.keep_early()
-        state.commit.enter(at.index * state.rules.has_origins)
-        is_early = self._awaits_migration()
+        state.commit.enter(at.index if state.rules.has_origins else 0)
+        awaits_migration: cython.bint = self._awaits_migration()
+        wall_us = at.wall_us if state.rules.has_alarms else -1
         for count in range(most):
-            id = state.timers.ready(at.time_us, at.wall_us if state.rules.has_alarms else -1)
+            id = state.timers.ready(at.time_us, wall_us)
             if id is None or state.is_deleted:
                 return count
-            _, name, args, kwargs, *wall = timer = state.timers.table[id]
-            size, spent = state.measured(), [id, timer]
-            size.hold(spent)  # The call may use the timer's room, as to set it again.
-            state.run(state.timers.cancel, (id,))
-            size.spent = spent
-            try:
-                if is_early:
-                    raise self._pending(name)
-                self._emitting(at, self._ring, (name, args, kwargs), False)
-            except Exception as raised:
-                if stops(raised) or not self.is_attached:
-                    raise
-                lacks_room = type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit)
-                if lacks_room or needs_alarms(raised) or is_early:
-                    later = [at.wall_us + _POSTPONED_US for _ in wall]
-                    state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
-                    continue
-                self._timer_failed(id, timer, raised, at)
-            finally:
-                size.release(size.spent)
-                size.spent = []
-            at.touch(self._topic)
+            self._run_timer(id, at, awaits_migration)
         return most
+
+    @cython.cfunc
+    def _run_timer(self, id: int, at: ApplyContext, awaits_migration: cython.bint) -> None:
+        """Remove a timer from the state, and call its method.  If that raises, postpone it or keep it as failed."""
+        state = self.state
+        timer = state.timers.table[id]
+        _, name, args, kwargs, *wall_time = timer
+        # The timer's room stays counted until the call ends.  The call may use it, as to set the timer again, even if
+        # the state is at its quota.
+        size = state.measured()
+        spent = [id, timer]
+        size.hold(spent)
+        state.run(state.timers.cancel, (id,))  # A change of its own, which a failure of the method does not undo.
+        size.spent = spent
+        try:
+            if awaits_migration:
+                raise self._pending(name)
+            self._run_call(at, self._call_timer_method, (name, args, kwargs), False)
+        except Exception as raised:
+            if stops(raised) or not self.is_attached:  # Without a replica, as in a unit test, the caller should see it.
+                raise
+            # These failures are not the method's fault, and end by themselves.
+            lacks_room = type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit)
+            if lacks_room or self._needs_later_rules(raised) or awaits_migration:
+                postponed = (at.time_us + _POSTPONED_US, name, args, kwargs)
+                new_wall_time = [at.wall_us + _POSTPONED_US] if wall_time else []
+                state.atomically(state.timers.set, id, (*postponed, *new_wall_time))
+                return
+            self._timer_failed(id, timer, raised, at)
+        finally:
+            size.release(size.spent)
+            size.spent = []
+        at.touch(self._topic)
+
+    def _call_timer_method(self, name: Any, args: Any, kwargs: Any) -> Any:
+        return bound_method(self.subject, name)(*args, **dict(kwargs))
 
     def _timer_failed(self, id: int, timer: Any, raised: Exception, at: ApplyContext) -> None:
         """Keep and report a timer that has raised.  The rules of earlier releases drop it."""
@@ -328,22 +436,14 @@ class Executor:
         elif state.rules.has_ledger:
             self.ledger.timer_failed(here.key or "", None, name, raised, at)
 
-    def _ring(self, name: Any, args: Any, kwargs: Any) -> Any:
-        return bound_method(self.subject, name)(*args, **dict(kwargs))
+    # The rare cases, which `ReplicatedMachine` implements
 
-    @cython.cfunc
-    def _awaits_migration(self) -> cython.bint:
-        """Whether no method may run yet, since it would miss the values that `migrate` is going to move."""
-        state = self.state
-        return state.version < state.definition.version and state.shaper.needs_migrated_state()
-
-    def take_changes(self) -> int:
-        """The checksum of the changes since the last call.  It tells more of them apart than `take_effects`."""
-        changes, self.state.changes = self.state.changes, 0
-        return changes
+    def _needs_later_rules(self, raised: Exception) -> bool:
+        """Return whether an exception only says that the group's protocol version lacks a feature."""
+        raise NotImplementedError
 
     def _leave_untracked(self) -> None:
-        """Set `_bare`."""
+        """Set `_bare`: go on as a class without the base class would."""
         raise NotImplementedError
 
     def _timer_failures(self, page: Any) -> list[Any]:
@@ -361,23 +461,26 @@ class Executor:
 
 @cython.cfunc
 def _are_scalars(values: list[Any]) -> cython.bint:
-    for each in values:  # noqa: SIM110
-        if type(each) not in _SCALARS:
+    for value in values:  # noqa: SIM110
+        if type(value) not in _SCALARS:
             return False
     return True
 
 
 def _listed(items: Iterable[Any]) -> list[Any]:
-    """The items of a dict's view or of an iterator, which may have no end."""
-    if len(found := list(islice(items, _MOST_ITEMS + 1))) > _MOST_ITEMS:
+    """Return the items of a dict's view or of an iterator, which may have no end."""
+    found = list(islice(items, _MOST_ITEMS + 1))
+    if len(found) > _MOST_ITEMS:
         raise TooLarge(f"the result has more than {_MOST_ITEMS:,} items: return them in pages")
     return found
 
 
 @cython.ccall
 def bound_method(subject: Any, name: Any) -> Any:
-    """A method, also if an attribute has the same name."""
-    return getattr(type(subject), name).__get__(subject) if name in subject.__dict__ else getattr(subject, name)
+    """Return a method of an object, also if an attribute of the same name hides it."""
+    if name in subject.__dict__:
+        return getattr(type(subject), name).__get__(subject)
+    return getattr(subject, name)
 
 
 if not cython.compiled:

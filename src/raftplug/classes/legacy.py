@@ -24,10 +24,12 @@ from raftplug._compat.class_rules import (
     needs_alarms,
     rules_of_log,
 )
-from raftplug._compat.dropped_timers import dropped_timer_rows
+from raftplug._compat.digests import digests_of
+from raftplug._compat.dropped_timers import DroppedTimers, dropped_timer_rows
 from raftplug._compat.filling import Filling
 from raftplug._compat.inner_defaults import defaults_from_source
 from raftplug._compat.nested import APART, Nesting
+from raftplug._compat.schema_entries import split_description, with_description
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.store import Store
@@ -39,6 +41,8 @@ __all__ = [  # noqa: RUF022
     "BareState",  # The state of a class from before it had the base class.
     "Nesting",  # A `Replicated` object inside another, as it was before protocol 4.
     "APART",
+    "with_description",  # These carry a description of classes in a schema, past the nodes of release 0.5.0.
+    "split_description",
     "new_state",
     "new_ledger",
     # For a caller whose group may still follow earlier rules.
@@ -59,4 +63,4 @@ def new_state(subject: Any, initialize: Callable[[], None]) -> EvolvingState:
 
 def new_ledger(store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> Ledger:
     """Return a `Ledger` with these arguments that also understands the records of earlier releases."""
-    return Ledger(store, count, plain)
+    return Ledger(store, count, plain, DroppedTimers, digests_of)

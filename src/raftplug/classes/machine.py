@@ -1,4 +1,15 @@
-"""The state machine that a replica drives for a `Replicated` object."""
+"""`ReplicatedMachine`: the state machine that a replica drives for a `Replicated` object.
+
+Its base class `Executor` (execution.py) executes calls, reads and timers.  This file has the rest of what a replica
+asks of a state machine: deadlines, snapshots, reports, and the two ways in which a state follows an edited class.
+
+**Schemas.**  A schema (`ClassShape`) lists the attributes, fields, defaults and timers of one edit of the class.  If
+each replica added a new attribute when it started the new code, the replicas would differ.  So the leader asks
+`lacks_shape`, logs `own_shape`, and all replicas `reshape` their states at that entry.
+
+**Upgrades.**  An edit that must convert stored data raises the class's `version`.  Once all members have that version,
+an entry makes each replica call `upgraded`, which runs the user's `migrate`.
+"""
 
 from __future__ import annotations
 
@@ -40,27 +51,30 @@ from raftplug.problems import Problem
 from raftplug.typed.types import Types
 
 _logger = logging.getLogger("raftplug.machine")
-_TIMERS_AT_ONCE: Final = 1_000
-_LARGEST_SHAPE: Final = 1 << 20
+_TIMERS_AT_ONCE: Final = 1_000  # In one tick, so that calls get their turn.
+_LARGEST_SCHEMA: Final = 1 << 20
 
 
 class ReplicatedMachine(Executor, Adapter):
     """Executes calls, timers and migrations, each atomically.
 
-    Its version is that of the class plus one.  So a group applies at version 1 as long as a member runs the class
-    without the base class, and a state that such members made keeps their rules until then.
+    The version that it announces to its group is that of the class plus one.  Version 1 is left for the class without
+    the base class: a group stays at 1 as long as a member runs that, and its state stays untracked
+    (`legacy.BareState`).
 
     Attributes:
-        is_attached: whether a replica drives it; else the module `local` does.
+        is_attached: whether a replica drives it; otherwise the module `local` does.
         local: the last entry of that module.
+        store: holds the rows of the ledger.
+        nesting: converts `Replicated` objects inside this one when the rules change.
     """
 
-    _shape: ClassShape | None = None  # That of the present upgrade.
-    _had_earlier_rules = False  # Whether this process has seen the group before it had a `FieldHistory`.
+    _shape: ClassShape | None = None  # The schema of the present upgrade.
+    _had_earlier_rules = False  # Whether this process has seen its group before protocol 5; see `_history_is_behind`.
 
     @classmethod
     def around(cls, kind: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
-        """Make an instance of a `Replicated` class, and return its adapter."""
+        """Make an instance of a `Replicated` class, and return its machine."""
         subject: Any = object.__new__(kind)
         machine = cls.of(subject)
         object.__setattr__(subject, "_raftplug_machine", machine)
@@ -68,69 +82,100 @@ class ReplicatedMachine(Executor, Adapter):
         return machine
 
     def start(self, initialize: Callable[[], None]) -> None:
-        """Make the initial state."""
+        """Make the initial state; `initialize` calls the object's `__init__`."""
         self.is_attached = False
         self.nesting = legacy.Nesting(partial(legacy.new_state, self.subject, initialize))
         self.state = self.nesting.state
         self.state.admit = self._admit
-        self._quota, self._topic, self._holds_messages = 0, ALL, False
+        self._quota = 0
+        self._topic = ALL
+        self._holds_messages = False
         self.version = self.state.definition.version + 1
         self.store = Store()
         self.ledger = legacy.new_ledger(self.store, self._count)
         self.local: ApplyContext | None = None
-        self._last_shape: tuple[int, ClassShape | None] = 0, None  # With the index of its entry.
+        self._last_shape: tuple[int, ClassShape | None] = 0, None  # The index of the last schema's entry, and that.
         self._bare = None
 
     @property
     def types(self) -> Types:
+        """The declared types, with which results and messages are encoded."""
         return self.state.types
 
     def attach(self) -> None:
+        """Note that a replica drives the object from now on, so that direct calls are refused."""
         self.is_attached = True
         self._measure()
 
     def detach(self, at: ApplyContext) -> None:
         """Go on without a replica, from the time of this entry."""
-        self.is_attached, self.local = False, at
+        self.is_attached = False
+        self.local = at
 
     def _count(self, change: bytes) -> None:
-        """Add a change outside the object to the checksums."""
+        """Add a change outside the object, as in the ledger, to the checksums."""
         self.state.count(crc32(change))
 
     def _measure(self) -> None:
+        """Measure a state that has been replaced, so that reports have its size before the next call."""
         if not self._bare and here.key is None:
             self.state.measured()
-
-    @contextmanager
-    def _numbered(self, at: ApplyContext) -> Iterator[ApplyContext]:
-        """For an upgrade: the entry, with the next serial number as its own."""
-        own = copy(at)
-        own.epoch += self.ledger.next_serial(at) - at.serial
-        yield own
-        if self.state.rules.has_serials and self.state.definition.migrates:
-            self.ledger.spend_serial(at)
 
     def _leave_untracked(self) -> None:
         self._bare = legacy.BareState(self.state)
 
+    def _needs_later_rules(self, raised: Exception) -> bool:
+        return legacy.needs_alarms(raised)
+
+    # Queries that wait
+
     def _wait(self, request: Any) -> Any:
         match request:
-            case {"raftplug.version": int(version)}:
+            case {calls.VERSION: int(version)}:
                 return self.state.version >= version or Wait(*self._topics(), answer=False)
-            case {"raftplug.wait": [call, None | bytes() as seen]}:
-                answer = self._ask(call)
-                if seen is None:
-                    return answer if self.types.decode(answer) else Wait(*self._topics(), answer=answer)
+            case {calls.WAIT: [query, None]}:
+                answer = self._ask(query)
+                if self.types.decode(answer):
+                    return answer
+                return Wait(*self._topics(), answer=answer)
+            case {calls.WAIT: [query, bytes(seen)]}:
+                answer = self._ask(query)
                 digest = blake2b(codec.encode(answer), digest_size=16).digest()
-                return Wait(*self._topics()) if digest == seen else [digest, answer]
+                if digest == seen:
+                    return Wait(*self._topics())
+                return [digest, answer]
             case {calls.TIMER_ARGUMENTS: str(id)}:
                 return self._timer_arguments(id)
         return OTHER
 
+    def _topics(self) -> list[str]:
+        """Return what a read waits for: a change of the present object, or one of all objects."""
+        return sorted({ALL, self._topic})
+
+    # Timers
+
+    def due(self) -> int | None:
+        """Return the logged time at which `tick` has work, or None."""
+        first = self.state.timers.first()
+        return self.ledger.due(None if first is None else first[0])
+
+    def alarm(self) -> int | None:
+        """Return the wall clock, in µs since 1970, at which `tick` has work, or None."""
+        first = self.state.timers.first_alarm() if self.state.rules.has_alarms else None
+        return None if first is None else first[0]
+
+    def tick(self, at: ApplyContext) -> None:
+        """Expire what is over in the ledger, and run the timers that are due."""
+        self.ledger.tick(at)
+        self._run_timers(at, _TIMERS_AT_ONCE, None)
+        self._forget_removed_timers()
+
     def _timer_arguments(self, id: str) -> Any:
         """Return the arguments of a failed timer of the present object as plain data; None if it is not kept."""
         failure = self.ledger.failed_timers.get(id)
-        if failure is None or failure.key != (here.key or "") or not self.state.timers.has_failed(failure.timer):
+        if failure is None or failure.key != (here.key or ""):
+            return None
+        if not self.state.timers.has_failed(failure.timer):  # The index may lag behind a migration of a keyed object.
             return None
         args, kwargs = timer_arguments(self.state.timers.table[failure.timer])
         return self.state.types.encode([args, kwargs])
@@ -146,7 +191,10 @@ class ReplicatedMachine(Executor, Adapter):
         return Resolution(self, request).execute(at)
 
     def change_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> int:
-        """Call `work(argument, at)` with an object as the state.  Return the bytes that it may have had to load."""
+        """Call `work(argument, at)` with the object of this key as the state.  Return the bytes that were loaded.
+
+        A single instance is always loaded; `KeyedMachine` overrides this.
+        """
         work(argument, at)
         return 0
 
@@ -158,90 +206,94 @@ class ReplicatedMachine(Executor, Adapter):
         self.state.timers.suspects += failed
         self._forget_removed_timers()
 
-    def _topics(self) -> list[str]:
-        return sorted({ALL, self._topic})
+    # Schemas
 
-    def due(self) -> int | None:
-        first = self.state.timers.first()
-        return self.ledger.due(None if first is None else first[0])
-
-    def alarm(self) -> int | None:
-        """Like `due`, for the timers on the wall clock: µs since 1970."""
-        first = self.state.timers.first_alarm() if self.state.rules.has_alarms else None
-        return None if first is None else first[0]
-
-    def tick(self, at: ApplyContext) -> None:
-        self.ledger.tick(at)
-        self._run_timers(at, _TIMERS_AT_ONCE, None)
-        self._forget_removed_timers()
-
-    def own_shape(self, most_bytes: int = _LARGEST_SHAPE) -> bytes | None:
-        """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
-        if (shape := self.state.shaper.own) is None:
+    def own_shape(self, most_bytes: int = _LARGEST_SCHEMA) -> bytes | None:
+        """Return this code's schema, encoded for the log; empty if it is too large, and None if the code has none."""
+        schema = self.state.shaper.own
+        if schema is None:
             return None
-        entries = description.attached(shape, self._sent_classes).encode(), shape.encode()
-        return next((data for data in entries if len(data) <= min(most_bytes, _LARGEST_SHAPE)), b"")
+        # The schema matters more than the description, so it goes alone if both do not fit.
+        for data in (legacy.with_description(schema, self._description).encode(), schema.encode()):
+            if len(data) <= min(most_bytes, _LARGEST_SCHEMA):
+                return data
+        return b""
 
     @cached_property
-    def _sent_classes(self) -> bytes:
-        """The classes of this code's results and messages, for the `FieldHistory`."""
-        own = self.state.shaper.own
+    def _description(self) -> bytes:
+        """The description of this code's classes for the `FieldHistory`; empty if there is none."""
+        schema = self.state.shaper.own
+        if schema is None:
+            return b""
         try:
-            return b"" if own is None else description.describe(self.state, own)
+            return description.describe(self.state, schema)
         except Exception as raised:  # The class still runs, and readers then take their own defaults.
             if stops(raised):
                 raise
             _logger.warning("the defaults of %s's classes cannot be logged: %s", type_name(self), described(raised))
             return b""
 
+    def has_shape(self) -> bool:
+        """Return whether the group has had a schema."""
+        return self.state.has_shape()
+
+    def lacks_shape(self, has_values: bool = True) -> bool:
+        """Return whether this code's schema must be logged.
+
+        Without `has_values`, ask only whether this code's calls need it: whether the state lacks one of its attributes,
+        fields or timers.  A replica then takes the schema by itself, before it decides the outcome of an older entry.
+        """
+        state = self.state
+        if self._bare or not state.rules.has_shapes:
+            return False
+        own = state.shaper.own
+        if own is None:
+            return False
+        if has_values:
+            return self._history_is_behind() or not own.is_described_by(state.interface, state.version)
+        if differs_in_other_classes_only(own, state.interface, state.version, state):
+            return False  # Equal code may differ in those.  Taking that for an edit would make this replica diverge.
+        return not own.is_outlined_in(state.interface)
+
     def _history_is_behind(self) -> bool:
-        """Whether kept outcomes or messages need this code's shape, although the state may not."""
-        if not self.state.rules.keeps_defaults:
+        """Return whether kept outcomes or messages need this code's schema, although the state may not.
+
+        The answer depends on `_had_earlier_rules`, which is not replicated.  That is safe, since only a leader acts on
+        it, by logging a schema that all replicas then apply alike.
+        """
+        if not self.state.rules.has_field_history:
             self._had_earlier_rules = True
             return False
         if not self.ledger.keeps_values():
             return False
-        # An edit that adds a field is logged for the state's sake.  So an empty history can only have missed the
-        # edits under earlier rules, and those of exceptions, which no state holds.
+        # An edit that adds a field is logged for the state's sake anyway.  So an empty history can only have missed
+        # the edits under earlier rules, and those of exceptions, which no state holds.  Without this test, a mere
+        # restart would log a schema.
         may_have_missed = self._had_earlier_rules or description.has_exception_defaults(self.state.definition.types)
         if self.ledger.history.known() is None and not may_have_missed:
             return False
-        return self.ledger.history.lacks(self._sent_classes)
+        return self.ledger.history.lacks(self._description)
 
     def _version_and_classes(self) -> tuple[int, dict[str, list[str]]]:
         """Return the version of the class that is in effect, and the fields of its declared classes."""
         return self.state.version, self.state.interface["classes"]
 
-    def lacks_shape(self, has_values: bool = True) -> bool:
-        """Whether the state needs this code's shape; without `has_values`, whether its calls do."""
-        state = self.state
-        if self._bare or not state.rules.has_shapes or (own := state.shaper.own) is None:
-            return False
-        if not has_values and differs_in_other_classes_only(own, state.interface, state.version, state):
-            return False
-        if has_values and self._history_is_behind():
-            return True
-        return not (
-            own.is_described_by(state.interface, state.version) if has_values else own.is_outlined_in(state.interface)
-        )
-
-    def has_shape(self) -> bool:
-        """Whether the group has had a shape."""
-        return self.state.has_shape()
-
     def reshape(self, data: bytes, at: ApplyContext) -> None:
-        """Take the shape of an entry; without data, this code's own.
+        """Apply the schema in an entry; without data, this code's own.
 
-        One that this code cannot hold changes nothing, so the checksums differ and this replica needs other code.
+        A schema that this code cannot hold changes nothing.  The checksums then differ from the seal, so this replica
+        reports that it needs other code.
         """
         outside = sys.exception()
         try:
-            if (shape := ClassShape.decode(data) if data else self.state.shaper.own) and not self._bare:
-                shape, sent_classes = description.detached(shape)
+            logged = ClassShape.decode(data) if data else self.state.shaper.own
+            if logged and not self._bare:
+                schema, logged_description = legacy.split_description(logged)
                 version, had = self._version_and_classes()
-                self._reshape(shape, at)
-                if self.state.rules.keeps_defaults and shape.version >= version:
-                    self.ledger.note_edit(sent_classes or self._sent_classes, had, shape.version > version, at)
+                self._reshape(schema, at)
+                if self.state.rules.has_field_history and schema.version >= version:
+                    is_new_version = schema.version > version
+                    self.ledger.note_edit(logged_description or self._description, had, is_new_version, at)
         except Exception as raised:
             if stops(raised, outside):
                 raise
@@ -251,19 +303,41 @@ class ReplicatedMachine(Executor, Adapter):
         at.touch(ALL)
 
     def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
-        if shape.version >= self.state.version:
-            with self._watching_failed_timers(), self.state.replacing():
-                self.state.shaper.reshape(shape, at.time_us, checks=True)
-            self.state.count(shape.checksum())
-            self._last_shape = at.index, shape
+        """Give the state a schema, wholly or not at all.  That of a version which the state has left is ignored."""
+        if shape.version < self.state.version:
+            return
+        with self._watching_failed_timers(), self.state.replacing():
+            self.state.shaper.reshape(shape, at.time_us, checks=True)
+        self.state.count(shape.checksum())
+        self._last_shape = at.index, shape
+
+    # Upgrades
 
     def upgraded(self, at: ApplyContext) -> None:
-        """Raise the state to the group's version, with the shape in this entry, or else with this code's."""
-        index, shape = self._last_shape
-        self._shape = shape if index == at.index else self.state.shaper.own if self.state.has_shape() else None
-        numbered = self._numbered(at) if self.state.version < at.version - 1 else nullcontext(at)
-        with numbered as own, self._watching_failed_timers():
-            self._upgrade(own)
+        """Raise the state to the group's version, with the schema in this entry, or else with this code's."""
+        index, logged = self._last_shape
+        if index == at.index:
+            self._shape = logged
+        elif self.state.has_shape():
+            self._shape = self.state.shaper.own
+        else:
+            self._shape = None
+        migrates = self.state.version < at.version - 1
+        numbered = self._numbered(at) if migrates else nullcontext(at)
+        with numbered as entry, self._watching_failed_timers():
+            self._upgrade(entry)
+
+    @contextmanager
+    def _numbered(self, at: ApplyContext) -> Iterator[ApplyContext]:
+        """Yield a copy of an entry that has the next serial number, and spend that number if the block succeeds.
+
+        So `logged.serial` increases in `migrate` too, and is the same for all keyed objects that migrate later.
+        """
+        entry = copy(at)
+        entry.epoch += self.ledger.next_serial(at) - at.serial
+        yield entry
+        if self.state.rules.has_serials and self.state.definition.migrates:
+            self.ledger.spend_serial(at)
 
     def _upgrade(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, through all steps or none.
@@ -271,14 +345,19 @@ class ReplicatedMachine(Executor, Adapter):
         Raises:
             MigrationFailed: a step raised, or left a value that cannot be stored.
         """
-        state, target, outside = self.state, at.version - 1, sys.exception()
-        state.at, state.random, old = at, None, state.version
+        state = self.state
+        target = at.version - 1
+        outside = sys.exception()
+        state.at = at
+        state.random = None
+        old = state.version  # The version that the present step leaves.
         try:
             with state.replacing():
                 if self._bare:
                     self._bare.leave()
-                with state.upgrading(self._shape, at.time_us) if state.version < target else nullcontext():
-                    state.enter(at.index * state.rules.has_origins)
+                upgrading = state.upgrading(self._shape, at.time_us) if state.version < target else nullcontext()
+                with upgrading:
+                    state.enter(at.index if state.rules.has_origins else 0)
                     for old in range(state.version, target):
                         state.version = old + 1
                         if state.definition.migrates:
@@ -296,26 +375,42 @@ class ReplicatedMachine(Executor, Adapter):
             self._measure()
         at.touch(self._topic)
 
+    # Comparing replicas
+
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
-        """Follow the rules of a group with or without seals at this version, and return its checksum of changes."""
+        """Follow the rules of a group with or without seals at this protocol version.
+
+        Return the function that gives the checksum of changes which such a group compares.
+        """
         self.nesting.follow(legacy.rules_of_log(is_sealed, protocol))
         return self.take_changes if is_sealed else self.take_effects
 
     def take_effects(self) -> int:
-        effects, self.state.effects = self.state.effects, 0
+        """Return the checksum of the changes since this was last called, as a group without seals compares it."""
+        effects = self.state.effects
+        self.state.effects = 0
         return effects
 
     def digest(self) -> bytes:
-        return b"" if self._bare else b"%d %d" % (self.state.version, self.state.chain)
+        """Return the version and the checksum of all changes.  An untracked state has none."""
+        if self._bare:
+            return b""
+        return b"%d %d" % (self.state.version, self.state.chain)
+
+    # Snapshots
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes] | None:
+        """Return the bytes of a snapshot; None for an untracked state, for which `create_snapshot` is called."""
         if self._bare:
             return None
-        if (ledger := self.ledger.plain()) is None:
-            return self.state.capture()
-        return chain(self.store.capture(codec.encode({"ledger": ledger})), self.state.capture())
+        ledger = self.ledger.plain()
+        if ledger is None:
+            return self.state.capture()  # Without rows in front, releases that have no ledger can read it.
+        rows = self.store.capture(codec.encode({"ledger": ledger}))
+        return chain(rows, self.state.capture())
 
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
+        """Replace the state and the ledger by those in the bytes of `stream_snapshot`."""
         frames = Frames(pieces)
         head = {} if frames.head is None else codec.decode(frames.head)
         if "objects" in head:
@@ -326,27 +421,37 @@ class ReplicatedMachine(Executor, Adapter):
         self.ledger = legacy.new_ledger(self.store, self._count, head.get("ledger"))
         self._measure()
 
+    def create_snapshot(self, index: int, term: int) -> Snapshot:
+        """Return the snapshot of an untracked state.  Any other state is streamed."""
+        assert self._bare
+        snapshot: Snapshot = self._bare.snapshot(index, term)
+        return snapshot
+
+    def set_snapshot(self, snapshot: Snapshot) -> None:
+        """Load a snapshot of the class from before it had the base class."""
+        self._bare = legacy.BareState(self.state, snapshot)
+
+    # Reports
+
     def state_sizes(self) -> Any:
-        counted = {"state": self._used(), "history": self.ledger.backlog.size} if self.state.size else {}
-        return {**counted, **getattr(self.subject, "state_sizes", dict)()}
+        """Return the bytes that count against the limits, and the sizes that the user's class reports."""
+        sizes = {}
+        if self.state.size:
+            sizes = {"state": self._used(), "history": self.ledger.backlog.size}
+        return {**sizes, **getattr(self.subject, "state_sizes", dict)()}
 
     def state_problems(self) -> Iterator[Problem]:
+        """Report a filling outbox and failed timers."""
         return self.ledger.problems()
 
     def state_gauges(self) -> Iterator[Gauge]:
+        """Yield the metrics of the ledger, and those of the user's class."""
         yield from self.ledger.gauges()
         yield from getattr(self.subject, "state_gauges", tuple)()
 
-    def create_snapshot(self, index: int, term: int) -> Snapshot:
-        assert self._bare  # Any other state is streamed.
-        return self._bare.snapshot(index, term)
-
-    def set_snapshot(self, snapshot: Snapshot) -> None:
-        self._bare = legacy.BareState(self.state, snapshot)
-
 
 def _place(raised: Exception, module: str) -> str:
-    """The innermost line of the user's code in the traceback of a migration."""
+    """Return the innermost line of the user's code in the traceback of a migration."""
     place = "the end of the step"
     for frame, line in traceback.walk_tb(raised.__traceback__):
         if frame.f_globals.get("__name__") == module or is_application(frame.f_globals):

@@ -1,13 +1,24 @@
-"""The snapshot of a `Replicated` object: a flat table of its tracked objects, in the order in which they are reached.
+"""The format of a `Replicated` object's snapshot, and `Loader`, which reads it.  capture.py writes it.
 
-The stream is a sequence of msgpack values.  First comes a header, as bytes.  Then, for each object, the number of its
-values and these: keys and values in turn, or items.  A map is no dict: {NEW: [class, tag, option]} is the next object
-of the table, {SEEN: number} an earlier one, and any other an immutable value.  So shared objects and cycles need no
-recursion.  Object 0 is the machine's own, and has no content.
+A state is a graph: objects may be shared, form cycles, and nest deeper than the stack allows.  So a snapshot is a flat
+table of the mutable objects, in the order in which they are reached, and neither side recurses.
 
-A frozen object is written wherever it occurs, with its number or its name as a constant, and is loaded as one object.
-An object that entered the state past the tracking, as through `heapq`, has the tag UNTRACKED and is loaded as an
-ordinary one, so that later calls have the same effects on it.  Any value that would not load fails the snapshot.
+The stream is a sequence of msgpack values.  First comes a header, as bytes.  Then, for each object of the table, come
+the number of its values and those values: its items, or its keys and values in turn.  Object 0 is the user's own object
+and is not written; 1 has its attributes, and 2 its timers.  A map among the values is never a dict, but one of:
+
+    {NEW: [class, tag, option]}                      a mutable object, which gets the next number; its content follows
+    {SEEN: number}                                   a mutable object that has occurred before
+    {"~object": [class, names, values, identity]}    a frozen object; those of one identity load as one object
+    {"~enum": [class, member's name]}                a member of an Enum
+    {"~tuple": items}, {"~decimal": text}, ...       another immutable value
+
+The *tag* identifies an object in checksums.  An object that entered the state past the tracking, as through `heapq`,
+has the tag UNTRACKED.  It is loaded as an ordinary object, so that later calls have the same effects on it on all
+replicas.
+
+The code that loads a snapshot may lack a class in it, as after a rollback.  Such a value is *carried*: a stand-in takes
+its place, and is written to later snapshots as it was.  That is an error only if this code uses the value.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -17,7 +28,6 @@ from typing import Any, Final, Protocol
 import msgpack
 
 from raftplug import codec, core
-from raftplug._compat.class_rules import restore_fields
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
 from raftplug.classes.tracking.carried import CarriedValue, carried_class, reached
@@ -30,55 +40,57 @@ from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, MalformedMessage
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed
 from raftplug.typed.sets import SortedFrozenSet
-from raftplug.typed.shapes import Shape, shape_of
+from raftplug.typed.shapes import Shape, is_frozen_attrs, shape_of
 from raftplug.typed.types import Types, Undeclared, member_of
 
 FORMAT: Final = 1
-SEEN, NEW = 0, 1
+SEEN: Final = 0
+NEW: Final = 1
 _CLASSES: Final = tuple(TRACKED.values())  # A snapshot has their positions: only append.
-PARSED: Final = "pydantic.TzInfo"  # In place of a class: the time that follows has such a zone.
+PARSED: Final = "pydantic.TzInfo"  # In place of a class: the time that follows has a zone that pydantic has parsed.
 UNTRACKED: Final = -1
 AS_STORED: Final = -2
-"""In place of a tag: each object gets its own."""
+"""For `Loader.part`, in place of a tag: each object keeps its stored one."""
 PART_BYTES: Final = 16 << 10
 _CUT_OFF: Final = "the snapshot ends within an object"
-_FEW: Final = 128
+_FEW: Final = 128  # An object with up to so many values is probably a record.
 
 
 def packed_header(header: dict[str, Any]) -> bytes:
-    """The beginning of a snapshot."""
+    """Return the beginning of a snapshot."""
     packed: bytes = msgpack.packb(codec.encode({"format": FORMAT, **header}))
     return packed
 
 
 class Completer(Protocol):
-    """Gives the objects of a load the fields that they lack."""
+    """Gives loaded objects the fields that an edit has added to their classes."""
 
     def completed(self, shape: Shape, fields: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
-        """Add to the fields of a record, or of a frozen object."""
+        """Return the fields of a record, or of a frozen object, with those that it lacks."""
 
     def loaded(self) -> None:
-        """All objects are filled."""
+        """Finish, now that all objects have their content."""
 
 
 @cython.final
 @cython.cclass
 class Loader:
-    """Reads a snapshot.
+    """Reads a snapshot.  It reads the header at once, so that its user can set the attributes before `load`.
 
     Args:
-        pieces: its bytes.
-        types, factories, constants: as for `Capture`.
-        version: the class's.
+        pieces: the snapshot's bytes.
+        types, factories, constants: find classes, the factories of defaultdicts, and frozen constants by their names.
+        version: that of this code's class.
 
     Attributes:
         header: what `packed_header` was given.
-        extend: adds to the stored fields of an object; it gets the name of its class, and the record if it is one.
-        aside: the stored fields that the objects do not get.
-        completers: add to the other fields.
-        refusals: by class, what its first object raises.
+        extend: adds to the stored fields of an object, as a schema does.  It gets the name of the class, the fields,
+            and the record if the object is one.
+        aside: takes the stored fields that this code must not see.
+        completers: add to the remaining fields.
+        refusals: by class, the error to raise if the snapshot has an object of it.
         shared: by number, the objects of a state that the last `part` holds in place of its own.
-        keeps_rest: whether snapshots keep the stored fields for which a record has no slot.
+        keeps_rest: whether a record remembers the stored fields for which it has no slot, for later snapshots.
 
     Raises:
         MalformedMessage: it is not the snapshot of a `Replicated` class.
@@ -95,14 +107,14 @@ class Loader:
     _types: Types
     _factories: Factories
     _constants: dict[str, Any]
-    _built: dict[int | str, Any]
-    _table: list[Any]
-    _tag: Any
-    _carried: list[tuple[Any, str]]  # Each stand-in, and what this code lacks for it.
-    _names: dict[str, str]
+    _built: dict[int | str, Any]  # The frozen objects, by identity.
+    _table: list[Any]  # The mutable objects, by number.
+    _tag: Any  # See `part`.
+    _carried: list[tuple[Any, str]]  # Each stand-in, and the error that says what this code lacks for it.
+    _names: dict[str, str]  # Recent keys, so that the records of a class share the strings of their field names.
     _pieces: Iterator[bytes]
-    _piece: Any
-    _values: Any
+    _piece: Any  # What is unread of the present piece.
+    _values: Any  # The unpacker.
 
     def __init__(
         self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any], version: Any
@@ -115,32 +127,58 @@ class Loader:
             is_known = False
         if not is_known:
             raise MalformedMessage("the snapshot is not that of a Replicated class of this release")
-        restore_fields(self.header["interface"], types)
-        self.keeps_rest = self._may_be_rollback = self.header["version"] == version
+        _complete_interface(self.header["interface"], types)
+        # Without a new version, an edit may be rolled back.  So what only the other edit knows must survive this code.
+        self._may_be_rollback = self.header["version"] == version
+        self.keeps_rest = self._may_be_rollback
 
     @cython.cfunc
     def _begin(self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any]) -> None:
-        self._types, self._factories, self._constants = types, factories, constants
-        self.extend, self.aside, self.completers, self.refusals, self.shared = None, Aside({}), [], {}, {}
-        self._built, self._table, self._tag, self._carried, self._names = {}, [], AS_STORED, [], {}
-        self._pieces, self._piece = pieces, b""
+        """Set the attributes that do not depend on a header."""
+        self._types = types
+        self._factories = factories
+        self._constants = constants
+        self.extend = None
+        self.aside = Aside({})
+        self.completers = []
+        self.refusals = {}
+        self.shared = {}
+        self._tag = AS_STORED
+        self._carried = []
+        self._names = {}
+        self._pieces = pieces
+        self._start_body(b"")
         self._values = msgpack.Unpacker(
             self, object_hook=self._value, strict_map_key=False, read_size=4 * PART_BYTES, max_buffer_size=0
         )
 
+    @cython.cfunc
+    def _start_body(self, body: Any) -> None:
+        """Forget the objects so far, and read these bytes next."""
+        self._piece = body
+        self._built = {}
+        self._table = []
+
     def read(self, count: int) -> Any:
-        """The source of the unpacker."""
+        """Return up to so many of the next bytes.  The unpacker reads this object like a file."""
         while not self._piece:
             piece = next(self._pieces, None)
             if piece is None:
                 return b""
             self._piece = piece
-        data, self._piece = self._piece[:count], self._piece[count:]
+        data = self._piece[:count]
+        self._piece = self._piece[count:]
         return data
 
     @cython.ccall
     def load(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> int:
-        """Fill the empty roots, and return the number of objects; `grown` is told the number on the way."""
+        """Load all objects, and return their number.
+
+        Args:
+            subject: the user's object.
+            roots: two empty dicts, for the attributes and the timers.
+            grown: is told the number so far, now and then.
+        """
         self._fill(subject, roots, grown)
         self.finish()
         return len(self._table)
@@ -148,64 +186,89 @@ class Loader:
     @cython.ccall
     def finish(self) -> None:
         """Tell the `completers` that all objects are filled."""
-        for each in self.completers:
-            each.loaded()
+        for completer in self.completers:
+            completer.loaded()
 
     @cython.cfunc
     def _fill(self, subject: Tracked, roots: list[Any], grown: Callable[[int], object]) -> None:
+        """Give each object of the table its content.  Reading that adds the objects it refers to, still empty."""
         self._table += [subject, *roots]
         number: cython.longlong = 1
-        while number < len(self._table):  # It grows meanwhile.
-            target, number = self._table[number], number + 1
+        while number < len(self._table):
+            target = self._table[number]
+            number += 1
             if cython.compiled and not number & 63:
                 give_turn()
-            left = total = self._values.unpack()
+            count = self._values.unpack()
             if issubclass(type(target), Record):
-                self._fill_record(target, self._pairs(left))
-                continue
-            if not isinstance(target, Tracked):
-                self._fill_untracked(target, left)
-                continue
-            while left:
-                count = left if left < TURN else TURN
-                target._fill_(self._pairs(count) if isinstance(target, dict) else self._items(count))
-                left -= count
-                if left:
-                    grown(len(self._table))
-            if total > 1:
-                self._check_size(target, total // 2 if isinstance(target, dict) else total)
+                self._fill_record(target, self._pairs(count))
+            elif isinstance(target, Tracked):
+                self._fill_container(target, count, grown)
+            else:
+                self._fill_untracked(target, count)
+
+    @cython.cfunc
+    def _fill_container(self, target: Any, count: Any, grown: Callable[[int], object]) -> None:
+        """Read a tracked container's values in batches, so that a large one lets other threads have the GIL."""
+        is_dict: cython.bint = isinstance(target, dict)
+        left = count
+        while left:
+            batch = left if left < TURN else TURN
+            target._fill_(self._pairs(batch) if is_dict else self._items(batch))
+            left -= batch
+            if left:
+                grown(len(self._table))
+        if count > 1:
+            self._check_size(target, count // 2 if is_dict else count)
 
     @cython.ccall
     def load_next(self, body: bytes, subject: Tracked, roots: list[TrackedDict]) -> cython.bint:
         """Load what follows the same header in another snapshot.  Return whether this code has all of its classes."""
-        self._piece, self._built, self._table, self._carried = body, {}, [], []
+        self._start_body(body)
+        self._carried = []
         self.load(subject, roots, int)
         return not self._carried
 
     def nested(self, is_whole: bool = False) -> "Loader":
-        """Return a loader for `part`, also during a load.  It extends no object; with `is_whole` it changes none."""
+        """Return a second loader for `part`, which may be used while this one is in the middle of a load.
+
+        It has no `extend`.  With `is_whole` it has no `aside` and no `completers` either, so objects stay as stored.
+        """
         other: Loader = Loader.__new__(Loader)
         other._begin(iter(()), self._types, self._factories, self._constants)
-        other.header, other.refusals, other._carried = self.header, self.refusals, self._carried
-        other.keeps_rest, other._may_be_rollback = self.keeps_rest, self._may_be_rollback
+        other.header = self.header
+        other.refusals = self.refusals
+        other.keeps_rest = self.keeps_rest
+        other._carried = self._carried
+        other._may_be_rollback = self._may_be_rollback
         if not is_whole:
-            other.aside, other.completers = self.aside, self.completers
+            other.aside = self.aside
+            other.completers = self.completers
         return other
 
     def part(self, body: bytes, subject: Tracked, tag: int | None = AS_STORED, state: Any = None) -> list[TrackedDict]:
-        """Load the body of a snapshot into new roots; `finish` must follow, unless the outer load is under way.
+        """Load a snapshot without a header, such as a default in a schema, and return its attributes and timers.
+
+        `finish` must follow, unless the outer load is under way.
 
         Args:
-            body, subject: as for `load_next`.
+            body: its bytes.
+            subject: the user's object.
             tag: replaces that of each new object.
-            state: attributes whose objects take the place of those that the body has at the same paths.
+            state: attributes whose objects take the place of those that the body has at the same paths.  So a new
+                attribute that refers to an old one gets the stored object.
         """
         shared = {}
         if state is not None:
-            pairs = counterparts(self.part(body, subject)[0], state)
-            shared = {number: pairs[id(each)][1] for number, each in enumerate(self._table) if id(each) in pairs}
+            attributes, _ = self.part(body, subject)  # A trial, to find the numbers of those objects.
+            pairs = counterparts(attributes, state)
+            for number, loaded in enumerate(self._table):
+                if id(loaded) in pairs:
+                    _, shared[number] = pairs[id(loaded)]
         roots = [TrackedDict.empty(None), TrackedDict.empty(None)]
-        self._piece, self._built, self._table, self._tag, self.shared = body, {}, [], tag, shared
+        self._start_body(body)
+        self._tag = tag
+        self.shared = shared
         self._fill(subject, roots, int)
         return roots
 
@@ -215,7 +278,10 @@ class Loader:
 
     @cython.cfunc
     def _check_size(self, made: Any, size: int) -> Any:
-        """Return a container that was given `size` entries.  It has fewer if this code finds some keys equal."""
+        """Return a container that was given `size` entries, and raise if it has fewer.
+
+        That happens if an edit has made different stored keys equal.  Going on would silently lose entries.
+        """
         if len(made) >= size:
             return made
         if self.aside.names:
@@ -234,46 +300,52 @@ class Loader:
 
     @cython.cfunc
     def _carry(self, value: Any, text: str) -> Any:
+        """Note a stand-in with the error for code that uses it, and return it."""
         self._carried.append((value, text))
         return value
 
     @cython.cfunc
     def _fill_record(self, record: Record, fields: dict[str, Any]) -> None:
-        shape = record._shape_
+        layout = record._shape_
         if self.extend is not None:
-            self.extend(self._types.name_of(shape.kind) or shape.kind.__name__, fields, record)
+            self.extend(self._types.name_of(layout.kind) or layout.kind.__name__, fields, record)
         self.aside.keep(record, fields)
-        record._fill_(fields := self._completed(shape, fields, record))
-        if not shape.kind.__dictoffset__ and self.keeps_rest:
-            rest = {name: each for name, each in fields.items() if not hasattr(shape.kind, name)}
+        fields = self._completed(layout, fields, record)
+        record._fill_(fields)
+        has_only_slots = not layout.kind.__dictoffset__
+        if has_only_slots and self.keeps_rest:
+            rest = {name: value for name, value in fields.items() if not hasattr(layout.kind, name)}
             object.__setattr__(record, "_rest_", rest or None)
 
-    def _completed(self, shape: Shape, stored: dict[str, Any], record: Record | None = None) -> Any:
-        if shape.kind in self.refusals:
-            raise self.refusals[shape.kind]
-        fields = self.aside.shown(shape.kind, stored)
-        for each in self.completers:
-            fields = each.completed(shape, fields, record)
+    def _completed(self, layout: Shape, stored: dict[str, Any], record: Record | None = None) -> Any:
+        """Return the fields that an object gets: the stored ones that this code may see, and the added ones."""
+        if layout.kind in self.refusals:
+            raise self.refusals[layout.kind]
+        fields = self.aside.shown(layout.kind, stored)
+        for completer in self.completers:
+            fields = completer.completed(layout, fields, record)
         return fields
 
     @cython.cfunc
     def _fill_untracked(self, target: Any, count: int) -> None:
         if isinstance(target, dict):
-            for key, each in self._pairs(count).items():
-                target[key] = each
+            for key, value in self._pairs(count).items():  # `update` would add up the values of a Counter.
+                target[key] = value
         elif isinstance(target, set):
             target.update(self._items(count))
         elif type(target) in TRACKED:
             target.extend(self._items(count))
         else:
-            shape, fields = shape_of(type(target)), self._pairs(count)
+            layout = shape_of(type(target))
+            fields = self._pairs(count)
             if self.extend is not None:
-                self.extend(self._types.name_of(shape.kind) or "", fields, None)
+                self.extend(self._types.name_of(layout.kind) or "", fields, None)
             self.aside.keep(target, fields)
-            shape.write(target, self._completed(shape, fields))
+            layout.write(target, self._completed(layout, fields))
 
     @cython.cfunc
     def _items(self, count: int) -> list[Any]:
+        """Read so many values."""
         items = list(islice(self._values, count))
         if len(items) < count:
             raise MalformedMessage(_CUT_OFF)
@@ -281,16 +353,21 @@ class Loader:
 
     @cython.cfunc
     def _pairs(self, count: Any) -> dict[Any, Any]:
+        """Read so many values, as keys and values in turn."""
         if count > _FEW:
             items = self._items(count)
             return dict(zip(items[::2], items[1::2], strict=True))
         left: cython.longlong = count
-        pairs, names, take = {}, self._names, self._values.unpack
+        pairs = {}
+        names = self._names
+        take = self._values.unpack
         try:
             while left > 0:
                 left -= 2
-                key = take()  # Probably a field's name, of which one copy suffices.
-                pairs[names.setdefault(key, key) if type(key) is str else key] = take()
+                key = take()
+                if type(key) is str:  # Probably a field's name, of which one copy suffices.
+                    key = names.setdefault(key, key)
+                pairs[key] = take()
         except msgpack.OutOfData:
             raise MalformedMessage(_CUT_OFF) from None
         if len(names) > TURN:
@@ -298,63 +375,94 @@ class Loader:
         return pairs
 
     def _value(self, form: dict[Any, Any]) -> Any:
+        """Return what a map in the snapshot stands for.  The unpacker calls this for each map."""
         if len(form) != 1:  # Release 0.3.0 wrote an untracked dict as a map.
             return form
-        ((tag, body),) = form.items()
-        if tag == SEEN:
+        ((marker, body),) = form.items()
+        if marker == SEEN:
             return self.shared[body] if body in self.shared else self._table[body]
-        if tag == NEW:
-            if self._tag != AS_STORED and body[1] != UNTRACKED:
-                body[1] = self._tag
-            self._table.append(self._empty(body[0], body[1], body[2] if len(body) > 2 else None))
-            return self.shared.get(len(self._table) - 1, self._table[-1]) if self.shared else self._table[-1]
-        if tag in READERS:
-            return READERS[tag](body)
-        if tag == "~tuple":
+        if marker == NEW:
+            return self._new_object(body)
+        if marker in READERS:
+            return READERS[marker](body)
+        if marker == "~tuple":
             return tuple(body)
-        if tag == "~frozenset":
+        if marker == "~frozenset":
             return self._check_size(SortedFrozenSet(body), len(body))
-        if tag not in ("~enum", "~object"):
-            return form
-        if self.extend is not None and tag == "~object" and len(body) > 2 and (*body[3:], None)[0] not in self._built:
-            self.extend(body[0], fields := dict(zip(body[1], body[2], strict=True)), None)
-            body[1:3] = [*fields], [*fields.values()]
+        if marker in ("~enum", "~object"):
+            return self._declared_value(marker, body)
+        return form
+
+    @cython.cfunc
+    def _new_object(self, body: Any) -> Any:
+        """Add an empty object to the table, and return it, or the object of the state that takes its place."""
+        kind = body[0]
+        tag = body[1]
+        option = body[2] if len(body) > 2 else None
+        if self._tag != AS_STORED and tag != UNTRACKED:
+            tag = self._tag
+        made = self._empty(kind, tag, option)
+        self._table.append(made)
+        if self.shared:
+            return self.shared.get(len(self._table) - 1, made)
+        return made
+
+    @cython.cfunc
+    def _declared_value(self, marker: Any, body: Any) -> Any:
+        """Return a member of an Enum or an immutable object, or a stand-in if this code lacks its class."""
+        name = body[0]
+        is_object: cython.bint = marker == "~object"
+        identity: Any = body[3] if len(body) > 3 else None
+        if is_object and len(body) > 2 and self.extend is not None and identity not in self._built:
+            fields = dict(zip(body[1], body[2], strict=True))
+            self.extend(name, fields, None)
+            body[1:3] = [*fields], [*fields.values()]  # A stand-in must carry the added fields too.
         try:
-            if tag == "~object" and len(body) == 2:
-                return as_parsed(body[1]) if body[0] == PARSED else self._types.decode(codec.decode(body[1]))
-            kind = self._types.declared(body[0])
+            if is_object and len(body) == 2:  # It has a stored form in place of fields.
+                stored = body[1]
+                return as_parsed(stored) if name == PARSED else self._types.decode(codec.decode(stored))
+            kind = self._types.declared(name)
         except Undeclared as error:
-            parts = tuple(tuple(each) if type(each) is list else each for each in body[:3])
-            return self._carry(CarriedValue(tag, parts), str(error))
-        if tag == "~enum":
-            try:
-                return member_of(kind, body[1]) if len(body) == 2 else kind(body[2])
-            except (KeyError, ValueError):
-                text = f"the state holds {body[0]}.{body[1]}: keep that name in the Enum, or as an alias"
-                return self._carry(CarriedValue(tag, tuple(body)), text)
+            # The stand-in may be a key, so it must be hashable.
+            parts = tuple([tuple(part) if type(part) is list else part for part in body[:3]])
+            return self._carry(CarriedValue(marker, parts), str(error))
+        if not is_object:
+            return self._member(kind, body)
         fields = dict(zip(body[1], body[2], strict=True))
         if len(body) == 3:
             return self._frozen(kind, fields, None)
-        if body[3] not in self._built:
-            self._built[body[3]] = self._frozen(kind, fields, self._constants.get(body[3]))
-            if type(body[3]) is str:  # Code that lacks the constant must pass its name on.
-                self._constants.setdefault(body[3], self._built[body[3]])
-        return self._built[body[3]]
+        if identity not in self._built:
+            made = self._frozen(kind, fields, self._constants.get(identity))
+            self._built[identity] = made
+            if type(identity) is str:  # It is a constant's name, which code that lacks the constant must pass on.
+                self._constants.setdefault(identity, made)
+        return self._built[identity]
+
+    @cython.cfunc
+    def _member(self, kind: Any, body: Any) -> Any:
+        """Return the member of an Enum for [class, name] or [class, None, value], or a stand-in if it is gone."""
+        try:
+            return member_of(kind, body[1]) if len(body) == 2 else kind(body[2])
+        except (KeyError, ValueError):
+            text = f"the state holds {body[0]}.{body[1]}: keep that name in the Enum, or as an alias"
+            return self._carry(CarriedValue("~enum", tuple(body)), text)
 
     @cython.cfunc
     def _frozen(self, kind: Any, stored: dict[str, Any], constant: Any) -> Any:
-        shape = shape_of(kind)
-        if not shape.is_frozen:
+        """Return a frozen object.  If it was this constant and still equals it, return that, so that `is` holds."""
+        layout = shape_of(kind)
+        if not layout.is_frozen:
             raise InvalidTransition(f"the state holds frozen instances of {kind.__name__}: it must stay frozen")
-        fields = self._completed(shape, stored.copy())
-        is_constant = type(constant) is kind and _with_types(shape.read(constant)) == _with_types(fields)
+        fields = self._completed(layout, stored.copy())
+        is_constant = type(constant) is kind and _with_types(layout.read(constant)) == _with_types(fields)
         # A constant stands for values that later calls store too, so it cannot have stored ones of its own.
-        made = constant if is_constant and not self.aside.has_provisional(kind, stored) else shape.build(fields)
+        made = constant if is_constant and not self.aside.has_provisional(kind, stored) else layout.build(fields)
         self.aside.keep(made, stored)
         return made
 
     @cython.cfunc
     def _empty(self, kind: Any, tag: Any, option: Any) -> Any:
+        """Return a mutable object without content.  `kind` is the name of a class, or the number of a container."""
         if type(kind) is str:
             try:
                 declared = self._types.declared(kind)
@@ -364,14 +472,24 @@ class Loader:
                 raise InvalidTransition(f"the state holds mutable instances of {kind}: it must stay a mutable class")
             return object.__new__(declared) if tag == UNTRACKED else new_record(declared, tag)
         assert type(kind) is int
-        option = self._factories.named(option, self._may_be_rollback) if type(option) is str else option
+        if type(option) is str:  # It names the factory of a defaultdict.
+            option = self._factories.named(option, self._may_be_rollback)
         made = _CLASSES[kind].empty(tag, option)
-        return made._copy() if tag == UNTRACKED else made
+        return made._copy() if tag == UNTRACKED else made  # A copy is an ordinary container.
+
+
+def _complete_interface(interface: dict[str, Any], types: Types) -> None:
+    """Fill in the fields of frozen attrs classes, which the header of a group without seals leaves out."""
+    for name, kind in types.classes().items():
+        if interface["classes"].get(name) == [] and is_frozen_attrs(kind):
+            interface["classes"][name] = list(shape_of(kind).names)
 
 
 def _with_types(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return fields in a form that tells equal values apart: 1 from 1.0, and Decimal("1.0") from Decimal("1.00")."""
+    compared_as_text = SCALARS.keys() - {int}
     return {
-        name: (type(each), str(each) if type(each) in SCALARS.keys() - {int} else each) for name, each in fields.items()
+        name: (type(value), str(value) if type(value) in compared_as_text else value) for name, value in fields.items()
     }
 
 

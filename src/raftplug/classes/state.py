@@ -1,4 +1,16 @@
-"""`State`: the tracked attributes and timers of a `Replicated` object, its atomic calls, and its snapshots."""
+"""`State`: the tracked attributes and timers of a `Replicated` object, from `__init__` to its snapshots.
+
+Its base class `Atomic` (atomic.py) makes calls atomic.  This file has what happens between calls: it runs `__init__`,
+replaces the whole state for a load or an upgrade, and writes and reads snapshots.  Its subclass `EvolvingState`
+(evolving.py) uses these steps to take a stored state to an edited class.
+
+During a rollout, replicas with different code must hold the same state.  So a state has a version and a schema of its
+own, which only log entries change (shaper.py), and this code may have attributes and fields beyond those:
+
+* *Early* ones belong to a later version, whose schema is logged but not yet in effect.  They are stored and compared,
+  but not sent to callers.  A replica with the earlier class carries them along.
+* *Hidden* ones are in this code only.  They exist, so that its methods work, but are not compared, stored or sent.
+"""
 
 from __future__ import annotations
 
@@ -43,85 +55,113 @@ _logger = logging.getLogger("raftplug")
 class State(Atomic):
     """The state of one object.  One thread at a time changes it.
 
-    A state has a version and a shape of its own, which only log entries change: see `Shaper`.  What the shape of a
-    later version adds is *early*: it is stored and compared but not sent, and the earlier class carries it.  What
-    only this code has is *hidden*: it exists, but is not compared, stored or sent.
-
     Args:
         subject: the object, not yet initialized.
         initialize: calls its `__init__`.
+
+    Attributes:
+        is_initializing: whether `__init__` runs.
+        initial_names: the attributes that `__init__` made when it last ran.
+        initial_timers: the ids of the timers that it set, by their keys (see `InitialTimers`).
     """
 
     def __init__(self, subject: Any, initialize: Callable[[], None]) -> None:
-        self.subject, self._initialize = subject, initialize
+        self.subject = subject
+        self._initialize = initialize
         self.definition = definition_of(type(subject))
         self.types = self.definition.types
+        self.version = self.definition.version
         self.at = self.random = self.size = self.admit = self.emit = self.serial = self.log = None
-        self.is_deleted, self.captures = False, []
+        self.is_deleted = False
+        self.captures = []
         self.chain = self.effects = self.changes = 0
-        self._has_untracked = False
+        self._has_untracked = False  # Whether a snapshot has met an object that entered the state past the tracking.
         self._frozen = frozen_constants(type(subject), self.types)
         self._factories = Factories(self.types, {})
         resets = partial(provisional.reset, {*map(id, self._frozen.values())})
+        # `initial` replaces `_factories`, so the lambda must look it up each time.
         self.commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory), resets)
-        self.enter, self.rules = self.commit.enter, self.commit.rules
+        self.enter = self.commit.enter
+        self.rules = self.commit.rules
         self._noted = 0
-        self._migrated: set[Any] = set()  # What it changed: names of attributes, and keys of `Aside.places`.
+        self._migrated: set[Any] = set()  # What `migrate` has changed: names of attributes, and keys of `Aside.places`.
         self._constants = Constants(self.definition.constants)
         self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
-        self.version = self.definition.version
         attributes, timers = self.initial()
         self.begin(attributes, self.definition.version, timers)
-        self.effects = self.changes = 0
+        self.effects = self.changes = 0  # Storing the initial values is no entry's change.
 
     @cached_property
     def members(self) -> frozenset[str]:
-        """The names in the class."""
+        """The names of the class's methods and other members."""
         return frozenset(dir(type(self.subject)))
 
     @cached_property
     def parameters(self) -> Parameters:
-        """Those for which the timers were set.  A load adds the methods that only a later version has."""
+        """The parameters of the methods as they were when the timers were set.  A load replaces them."""
         return own_parameters(type(self.subject))
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
         if rules.ignores_licenses != self.rules.ignores_licenses:
             definition = self.definition
-            self._constants = Constants(definition.constants if rules.ignores_licenses else definition.constants_in_050)
+            watched = definition.constants if rules.ignores_licenses else definition.constants_in_050
+            self._constants = Constants(watched)
         self.rules = self.commit.rules = rules
 
+    # The initial state
+
     def initial(self, late: Mapping[str, str] | None = None, version: int = 0) -> tuple[dict[str, Any], dict[Any, Any]]:
-        """The attributes and timers that `__init__` makes, untracked; `late` is for `InitialTimers`."""
-        subject, kept = self.subject, (vars(self.subject), self.timers, self.at, here.state, self.version)
+        """Run `__init__`, and return the attributes and the timers that it makes, untracked.  The state stays as it is.
+
+        Args:
+            late: for `InitialTimers`.
+            version: what `__init__` sees as the state's version; by default, the class's.
+        """
+        subject = self.subject
+        present_attributes = vars(subject)
+        present = self.timers, self.at, here.state, self.version
         attributes = {name: deepcopy(value) for name, value in self.definition.defaults.items()}
+        timers = InitialTimers(late or {})
         object.__setattr__(subject, "__dict__", attributes)
-        timers = self.timers = InitialTimers(late or {})
-        self.at, here.state, self.is_initializing, self.version = None, self, True, version or self.definition.version
+        self.timers = timers
+        self.at = None  # `__init__` runs on each replica at another moment, so it gets no logged time.
+        self.version = version or self.definition.version
+        self.is_initializing = True
+        here.state = self
         try:
             self._context_of_constructor().run(self._initialize)
         finally:
             self.is_initializing = False
-            object.__setattr__(subject, "__dict__", kept[0])
-            self.timers, self.at, here.state, self.version = kept[1:]
+            object.__setattr__(subject, "__dict__", present_attributes)
+            self.timers, self.at, here.state, self.version = present
         self._factories = Factories(self.types, attributes)
-        self.initial_names, self.initial_timers = list(attributes), timers.ids
+        self.initial_names = list(attributes)
+        self.initial_timers = timers.ids
         return attributes, timers.table
 
     def _context_of_constructor(self) -> Context:
-        # Only release 0.5.0 isolates `__init__` like a call, and a shape must equal that of its members.
-        if self.rules.isolates and not self.rules.guards_values:
+        """Return the context variables with which `__init__` runs; see ambient.py."""
+        # Only release 0.5.0 isolates `__init__` like a call.  Beside its members, the initial values must equal theirs.
+        if self.rules.isolates_context and not self.rules.guards_values:
             return fresh()
         return for_constructor(type(self.subject))
+
+    # Replacing the state
 
     @contextmanager
     def replacing(self, returns: bool = False) -> Iterator[None]:
         """Return to the present state if the block raises, or with `returns` in any case.
 
-        The block must replace the objects before changing any.
+        This keeps only references, and no copy.  So the block must replace the objects, as by a load, before it changes
+        any.  The rules are restored in any case.
         """
-        parts, chain, rules, self.size = self.parts(), self.chain, self.rules, None
-        rest = self.effects, self.changes, self._factories, self._noted, self.commit.count
+        parts = self.parts()
+        chain = self.chain
+        rules = self.rules
+        counters = self.effects, self.changes, self._noted, self.commit.count
+        factories = self._factories
+        self.size = None
         try:
             yield
         except BaseException:
@@ -131,12 +171,15 @@ class State(Atomic):
             self.follow(rules)
             if returns:
                 self.resume(parts, chain)
-                self.effects, self.changes, self._factories, self._noted, self.commit.count = rest
+                self.effects, self.changes, self._noted, self.commit.count = counters
+                self._factories = factories
 
     def begin(self, attributes: dict[str, Any], version: int, timers: dict[Any, Any]) -> None:
-        """Replace the state by a tracked copy of these attributes and timers."""
+        """Replace the state by a tracked copy of these attributes and timers, with this code's interface."""
         self._install(TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG))
-        self.version, self.chain, self.aside = version, 0, Aside({})
+        self.version = version
+        self.chain = 0
+        self.aside = Aside({})
         self.interface = {
             **self.definition.interface,
             "attributes": self.initial_names,
@@ -145,17 +188,22 @@ class State(Atomic):
         self.types = self.commit.types = self.definition.types
         self.commit.hidden_attributes = frozenset()
         self.assign(attributes, {})
-        if timers and self.commit.has_nested and self.rules.nests:  # The timers of nested objects refer to them.
+        if timers and self.commit.has_nested and self.rules.nests:
+            # The timer of a nested object refers to it, and must get its tracked copy, not a second one.
             self.commit.substitute(counterparts(attributes, vars(self.subject)))
         self.store_initial(self.timers.table, timers)
-        self.timers = Timers(self.timers.table)
+        self.timers = Timers(self.timers.table)  # It indexes the table when it is made.
 
     def _install(self, attributes: TrackedDict, timers: TrackedDict) -> None:
+        """Make these the roots of the state."""
         object.__setattr__(self.subject, "__dict__", attributes)
-        self.commit.attributes, self.timers, self.size = attributes, Timers(timers), None
+        self.commit.attributes = attributes
+        self.timers = Timers(timers)
+        self.size = None
         self.enter(0)
 
     def store_initial(self, root: dict[Any, Any], values: dict[Any, Any]) -> None:
+        """Put values of `__init__` into the attributes or the timers.  They may have any declared type."""
         self.commit.is_initial = True
         try:
             self.atomically(root.update, values)
@@ -163,79 +211,92 @@ class State(Atomic):
             self.commit.is_initial = False
 
     def assign(self, attributes: dict[str, Any], substitutes: dict[int, tuple[Any, Any]]) -> None:
+        """Store attributes of `__init__`.  `substitutes` pairs their objects with stored ones that take their place.
+
+        Raises:
+            InvalidArgument: one cannot be stored.
+        """
         try:
             self.commit.substitute(substitutes)
             self.store_initial(vars(self.subject), attributes)
         except InvalidTransition as error:
-            name = next((name for name, each in attributes.items() if f"{type_name(each)} " in str(error)), None)
+            # The error names only a type.  Find an attribute of that type, to tell the user where to look.
+            name = next((name for name, value in attributes.items() if f"{type_name(value)} " in str(error)), None)
             what = f"{type_name(self.subject)}.{name}" if name else f"an attribute of {type_name(self.subject)}"
             raise InvalidArgument(
                 f"{what} cannot be replicated: {error}; keep loggers, locks and connections outside the object"
             ) from None
 
+    # Upgrades
+
     def migrate(self, step: Callable[[int], None], old: int) -> None:
-        """Within a call in `upgrading`: run a step, and note what it changes."""
+        """Within an atomic call, run the user's `migrate` for one version, and note what it changes."""
         step(old)
         attributes = vars(self.subject)
-        self._migrated.update(place if target is attributes else id(target) for target, place, _ in self.log or ())
-        self._migrated.update((id(target), place) for target, place, _ in self.log or () if isinstance(target, Record))
+        for target, place, _ in self.log or ():
+            self._migrated.add(place if target is attributes else id(target))
+            if isinstance(target, Record):
+                self._migrated.add((id(target), place))
 
     @contextmanager
     def setting_aside(self, names: list[str], reset: Callable[[], Container[int]]) -> Iterator[None]:
-        """The block sees the initial values of these attributes.  Those that it leaves alone get theirs back.
+        """Let a migration see the initial values of early attributes, and then decide which values these keep.
 
-        `reset` assigns those values, and returns the ids of the other objects that they may share.
-        Likewise, only the fields that it leaves alone in all objects stay in `aside`.
+        Calls may have changed an early attribute during the rollout, but `migrate` is written for a state that has
+        just gained it.  If `migrate` changes the attribute, its value wins.  Otherwise the value from the rollout
+        returns.  In the same way, an early field stays in `aside` only if `migrate` changes it in no object.
+
+        Args:
+            names: the early attributes.
+            reset: assigns their initial values, and returns the ids of the other objects that these may share.
         """
-        attributes, places = vars(self.subject), self.aside.places()
-        kept = {name: attributes[name] for name in names if name in attributes}
+        attributes = vars(self.subject)
+        field_places = self.aside.places()
+        earlier = {name: attributes[name] for name in names if name in attributes}
         shared = reset() if names else ()
-        parts = {name: reached([attributes[name]], shared) for name in kept}
+        own_objects = {name: reached([attributes[name]], shared) for name in earlier}
         try:
             yield
-            kept = {name: each for name, each in kept.items() if self._migrated.isdisjoint([name, *parts[name]])}
-            for field in {places[each] for each in self._migrated if each in places}:
+            untouched = [name for name in earlier if self._migrated.isdisjoint([name, *own_objects[name]])]
+            for field in {field_places[place] for place in self._migrated if place in field_places}:
                 self.aside.drop(*field)
         finally:
             self._migrated = set()
-        for name, each in kept.items():
-            dict.__setitem__(attributes, name, each)
+        for name in untouched:
+            dict.__setitem__(attributes, name, earlier[name])
 
     def before_upgrade(self, work: Callable[..., T], *arguments: Any) -> T:
-        """As `atomically`, while the class has a later version: raise UpgradePending rather than store a new type."""
+        """Make an atomic call while this code has a later version than the state.
+
+        Raises:
+            UpgradePending: it stores an object that a replica with the earlier class could not hold.
+        """
         # An early attribute or field may hold any type, and a change does not tell to which one it belongs.
         has_early = self.interface.get("early") or "early_fields" in self.interface
-        self.commit.known = self.interface["classes"] if self.rules.checks_classes and not has_early else None
-        if USAGE in self.interface and (shortened := edits.shortened_tuples(self.definition, self.interface)):
-            known = self.commit.known or self.definition.interface["classes"]
-            self.commit.known = {name: fields for name, fields in known.items() if name not in shortened}
+        known = self.interface["classes"] if self.rules.checks_classes and not has_early else None
+        if USAGE in self.interface:
+            # The earlier class could not load a named tuple that has lost fields.
+            shortened = edits.shortened_tuples(self.definition, self.interface)
+            if shortened:
+                classes = known or self.definition.interface["classes"]
+                known = {name: fields for name, fields in classes.items() if name not in shortened}
+        self.commit.known = known
         try:
             return self.atomically(work, *arguments)
         finally:
             self.commit.known = None
 
+    # Writing snapshots
+
     def _header(self) -> bytes:
-        interface = self.rules.stored(self.interface, self.types)
+        interface = self.rules.interface_to_store(self.interface, self.types)
         header: dict[str, Any] = {"version": self.version, "chain": self.chain, "interface": interface}
-        if any(self.timers.pending()):
+        if any(self.timers.pending()):  # Edited code must check that the arguments of these still fit.
             header[PARAMETERS] = self.parameters
         return packed_header(header)
 
-    def reader(self) -> Callable[[int, bytes], bool]:
-        """A quick `load` for the `chain` and the `dump` of states like this one; it returns False if it cannot."""
-        loader, rules = self.loader(iter([self._header()])), self.parts()[2]
-        if self.has_shape():
-            return partial(self.load_next, loader, rules)
-        loader.completers = [additions := Additions(self.types, self.interface, False, True)]
-
-        def read(chain: int, body: bytes) -> bool:
-            additions.clear()
-            return self.load_next(loader, rules, chain, body)
-
-        return read
-
     def capture(self) -> Iterator[bytes]:
-        """The bytes of the present state; any thread may take them while calls go on."""
+        """Return the bytes of a snapshot of the present state.  Any thread may take them while calls go on."""
         capture = self._capture(False)
         # Forget the snapshots that have ended: a pass over keyed objects takes one of each, and may make no call.
         unfinished = [reference for reference in self.captures if reference() is not None]
@@ -252,41 +313,74 @@ class State(Atomic):
                 )
 
         parts = capture.parts(self._header(), done)
-        return iter(list(parts)) if self._has_untracked else parts
+        if self._has_untracked:  # Nothing preserves such objects for the snapshot, so write it before the next call.
+            return iter(list(parts))
+        return parts
 
     def canonical(self) -> Iterator[bytes]:
-        """Bytes that are equal for equal states, whatever code holds them."""
+        """Return bytes that are equal for equal states, whatever code holds them.  They cannot be loaded."""
         capture = self._capture(False)
         capture.is_canonical = True
         return capture.parts(b"", int)
 
+    # Reading snapshots
+
     def loader(self, pieces: Iterator[bytes]) -> Loader:
-        """Begin to read a snapshot."""
+        """Read the header of a snapshot, and return the loader for the rest."""
         return Loader(pieces, self.definition.types, self._factories, self._frozen, self.definition.version)
 
     def part_loader(self) -> Loader:
-        """Return a loader for values that were dumped apart from the state, such as the defaults in a shape."""
+        """Return a loader for values that were dumped apart from the state, such as the defaults in a schema."""
         return self.loader(iter([self._header()])).nested(is_whole=True)
 
     def read(self, loader: Loader, interface: dict[str, Any]) -> None:
-        """Take the objects and the version of a snapshot."""
-        roots = [TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG)]
-        self.commit.count = self._noted = loader.load(
-            self.subject, roots, lambda count: collector.note(self, count, False)
-        )
+        """Replace the state by the objects and the version of a snapshot, and give it this interface."""
+        attributes = TrackedDict.empty(ATTRIBUTES_TAG)
+        timers = TrackedDict.empty(TIMERS_TAG)
+        count = loader.load(self.subject, [attributes, timers], lambda so_far: collector.note(self, so_far, False))
         loader.close()
-        self._install(*roots)
-        self.version, self.chain, self.interface = loader.header["version"], loader.header["chain"], interface
-        self.commit.hidden_attributes, self.aside = frozenset(), loader.aside
+        self.commit.count = self._noted = count
+        self._install(attributes, timers)
+        self.version = loader.header["version"]
+        self.chain = loader.header["chain"]
+        self.interface = interface
+        self.commit.hidden_attributes = frozenset()
+        self.aside = loader.aside
+
+    def reader(self) -> Callable[[int, bytes], bool]:
+        """Return a function that quickly loads keyed objects with the same header as the present one.
+
+        It takes an object's `chain` and `dump`, and skips the checks that the present object has passed for all of
+        them.  It returns False if this code lacks a class of the object, which then needs a full load.
+        """
+        loader = self.loader(iter([self._header()]))
+        _, _, layout = self.parts()
+        if self.has_shape():
+            return partial(self.load_next, loader, layout)
+        # Before the first schema, each load adds the fields that this code has gained.
+        additions = Additions(self.types, self.interface, False, True)
+        loader.completers = [additions]
+
+        def read(chain: int, body: bytes) -> bool:
+            additions.clear()
+            return self.load_next(loader, layout, chain, body)
+
+        return read
 
     def check_interface(self, version: int, interface: dict[str, Any]) -> dict[type, InvalidArgument]:
-        """As `edits.check_interface`, for a state of this version."""
+        """Raise if this code cannot run a state of this version and interface.
+
+        Return the errors that apply only if the state has an object of some class, by that class.
+        """
         is_newer = version < self.definition.version
         return edits.check_interface(type(self.subject), self.definition, self.initial_names, interface, is_newer)
 
     def check_values(self, loader: Loader) -> None:
-        """After `read`: raise if this code lacks the method of a timer, or the class of a value that it uses."""
-        timers = [each for each in self.timers.pending() if each[1] not in self.timers.held]
+        """After `read`, raise if this code lacks the method of a timer, or the class of a value that it uses."""
+        timers = self.timers.runnable()
         edits.check_timers(type(self.subject), edits.timer_calls(timers))
-        unused = attributes_of(self.interface).union(self.interface.get("unused", ())) - {*self.initial_names}
-        loader.check_carried([*timers, *(each for name, each in vars(self.subject).items() if name not in unused)])
+        # An attribute that this code does not know is only carried along, so it may hold objects of any class.
+        stored = attributes_of(self.interface).union(self.interface.get("unused", ()))
+        unused = stored - {*self.initial_names}
+        used_values = [value for name, value in vars(self.subject).items() if name not in unused]
+        loader.check_carried([*timers, *used_values])

@@ -9,9 +9,8 @@ import pytest
 import raftplug
 from raftplug import codec, errors
 from raftplug._machine.adapters import attached
-from raftplug.classes import calls
+from raftplug.classes import calls, legacy
 from raftplug.classes.evolution.shapes import ClassShape
-from raftplug.classes.ledger import description
 from raftplug.testing import VirtualCluster
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.exceptions import as_declared
@@ -277,5 +276,5 @@ def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(ca
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
     shape = ClassShape.decode(machine.own_shape())
-    assert b"rate" in description.detached(shape)[1]
+    assert b"rate" in legacy.split_description(shape)[1]
     assert "cannot be logged" not in caplog.text

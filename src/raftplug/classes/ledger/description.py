@@ -1,4 +1,8 @@
-"""The description of this code's classes that a logged shape carries to the `FieldHistory` of every replica."""
+"""Describes this code's classes, with the defaults of their fields, for the `FieldHistory`.
+
+The leader logs the description together with its schema.  So every replica completes older outcomes and messages with
+the same defaults, whatever code it runs itself.
+"""
 
 from __future__ import annotations
 
@@ -17,60 +21,54 @@ from raftplug.typed.shapes import is_model
 from raftplug.typed.types import Types
 
 
-def describe(state: State, own: ClassShape) -> bytes:
-    """Return the `SentClass` of each class that a state's code declares, encoded for the log; `own` is its shape."""
+def describe(state: State, schema: ClassShape) -> bytes:
+    """Return the `SentClass` of each class that a state's code declares, encoded for the log.
+
+    `schema` is the schema of that code.
+    """
     types = state.definition.types
     classes = {name: SentClass(names, {}, False) for name, names in types.known().items()}
     for name, kind in types.classes().items():
         if issubclass(kind, enum.Enum):
             continue
-        shape = declared_shape(kind)
-        if shape.names:
-            fields, defaults = list(shape.names), shape.defaults({}, (), is_pure)
-        elif name in own.interface["fields"]:  # Only the shape knows the attributes of a nested `Replicated` class.
-            fields, defaults = own.interface["fields"][name], _values(state, own.defaults.get(name, {}))
+        layout = declared_shape(kind)
+        if layout.names:
+            fields = list(layout.names)
+            defaults = layout.defaults({}, (), is_pure)  # Only those that are equal for all objects.
+        elif name in schema.interface["fields"]:  # Only the schema knows the attributes of a nested `Replicated` class.
+            fields = schema.interface["fields"][name]
+            defaults = _loaded_defaults(state, schema.defaults.get(name, {}))
         else:
             continue
-        encoded = {}
-        for field in fields:
-            with suppress(InvalidTransition):  # No call could have sent it either.
-                if field in defaults:
-                    encoded[field] = codec.encode(types.encode(defaults[field]))
-        classes[name] = SentClass(fields, encoded, is_model(kind))
+        classes[name] = SentClass(fields, _encoded_defaults(types, fields, defaults), is_model(kind))
         if issubclass(kind, Exception):
-            classes.setdefault(kind.__name__, classes[name])  # An exception is kept under this name.
+            classes.setdefault(kind.__name__, classes[name])  # An idempotency record has an exception under this name.
     return codec.encode({name: [*classes[name]] for name in sorted(classes)})
 
 
 def has_exception_defaults(types: Types) -> bool:
     """Return whether a field of a declared exception has a default."""
-    shapes = [declared_shape(kind) for kind in types.classes().values() if issubclass(kind, Exception)]
-    return any(len(shape.required) < len(shape.names) for shape in shapes)
+    layouts = [declared_shape(kind) for kind in types.classes().values() if issubclass(kind, Exception)]
+    return any(len(layout.required) < len(layout.names) for layout in layouts)
 
 
-def _values(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
-    """Return the values of the defaults that a shape has for one class."""
+def _encoded_defaults(types: Types, fields: list[str], defaults: dict[str, Any]) -> dict[str, bytes]:
+    encoded = {}
+    for field in fields:
+        if field in defaults:
+            with suppress(InvalidTransition):  # No call could have sent such a value either.
+                encoded[field] = codec.encode(types.encode(defaults[field]))
+    return encoded
+
+
+def _loaded_defaults(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
+    """Return the values of the defaults that a schema has for one class."""
     if not bodies:
         return {}
-    decoder = state.part_loader()
-    values = {field: decoder.part(body, state.subject, None)[0][""] for field, body in bodies.items()}
-    decoder.finish()
+    loader = state.part_loader()
+    values = {}
+    for field, body in bodies.items():
+        attributes, _ = loader.part(body, state.subject, None)
+        values[field] = attributes[""]  # A default is stored like a state with one nameless attribute.
+    loader.finish()
     return values
-
-
-def attached(shape: ClassShape, description: bytes) -> ClassShape:
-    """Return a shape that carries what `describe` returned.
-
-    It follows the names of the methods: only there does release 0.5.0 accept a further item, and leave it out of its
-    checksums.
-    """
-    methods: list[Any] = [*shape.methods, description]
-    return shape._replace(methods=methods)
-
-
-def detached(shape: ClassShape) -> tuple[ClassShape, bytes | None]:
-    """Return a logged shape without the description that is `attached`, and that description, if it has one."""
-    methods: list[Any] = shape.methods
-    if methods and isinstance(methods[-1], bytes):
-        return shape._replace(methods=methods[:-1]), methods[-1]
-    return shape, None

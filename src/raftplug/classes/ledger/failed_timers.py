@@ -6,8 +6,8 @@ quota and follow edits, exactly as while it was pending.  The index finds it wit
 Each failure has an id of its own, and ids sort in the order of the failures.  A timer that fails again gets a new one.
 Requests name failures rather than timers, so a repeated retry cannot run a timer twice.
 
-A failure has two rows in the table of the receipts, without a deadline.  One is named after its id, and has its
-description.  The other is named after the object and the timer, for when the application removes one of those.
+A failure has two rows in the table of the idempotency records, without a deadline.  One is named after its id, and has
+its description.  The other is named after the object and the timer, for when the application removes one of those.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ class FailedTimers:
     def __init__(self, store: Store, plain: list[Any] | None = None) -> None:
         self._table = Table(store, "receipts")
         self.count, self.size, self.total, self._last_number, self._last_cause = plain or (0, 0, 0, 0, "")
-        self._deferred: list[str] | None = None
+        self._deferred: list[str] | None = None  # The removals that `forgetting_on_success` holds back.
 
     def plain(self) -> list[Any] | None:
-        """Return what the rows lack, or None if no timer has ever been kept."""
+        """Return what a snapshot must hold beside the rows, or None if no timer has ever been kept."""
         return [self.count, self.size, self.total, self._last_number, self._last_cause] if self.total else None
 
     @property
@@ -101,18 +101,23 @@ class FailedTimers:
 
     def page(self, after: str, limit: int = _PAGE_ROWS) -> list[Failure]:
         """Return the first failures whose ids follow `after`.  A page may be short, but only the last is empty."""
+        if not self.count:
+            return []
         failures: list[Failure] = []
         size = 0
-        for name in self._table.keys(_BY_ID, _BY_ID + after, min(limit, _PAGE_ROWS)) if self.count else ():
-            failures.append(self._read(name))
-            size += _RECORD_BYTES + len(failures[-1].key)
+        for name in self._table.keys(_BY_ID, _BY_ID + after, min(limit, _PAGE_ROWS)):
+            failure = self._read(name)
+            failures.append(failure)
+            size += _RECORD_BYTES + len(failure.key)
             if size >= _PAGE_BYTES:
                 break
         return failures
 
     def latest(self, limit: int) -> list[Failure]:
         """Return the last failures, the oldest first."""
-        return [self._read(name) for name in self._table.last_keys(_BY_ID, limit)] if self.count else []
+        if not self.count:
+            return []
+        return [self._read(name) for name in self._table.last_keys(_BY_ID, limit)]
 
     def _read(self, name: str) -> Failure:
         failure = self.get(name.removeprefix(_BY_ID))
@@ -121,7 +126,9 @@ class FailedTimers:
 
     def forget(self, key: str, timers: Iterable[int]) -> None:
         """Remove the failures of these timers of an object, if they have any."""
-        for timer in timers if self.count else ():
+        if not self.count:
+            return
+        for timer in timers:
             self._remove(_timer_row(key, timer))
 
     def forget_object(self, key: str) -> None:
@@ -145,6 +152,7 @@ class FailedTimers:
             self._remove(name)
 
     def _remove(self, timer_row: str) -> None:
+        """Remove both rows of a timer's failure, if it has one."""
         if self._deferred is not None:
             self._deferred.append(timer_row)
         elif (pointer := self._table.get(timer_row)) is not None:
@@ -163,6 +171,7 @@ class FailedTimers:
             yield Problem("timer_failed", f"{text}; in the latest failure, {self._last_cause}")
 
     def gauges(self) -> Iterator[Gauge]:
+        """Yield the number of kept failures, once the group has had one."""
         if self.total:
             yield Gauge("failed_timers_kept", self.count, help="Failed timers that wait to be retried or discarded.")
 

@@ -15,8 +15,8 @@ from raftplug._base.constants import LARGEST_RESULT
 from raftplug.errors import _FAILED_CALL, InvalidTransition
 from raftplug.typed.shapes import EXTRA, UNSET
 
-_MOST_DEFAULT_BYTES: Final = 2 << 20  # Twice the largest shape.  Beyond it, the oldest additions are forgotten.
-_ADDITION_BYTES: Final = 64
+_MOST_DEFAULT_BYTES: Final = 2 << 20  # Twice the largest schema.  Beyond it, the oldest additions are forgotten.
+_ADDITION_BYTES: Final = 64  # What an addition counts for beside its default and its names.
 _LARGEST_VALUE: Final = LARGEST_RESULT - (8 << 10)  # The rest is for a message's id and key.
 
 
@@ -45,7 +45,8 @@ class _Addition(NamedTuple):
     """A field with a default, which an edit has added.
 
     Attributes:
-        rivals: the fields whose new name it may be; None if the earlier fields of the class are unknown.
+        field, default: its name, and its default as encoded plain data.
+        rivals: the earlier fields of which it may be only the new name; None if the earlier fields are unknown.
         serial, message: the `Position` of the edit.
     """
 
@@ -57,7 +58,9 @@ class _Addition(NamedTuple):
 
 
 def _decoded(description: bytes) -> dict[str, SentClass]:
-    return {name: SentClass(*parts) for name, parts in codec.decode(description).items()} if description else {}
+    if not description:
+        return {}
+    return {name: SentClass(*parts) for name, parts in codec.decode(description).items()}
 
 
 class FieldHistory:
@@ -67,8 +70,8 @@ class FieldHistory:
         plain: the result of `plain`.
     """
 
-    _description: bytes
-    _classes: dict[str, SentClass]
+    _description: bytes  # That of the last edit.
+    _classes: dict[str, SentClass]  # The same, decoded.
     _additions: list[tuple[str, _Addition]]  # With the name of the class, in the order of the log.
     _by_class: dict[str, dict[str, list[_Addition]]]  # Those of the present fields, by class and field.
 
@@ -76,7 +79,8 @@ class FieldHistory:
         self.clear()
         if plain:
             description, additions = plain
-            self._description, self._classes = description, _decoded(description)
+            self._description = description
+            self._classes = _decoded(description)
             self._additions = [(name, _Addition(*parts)) for name, parts in additions]
             self._index()
 
@@ -95,7 +99,9 @@ class FieldHistory:
 
     def known(self) -> dict[str, list[str]] | None:
         """Return the fields or members of each class as of the last edit; None if no edit is recorded."""
-        return {name: sent.names for name, sent in self._classes.items()} if self._description else None
+        if not self._description:
+            return None
+        return {name: sent.names for name, sent in self._classes.items()}
 
     def lacks(self, description: bytes) -> bool:
         """Return whether the last edit had other classes than these."""
@@ -115,17 +121,25 @@ class FieldHistory:
             recorded = self._classes[name].names if name in self._classes else []
             before = recorded or had.get(name)
             for field, default in sent.defaults.items():
-                if field in recorded and field in self._by_class.get(name, ()):
-                    continue
+                is_recorded = field in recorded and field in self._by_class.get(name, ())
+                if is_recorded:
+                    continue  # It keeps the default with which it was added.
                 rivals = None
                 if before and field not in before:
+                    # Without a migration, only a field that this edit removes can have been renamed.
                     rivals = sorted(old for old in before if is_new_version or old not in sent.names)
                 self._additions.append((name, _Addition(field, default, rivals, *at)))
-        self._description, self._classes = description, classes
+        self._description = description
+        self._classes = classes
+        self._forget_oldest()
+        self._index()
+
+    def _forget_oldest(self) -> None:
+        """Bound the additions, which are a part of every snapshot's head."""
         size = sum(_size(addition) for _, addition in self._additions)
         while size > _MOST_DEFAULT_BYTES:
-            size -= _size(self._additions.pop(0)[1])
-        self._index()
+            _, oldest = self._additions.pop(0)
+            size -= _size(oldest)
 
     def _index(self) -> None:
         self._by_class = {}
@@ -144,14 +158,21 @@ class FieldHistory:
         if not self._by_class:
             return fields
         data = codec.encode({"~object": [name, fields or {}]}, codec.SNAPSHOT_DEPTH)
-        return self.result(data, serial)["~object"][1] or fields
+        _, completed = self.result(data, serial)["~object"]
+        return completed or fields
 
     def message(self, data: bytes, number: int) -> bytes:
         """Return the encoded body of the message with this number, with the fields that it lacks."""
-        return self._completed(data, lambda addition: number < addition.message) if self._by_class else data
+        if not self._by_class:
+            return data
+        return self._completed(data, lambda addition: number < addition.message)
 
     def _completed(self, data: bytes, is_later: Callable[[_Addition], bool]) -> bytes:
-        """A value that the defaults would make too large or too deep to deliver stays as it is stored."""
+        """Return an encoded value with the fields that its objects lack.
+
+        `is_later` tells whether an addition came after the value.  If the defaults would make the value too large or
+        too deep to deliver, it stays as it is stored.
+        """
         room = _LARGEST_VALUE - len(data)
 
         def complete(plain: Any) -> None:
@@ -182,8 +203,10 @@ class FieldHistory:
         if name not in self._by_class:
             return []
         extra = fields.get(EXTRA) or {}
-        declared = [field for field in fields if not str(field).startswith("~")] or [*extra]
-        dropped = {*declared}.difference(self._classes[name].names, ["args", _FAILED_CALL])
+        # A plain class has all of its attributes under EXTRA.
+        stored = [field for field in fields if not str(field).startswith("~")] or [*extra]
+        # The fields of the object that its class has no more.  The last two names are parts of any exception.
+        dropped = {*stored}.difference(self._classes[name].names, ["args", _FAILED_CALL])
         found = []
         for field, additions in self._by_class[name].items():
             if field in fields or field in extra:
@@ -192,11 +215,13 @@ class FieldHistory:
             # values lack it.
             addition = next(filter(is_later, additions), additions[-1])
             # A default must not take the place of a value that the object has under an earlier name.
-            if not (dropped if addition.rivals is None else dropped.intersection(addition.rivals)):
+            earlier_names = dropped if addition.rivals is None else dropped.intersection(addition.rivals)
+            if not earlier_names:
                 found.append(addition)
         return found
 
     def _add(self, name: str, fields: dict[str, Any], addition: _Addition) -> None:
+        """Give the plain data of an object a field with its default.  A pydantic model lists it as not set."""
         default = codec.decode(addition.default)
         if [*fields] == [EXTRA]:  # The form of a plain class.
             fields[EXTRA][addition.field] = default

@@ -1,13 +1,22 @@
-"""The *marks* of a call: what tells its repetition from another call, also after an edit of the class.
+"""Request fingerprints: tell the retry of a call from another call that has the same idempotency key.
 
-They are [[object's key, method], names of the positional parameters, {parameter: {slot: mark}}].  A parameter has one
-slot for its own value, and one for each field of the declared classes in it.  A mark is a hash of all values in the
-slot, a hash of those that are no defaults, and a byte that says whether the caller must have given one.
+A hash of the whole request would not do, because the retry may come from edited code.  An argument may have gained a
+field, a parameter may have been renamed, or a default may have changed, and it is still the same call.  So a
+fingerprint has many small hashes, and knows which values were only defaults:
 
-Callers compute them, since only their code knows which values are its defaults.
+    [[object's key, method], names of the positional parameters, {parameter: {slot: entry}}]
 
-Marks do not count against the quota, so a receipt keeps them only up to a limit.  Of larger ones, as of a call with
-many hundreds of fields, it keeps a *summary*: one hash of all slots, and one of those that hold more than defaults.
+Each parameter has the *slot* "" for its value, in which objects of declared classes are reduced to their class names.
+The fields of those objects have the slots "Class.field".  A slot's *entry* consists of a hash of all its values, a hash
+of those that are no defaults, and a byte that says whether the caller has certainly given one.
+
+Two calls are the same if each slot agrees in one of the two hashes.  A slot that only one of them has is ignored,
+unless the caller has given a value for it.  Callers compute fingerprints, since only their code knows their defaults.
+
+Fingerprints do not count against the quota, so a record keeps them only up to a limit.  Of a larger one, as of a call
+with many hundreds of fields, it keeps a *summary*: one hash of all slots, and one of those with more than defaults.
+
+On the wire and in errors, fingerprints are called "marks".  Records hold them, so what is hashed must never change.
 """
 
 from __future__ import annotations
@@ -28,114 +37,91 @@ from raftplug.classes.calls import ATOMICALLY, CALL, DELETE, TYPED, call_in
 from raftplug.classes.definition import Definition
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.scalars import READERS
-from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, shape_of
 from raftplug.typed.types import Types
 
-Marks = list[Any]
-Parts = tuple[str, list[Any], dict[str, Any]]
+Fingerprint = list[Any]
+Call = tuple[str, list[Any], dict[str, Any]]
+"""A method's name, the positional and the keyword arguments."""
 
 MOST_BYTES: Final = 16 << 10
-"""Of the marks that a receipt keeps for one call."""
+"""Of the fingerprint that a record keeps for one call."""
 _HASH_BYTES: Final = 8
-_UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})
-_VARIED: Final = frozenset({"~decimal", "~datetime"})
+_UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})  # Tags of values whose order is irrelevant.
+_HAS_EQUAL_FORMS: Final = frozenset({"~decimal", "~datetime"})  # Tags of values that can be written in several ways.
 _MOST_DIGITS: Final = 1_000
 _MOST_METHODS: Final = 1_000
 _PLAIN: Final = Types()
+
+# In place of an encoded default.  No encoded value equals either.
 _NO_DEFAULT: Final = b""
-_FACTORY: Final = b"\xc1"  # A default that differs each time.  No encoded value equals either.
+_FACTORY: Final = b"\xc1"  # A default that may differ each time.
 
 
 class _Origin(IntEnum):
+    """Where a value in a call comes from."""
+
     DEFAULT = 0
-    UNKNOWN = 1  # It may be a default: it counts, unless the other call has no such slot.
+    UNKNOWN = 1  # It may be a default.  It is compared, unless the other call has no such slot.
     GIVEN = 2
 
 
-def calls_in(request: Any, definition: Definition) -> list[tuple[str, Parts | None]]:
-    """Return the one call in a request, or the key and the call of each of several; that of a deletion is None."""
+_SlotValues = list[tuple[_Origin, list[Any]]]
+
+
+# Computing fingerprints
+
+
+def calls_in(request: Any, definition: Definition) -> list[tuple[str, Call | None]]:
+    """Return the object's key and the call for each part of a transaction; the call of a deletion is None.
+
+    A request that is no transaction has one part, with an empty key.
+    """
     if type(request) is not dict or ATOMICALLY not in request:
         return [("", call_in(request, definition.writes, (CALL, TYPED)))]
-    return [
-        (one["key"], call_in(one["call"], definition.writes, (CALL, TYPED))) if "call" in one else (one[DELETE], None)
-        for one in request[ATOMICALLY]
-    ]
+    found: list[tuple[str, Call | None]] = []
+    for part in request[ATOMICALLY]:
+        if "call" in part:
+            found.append((part["key"], call_in(part["call"], definition.writes, (CALL, TYPED))))
+        else:
+            found.append((part[DELETE], None))
+    return found
 
 
-def marks_of(request: Any, definition: Definition) -> list[Marks]:
-    """Return the marks of each call in a request."""
-    return [
-        [[key, None], [], {}] if call is None else [[key, call[0]], *_marks(definition, *call)]
-        for key, call in calls_in(request, definition)
-    ]
+def marks_of(request: Any, definition: Definition) -> list[Fingerprint]:
+    """Return the fingerprint of each call in a request."""
+    fingerprints: list[Fingerprint] = []
+    for key, call in calls_in(request, definition):
+        if call is None:
+            fingerprints.append([[key, None], [], {}])
+        else:
+            fingerprints.append(_fingerprint(definition, key, *call))
+    return fingerprints
 
 
-def _marks(definition: Definition, name: str, args: list[Any], kwargs: dict[str, Any]) -> Marks:
-    positional, defaults = _parameters(definition, name)
-    values = dict(zip(positional, args, strict=False))
+def _fingerprint(definition: Definition, key: str, method: str, args: list[Any], kwargs: dict[str, Any]) -> Fingerprint:
+    positional, defaults = _parameters(definition, method)
+    given = dict(zip(positional, args, strict=False))
     if kwargs:
-        values.update({f"**{key}" if key in values else key: each for key, each in kwargs.items()})
+        # A keyword for `**kwargs` may have the name of a positional-only parameter.
+        given.update({f"**{name}" if name in given else name: value for name, value in kwargs.items()})
     if rest := args[len(positional) :]:
-        values["*"] = rest
-    types = definition.types
-    slots = {
-        key: _Slots(types).of(values[key] if key in values else codec.decode(defaults[key]), defaults.get(key))
-        for key in {**values, **defaults}
-    }
-    return [positional, slots]
+        given["*"] = rest
+    slots = {}
+    for name in {**given, **defaults}:
+        value = given[name] if name in given else codec.decode(defaults[name])
+        slots[name] = _Slots(definition.types).entries(value, defaults.get(name))
+    return [[key, method], positional, slots]
 
 
 @lru_cache(maxsize=_MOST_METHODS)
-def _parameters(definition: Definition, name: str) -> tuple[list[str], dict[str, bytes]]:
-    """The names of a method's positional parameters, and its encoded defaults."""
-    signature = definition.writes[name]
-    positional = [key for key, each in signature.parameters.items() if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
-    return positional, _encoded(definition.types, _defaults_in(signature))
-
-
-def bounded(marks: Marks) -> Marks | bytes:
-    """Return what a receipt keeps of one call's marks: themselves, or their summary if they are too large."""
-    return marks if len(core.encode(marks)) <= MOST_BYTES else _summary(marks)
-
-
-def _summary(marks: Marks) -> bytes:
-    try:
-        name, _, parameters = marks
-        slots = sorted((key, slot, mark) for key, slots in parameters.items() for slot, mark in slots.items())
-        every = [[key, slot, mark[:_HASH_BYTES]] for key, slot, mark in slots]
-        only_defaults = _mark([])[_HASH_BYTES:]
-        own = [[key, slot, mark[_HASH_BYTES:]] for key, slot, mark in slots if mark[_HASH_BYTES:] != only_defaults]
-    except (AttributeError, LookupError, TypeError, ValueError):
-        raise InvalidArgument("the marks of this call are malformed: leave them out, or use a proxy") from None
-    return _hash([name, every]) + _hash([name, own])
-
-
-def are_alike(first: Marks | bytes, again: Marks) -> bool:
-    """Whether each slot has equal values in both calls, apart from defaults.  A renamed parameter has its position."""
-    if isinstance(first, bytes):
-        return _agree(first, _summary(again))
-    (name, old_names, old), (other, new_names, new) = first, again
-    renamed = {now: was for was, now in zip(old_names, new_names, strict=False) if was not in new and now not in old}
-    new = {renamed.get(key, key): each for key, each in new.items()}
-    pairs = [(old.get(key, {}), new.get(key, {})) for key in {*old, *new}]
-    return name == other and all(_agree(one.get(slot), two.get(slot)) for one, two in pairs for slot in {*one, *two})
-
-
-def _agree(one: Any, two: Any) -> bool:
-    if one is None or two is None:
-        return not (one or two)[-1]
-    return bool(one[:_HASH_BYTES] == two[:_HASH_BYTES] or one[_HASH_BYTES:] == two[_HASH_BYTES:])
-
-
-def _mark(values: list[tuple[_Origin, list[Any]]]) -> bytes:
-    every, own, is_given = [], [], False
-    for origin, each in values:
-        every.append(each)
-        if origin:
-            own.append(each)
-            is_given |= origin is _Origin.GIVEN
-    whole = _hash(every)
-    return whole + (whole if len(own) == len(every) else _hash(own)) + is_given.to_bytes()
+def _parameters(definition: Definition, method: str) -> tuple[list[str], dict[str, bytes]]:
+    """Return the names of a method's positional parameters, and its encoded defaults."""
+    signature = definition.writes[method]
+    positional = [
+        name for name, parameter in signature.parameters.items() if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD
+    ]
+    return positional, _encoded_defaults(definition.types, _defaults_in(signature))
 
 
 class _Slots:
@@ -143,94 +129,191 @@ class _Slots:
 
     def __init__(self, types: Types) -> None:
         self._types = types
-        self._values: defaultdict[str, list[tuple[_Origin, list[Any]]]] = defaultdict(list)
-        self._defaults: dict[str, dict[str, bytes]] = {}
+        self._values: defaultdict[str, _SlotValues] = defaultdict(list)
+        self._defaults: dict[str, dict[str, bytes]] = {}  # By class.
 
-    def of(self, plain: Any, default: bytes | None) -> dict[str, bytes]:
-        plain = ordered(plain)
-        origin = _Origin.DEFAULT if default and _bytes(plain) == default else _Origin.GIVEN
-        self._values[""].append((origin, [self._outline(plain, [], origin)]))
-        return {slot: _mark(values) for slot, values in self._values.items()}
+    def entries(self, argument: Any, default: bytes | None) -> dict[str, bytes]:
+        """Return the entry of each slot, for an argument as plain data and the encoded default of its parameter."""
+        argument = canonical(argument)
+        origin = _Origin.DEFAULT if default and _encoded(argument) == default else _Origin.GIVEN
+        self._values[""].append((origin, [self._outline(argument, [], origin)]))
+        return {slot: _entry(values) for slot, values in self._values.items()}
 
     def _outline(self, plain: Any, path: list[Any], origin: _Origin) -> Any:
-        """Return a value with only the names of its objects, whose fields go to their slots."""
+        """Return a value with its objects reduced to their class names, and put their fields into their slots."""
         match plain:
             case {"~object": [str(name), dict(fields)]} if len(plain) == 1:
                 self._add_fields(name, fields, path, origin)
                 return {"~object": name}
             case dict():
-                return {key: self._outline(each, [*path, key], origin) for key, each in plain.items()}
+                return {key: self._outline(value, [*path, key], origin) for key, value in plain.items()}
             case list():
-                return [self._outline(each, [*path, at], origin) for at, each in enumerate(plain)]
+                return [self._outline(item, [*path, position], origin) for position, item in enumerate(plain)]
         return plain
 
     def _add_fields(self, name: str, fields: dict[str, Any], path: list[Any], outer: _Origin) -> None:
+        """Put the fields of an object into their slots.  Its path tells it from other objects of its class."""
         if name not in self._defaults:
             self._defaults[name] = defaults_of(self._types, name)
         fields = {**fields, **(fields.get(EXTRA) or {}), **(fields.get(PRIVATE) or {})}
-        unset = fields.pop("~unset", {}).get("~tuple", ())  # A pydantic model tells a default from an equal value.
-        for key in sorted(fields.keys() - {EXTRA, PRIVATE}):
-            default = self._defaults[name].get(key, _NO_DEFAULT)
-            origin = _Origin.UNKNOWN if default == _FACTORY else _Origin.GIVEN
-            if default and _bytes(fields[key]) == default:
-                is_set = key not in unset and hasattr(self._types.declared(name), "model_fields_set")
-                origin = _Origin.UNKNOWN if is_set else _Origin.DEFAULT
-            origin = min(origin, outer)
-            value = [path, key in unset, self._outline(fields[key], [*path, key], origin)]
-            self._values[f"{name}.{key}"].append((origin, value))
+        unset = fields.pop(UNSET, {}).get("~tuple", ())
+        for field in sorted(fields.keys() - {EXTRA, PRIVATE}):
+            default = self._defaults[name].get(field, _NO_DEFAULT)
+            if default and _encoded(fields[field]) == default:
+                # A pydantic model tells a default from an equal value that was set.
+                was_set = field not in unset and hasattr(self._types.declared(name), "model_fields_set")
+                origin = _Origin.UNKNOWN if was_set else _Origin.DEFAULT
+            elif default == _FACTORY:
+                origin = _Origin.UNKNOWN
+            else:
+                origin = _Origin.GIVEN
+            origin = min(origin, outer)  # All that is inside a default is a default too.
+            outline = self._outline(fields[field], [*path, field], origin)
+            self._values[f"{name}.{field}"].append((origin, [path, field in unset, outline]))
+
+
+def _entry(values: _SlotValues) -> bytes:
+    """Return a slot's entry: the hash of all values, that of those which are no defaults, and whether one was given."""
+    everything = []
+    non_defaults = []
+    has_given = False
+    for origin, value in values:
+        everything.append(value)
+        if origin:
+            non_defaults.append(value)
+            has_given |= origin is _Origin.GIVEN
+    first_hash = _hash(everything)
+    second_hash = first_hash if len(non_defaults) == len(everything) else _hash(non_defaults)
+    return first_hash + second_hash + has_given.to_bytes()
 
 
 def defaults_of(types: Types, name: str) -> dict[str, bytes]:
     """Return the encoded default of each field of a class; those of a plain class are its constructor's."""
-    if (kind := types.classes().get(name)) is None:
+    kind = types.classes().get(name)
+    if kind is None:
         return {}
-    shape = shape_of(kind)
-    defaults = shape.defaults({}) if shape.names else _defaults_in(signature_of(kind.__init__))
-    return dict.fromkeys([*shape.factories, *shape.private], _FACTORY) | _encoded(types, defaults)
+    layout = shape_of(kind)
+    defaults = layout.defaults({}) if layout.names else _defaults_in(signature_of(kind.__init__))
+    return dict.fromkeys([*layout.factories, *layout.private], _FACTORY) | _encoded_defaults(types, defaults)
 
 
 def _defaults_in(signature: Signature) -> dict[str, Any]:
-    return {key: each.default for key, each in signature.parameters.items() if each.default is not each.empty}
+    return {
+        name: parameter.default
+        for name, parameter in signature.parameters.items()
+        if parameter.default is not parameter.empty
+    }
 
 
-def _encoded(types: Types, defaults: dict[str, Any]) -> dict[str, bytes]:
+def _encoded_defaults(types: Types, defaults: dict[str, Any]) -> dict[str, bytes]:
     encoded = {}
-    for key, each in defaults.items():
+    for name, default in defaults.items():
         with suppress(InvalidTransition):  # A sentinel, which no caller can send.
-            encoded[key] = _bytes(ordered(types.encode(each)))
+            encoded[name] = _encoded(canonical(types.encode(default)))
     return encoded
 
 
-def ordered(plain: Any) -> Any:
-    """Return plain data with the fields of objects, and the items of dicts and sets, in one order.
+# Keeping and comparing them
 
-    Equal numbers and equal instants get one form.
+
+def bounded(fingerprint: Fingerprint) -> Fingerprint | bytes:
+    """Return what a record keeps of a fingerprint: itself, or its summary if it is too large."""
+    if len(core.encode(fingerprint)) <= MOST_BYTES:
+        return fingerprint
+    return _summary(fingerprint)
+
+
+def _summary(fingerprint: Fingerprint) -> bytes:
+    """Return one hash of all slots, and one of those that hold more than defaults."""
+    only_defaults = _entry([])[_HASH_BYTES:]
+    everything = []
+    non_defaults = []
+    try:
+        target, _, parameters = fingerprint
+        entries = sorted((name, slot, entry) for name, slots in parameters.items() for slot, entry in slots.items())
+        for name, slot, entry in entries:
+            everything.append([name, slot, entry[:_HASH_BYTES]])
+            if entry[_HASH_BYTES:] != only_defaults:
+                non_defaults.append([name, slot, entry[_HASH_BYTES:]])
+    except (AttributeError, LookupError, TypeError, ValueError):
+        raise InvalidArgument("the marks of this call are malformed: leave them out, or use a proxy") from None
+    return _hash([target, everything]) + _hash([target, non_defaults])
+
+
+def is_same_call(kept: Fingerprint | bytes, sent: Fingerprint) -> bool:
+    """Return whether a call has the method and the values of the one in a record, apart from defaults."""
+    if isinstance(kept, bytes):
+        return _agree(kept, _summary(sent))
+    old_target, old_names, old = kept
+    new_target, new_names, new = sent
+    # A parameter counts as renamed if it has the position of another, and neither name occurs in both calls.
+    renamed = {now: was for was, now in zip(old_names, new_names, strict=False) if was not in new and now not in old}
+    new = {renamed.get(name, name): slots for name, slots in new.items()}
+    if old_target != new_target:
+        return False
+    for name in {*old, *new}:
+        old_slots = old.get(name, {})
+        new_slots = new.get(name, {})
+        for slot in {*old_slots, *new_slots}:
+            if not _agree(old_slots.get(slot), new_slots.get(slot)):
+                return False
+    return True
+
+
+def _agree(old: Any, new: Any) -> bool:
+    """Return whether two entries of a slot, or two summaries, can belong to one call.  None is a missing slot."""
+    if old is None or new is None:
+        has_given = (old or new)[-1]
+        return not has_given
+    return bool(old[:_HASH_BYTES] == new[:_HASH_BYTES] or old[_HASH_BYTES:] == new[_HASH_BYTES:])
+
+
+# One form for equal values
+
+
+def canonical(plain: Any) -> Any:
+    """Return plain data in a form that is the same for equal values.
+
+    The fields of objects and the items of dicts and sets are sorted.  Equal numbers and equal instants get one form.
     """
-    if type(plain) is float or (type(plain) is dict and len(plain) == 1 and not _VARIED.isdisjoint(plain)):
+    if type(plain) is float or (type(plain) is dict and len(plain) == 1 and not _HAS_EQUAL_FORMS.isdisjoint(plain)):
         with suppress(ArithmeticError, TypeError, ValueError):  # It is not finite, or the call will refuse it.
-            return _canonical(plain)
+            return _canonical_scalar(plain)
+    if type(plain) in (list, tuple):
+        return [*map(canonical, plain)]
     if type(plain) is not dict:
-        return [*map(ordered, plain)] if type(plain) in (list, tuple) else plain
-    if len(plain) == 1 and (tag := next(iter(plain))) in _UNORDERED and type(plain[tag]) is list:
-        return {tag.replace("frozen", ""): sorted(map(ordered, plain[tag]), key=_bytes)}
-    return {key: ordered(plain[key]) for key in sorted(plain, key=codec.encode)}
-
-
-def _canonical(plain: Any) -> Any:
-    value = plain if type(plain) is float else next(READERS[tag](body) for tag, body in plain.items())
-    if isinstance(value, datetime):
-        return {"~datetime": (value if value.utcoffset() is None else value.astimezone(UTC)).isoformat()}
-    if isinstance(value, Decimal) and max(abs(value.adjusted()), len(plain["~decimal"])) > _MOST_DIGITS:
         return plain
-    whole, parts = value.as_integer_ratio()
-    if parts == 1:
-        return _PLAIN.encode(whole)
-    return float(value) if float(value).as_integer_ratio() == (whole, parts) else {"~ratio": f"{whole:x}/{parts:x}"}
+    if len(plain) == 1:
+        (tag,) = plain
+        if tag in _UNORDERED and type(plain[tag]) is list:
+            # A set equals the frozenset with the same items.
+            return {tag.replace("frozen", ""): sorted(map(canonical, plain[tag]), key=_encoded)}
+    return {key: canonical(plain[key]) for key in sorted(plain, key=codec.encode)}
 
 
-def _bytes(plain: Any) -> bytes:
+def _canonical_scalar(plain: Any) -> Any:
+    """Return an instant in UTC, and a number as the first of int, float and fraction that holds it exactly."""
+    value: Any = plain
+    if type(plain) is not float:
+        ((tag, body),) = plain.items()
+        value = READERS[tag](body)
+    if isinstance(value, datetime):
+        if value.utcoffset() is not None:
+            value = value.astimezone(UTC)
+        return {"~datetime": value.isoformat()}
+    if isinstance(value, Decimal) and max(abs(value.adjusted()), len(plain["~decimal"])) > _MOST_DIGITS:
+        return plain  # The fraction of a number like 1e999999999 would take too long to compute.
+    numerator, denominator = value.as_integer_ratio()
+    if denominator == 1:
+        return _PLAIN.encode(numerator)
+    if float(value).as_integer_ratio() == (numerator, denominator):
+        return float(value)
+    return {"~ratio": f"{numerator:x}/{denominator:x}"}
+
+
+def _encoded(plain: Any) -> bytes:
     return codec.encode(plain, codec.SNAPSHOT_DEPTH)
 
 
 def _hash(plain: Any) -> bytes:
-    return blake2b(_bytes(plain), digest_size=_HASH_BYTES).digest()
+    return blake2b(_encoded(plain), digest_size=_HASH_BYTES).digest()

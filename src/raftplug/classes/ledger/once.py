@@ -1,75 +1,83 @@
-"""`Once`: a request with an idempotency key, as the nodes read it."""
+"""`IdempotentRequest`: a request with an idempotency key, as a node reads it.
+
+Its form is {"raftplug.once": [key, seconds, call]}; calls.py has the details.  This module decides what an idempotency
+record (receipts.py) keeps of the request, and which exceptions are outcomes that a retry must get again.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import islice
 from typing import Any
 
-from raftplug._compat.digests import digests_of
-from raftplug._compat.marks import counted_size
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.failures import is_bug, stops
 from raftplug.arguments import finite
 from raftplug.classes import calls
 from raftplug.classes.definition import Definition
-from raftplug.classes.ledger.marks import Marks, bounded, calls_in, marks_of
+from raftplug.classes.ledger.marks import Fingerprint, bounded, calls_in, marks_of
 from raftplug.classes.rules import Rules
 from raftplug.errors import InvalidArgument, RaftplugError
 
 
-class Once:
-    """The parts of the request.
+class IdempotentRequest:
+    """The parts of one such request.
 
     Attributes:
-        ttl: the seconds for which its outcome is kept.
-        marks: those of each of its calls; None by the rules of release 0.4.0.
-        size: the bytes that they count for against the quota: none, except by the rules of release 0.5.0.
-        is_dated: whether its receipt says when it was made, for `FieldHistory`.
+        key: the idempotency key.
+        ttl: the seconds for which the outcome is kept.
+        request: the call, or a transaction of several.
+        definition, rules: those of the class, and of the entry.
+        fingerprints: one for each call; None before protocol 4, when a record has a digest instead.
+        size: the bytes that the fingerprints count for against the quota.
     """
 
     def __init__(self, transition: dict[str, Any], definition: Definition, rules: Rules) -> None:
-        key, ttl, self._request, *options = transition[calls.ONCE]
-        self.key, self.ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
-        self._definition, self._keeps_bugs = definition, not options
-        self._judges_as_050 = not rules.ignores_licenses
-        self._has_free_marks = rules.has_free_marks
-        self._follows_keywords = rules.follows_keywords
-        self.is_dated = rules.keeps_defaults
-        self.marks: list[Marks] | None = None
+        key, ttl, self.request, *options = transition[calls.ONCE]
+        self.key = calls.checked_key(key, "an idempotency key")
+        self.ttl = finite(ttl, "ttl")
+        self.definition = definition
+        self.rules = rules
+        self._keeps_bugs = not options  # The only option is False.
+        self.fingerprints: list[Fingerprint] | None = None
         self.size = 0
-        if rules.has_marks:
+        if rules.has_fingerprints:
+            # Only the caller's code knows which values are its defaults.  This code's are the next best guess.
             sent = transition.get(calls.MARKS)
-            self.marks = sent if type(sent) is list else marks_of(self._request, definition)
-            if not rules.has_free_marks:
-                self.size = counted_size(self._request, self.marks, are_sent=self.marks is sent)
+            were_sent = type(sent) is list
+            fingerprints: Any = sent if were_sent else marks_of(self.request, definition)
+            self.fingerprints = fingerprints
+            self.size = rules.quota_for_fingerprints(self.request, fingerprints, were_sent)
 
     def check(self) -> None:
-        """Raise if a method is unknown, or does not take its arguments: that is no outcome to keep."""
-        for _, call in calls_in(self._request, self._definition):
-            if call is not None and (call[2] or len(call[1]) not in self._definition.arities[call[0]]):
-                self._definition.writes[call[0]].bind(*call[1], **call[2])
+        """Raise if a method is unknown, or does not take its arguments.
 
-    def kept_marks(self) -> list[Any] | None:
-        """Return the marks for its receipt.
+        That error must not be kept as the outcome: the same call may succeed once the nodes run the caller's code.
+        """
+        for _, call in calls_in(self.request, self.definition):
+            if call is None:
+                continue
+            name, args, kwargs = call
+            if kwargs or len(args) not in self.definition.arities[name]:
+                self.definition.writes[name].bind(*args, **kwargs)
+
+    def fingerprints_to_keep(self) -> list[Any] | None:
+        """Return the fingerprints for the record.  They are outside the quota, so their number and size are bounded.
 
         Raises:
-            InvalidArgument: they do not belong to its calls.
+            InvalidArgument: they do not belong to the calls.
         """
-        if self.marks is None or not self._has_free_marks:
-            return self.marks
-        if len(self.marks) != len(calls_in(self._request, self._definition)):
+        if self.fingerprints is None or not self.rules.limits_fingerprints:
+            return self.fingerprints
+        if len(self.fingerprints) != len(calls_in(self.request, self.definition)):
             raise InvalidArgument("a request needs the marks of each of its calls, or none")
-        return [bounded(marks) for marks in self.marks]
+        return [bounded(fingerprint) for fingerprint in self.fingerprints]
 
-    def digests(self) -> Iterator[bytes]:
-        """Those by which a receipt of release 0.4.0 may know it; by the rules of that release, only one."""
-        name, args, kwargs = calls.call_in(self._request, self._definition.writes, (calls.CALL, calls.TYPED))
-        marks = self.marks if self._follows_keywords else None
-        every = digests_of(name, self._definition.writes[name], self._definition.types, args, kwargs, marks)
-        return islice(every, 1 if self.marks is None else None)
-
-    def keeps(self, raised: Exception) -> bool:
-        """Whether an exception is its outcome.  raftplug's own refusals, such as a full quota, are none."""
-        is_refusal = isinstance(raised, RaftplugError) or (self.marks is not None and type(raised) is MigrationFailed)
-        return not (is_refusal or stops(raised)) and (self._keeps_bugs or not is_bug(raised, self._judges_as_050))
+    def is_outcome(self, raised: Exception) -> bool:
+        """Return whether an exception is the call's outcome, which a retry gets again without running the method."""
+        # raftplug's own refusals, such as a full quota, are temporary: a retry must be able to succeed.
+        if isinstance(raised, RaftplugError):
+            return False
+        if self.rules.has_fingerprints and type(raised) is MigrationFailed:
+            return False
+        if stops(raised):  # A failure of this host, which other replicas do not have.
+            return False
+        return self._keeps_bugs or not is_bug(raised, not self.rules.ignores_licenses)

@@ -1,122 +1,172 @@
-"""`Receipts`: the outcomes of calls with idempotency keys, each until its time is over."""
+"""`IdempotencyRecords`: the outcomes of calls with idempotency keys, each until its time to live is over.
+
+A caller that got no answer repeats its call with the same key.  The record of the first call then answers in place of
+the method, with the same result or exception.  A record also identifies its call, so that a key which is used for
+another call by mistake is refused, rather than answered wrongly.
+
+Each record is a row of the table "receipts".  Its deadline is the end of its time to live, and its body is one of:
+
+    [request fingerprints, outcome, serial number]   with the tag bit `_HAS_FINGERPRINTS`; the serial from protocol 5 on
+    a digest of the call, then the outcome           before protocol 4
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import starmap
 from typing import Any, Final
 
 from raftplug import codec, core
-from raftplug._compat.digests import DIGEST_BYTES
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short, text_of, type_name
 from raftplug.classes.ledger.alarms import BEYOND
 from raftplug.classes.ledger.history import FieldHistory
-from raftplug.classes.ledger.marks import are_alike
-from raftplug.classes.ledger.once import Once
+from raftplug.classes.ledger.marks import is_same_call
+from raftplug.classes.ledger.once import IdempotentRequest
 from raftplug.classes.store import Row, Store, Table
 from raftplug.errors import IdempotencyConflict
 
-_RESULT, _ERROR, _MARKED = 0, 1, 2  # The bits of a row's tag.
-_ROW_BYTES: Final = 64
-_TEXT_BYTES: Final = 256  # What the text of an error counts for: replicas may differ in it.
+DIGEST_BYTES: Final = 16
+Digests = Callable[[IdempotentRequest], Iterator[bytes]]
+"""Yields the digest of a request, then those that it may have had before an edit."""
+
+# The bits of a row's tag.
+_RESULT: Final = 0
+_ERROR: Final = 1
+_HAS_FINGERPRINTS: Final = 2
+
+_ROW_BYTES: Final = 64  # What a record counts for beside its name and its outcome.
+_TEXT_BYTES: Final = 256  # What the text of an error counts for.  It is fixed, since replicas may differ in the text.
 _GRACE_US: Final = 10_000_000  # Expired rows stay for up to so long, so that one tick removes many.
-_AT_ONCE: Final = 1_000
+_EXPIRED_PER_TICK: Final = 1_000
 
 
-class Receipts:
-    """The receipts of one group.
+class IdempotencyRecords:
+    """The idempotency records of one group.
 
     Args:
-        store: holds them.
+        store: holds the rows.
         count: adds a change to the group's checksum.
         history: completes the outcomes that are older than an edit.
+        digests: for the records from before protocol 4.
+        size, due: the attributes, from a snapshot.
 
     Attributes:
-        size: the bytes that they count for.
-        due: when `expire` has work.
+        size: the bytes that the records count for against the quota.
+        due: the logged time at which `expire` has work; None without records.
     """
 
     def __init__(
-        self, store: Store, count: Callable[[bytes], None], history: FieldHistory, size: int = 0, due: int | None = None
+        self,
+        store: Store,
+        count: Callable[[bytes], None],
+        history: FieldHistory,
+        digests: Digests,
+        size: int = 0,
+        due: int | None = None,
     ) -> None:
-        self._table, self._count = Table(store, "receipts"), count
+        self._table = Table(store, "receipts")
+        self._count = count
         self._history = history
-        self.size, self.due = size, due
+        self._digests = digests
+        self.size = size
+        self.due = due
 
-    def once(self, owner: str, once: Once, at: ApplyContext, call: Callable[[], Any]) -> Any:
-        """Return or raise what the first call with this key did for this object; without one, make `call`.
+    def once(self, owner: str, request: IdempotentRequest, at: ApplyContext, call: Callable[[], Any]) -> Any:
+        """Return or raise what the first request with this idempotency key did.  If this is the first, make `call`.
+
+        `owner` is the key of the object that is called, since each object has its own idempotency keys; or else empty.
 
         Raises:
-            IdempotencyConflict: the first call was another one.
+            IdempotencyConflict: the first request was another call.
         """
-        name = _name(owner, once.key)
+        name = _row_name(owner, request.key)
         row = self._table.get(name)
-        if row is not None and (row.due or 0) > at.time_us:
-            return _repeat(row, once, self._history)
-        once.check()
-        marks = once.kept_marks()
-        digest = next(once.digests()) if once.marks is None else b""
-        date = [at.serial] if once.is_dated else []
+        if row is not None and (row.due or 0) > at.time_us:  # An expired row may still be there.
+            return self._replay(row, request)
 
-        def keep(tag: int, data: bytes, size: int) -> None:
-            end_us, size = at.time_us + round(once.ttl * 1e6), size + len(name) + _ROW_BYTES + once.size
-            body = digest + data if digest else core.encode([marks, data, *date])
-            self._table.put(name, end_us, tag if digest else tag | _MARKED, size, body)
-            self.size += size - (row.size if row else 0)
-            self.due = min(self.due or end_us + _GRACE_US, end_us + _GRACE_US)
-            self._count((digest or name.encode()) + (data if tag == _RESULT else b""))
+        # All that could refuse the record comes before the call, whose changes could no longer be undone.
+        request.check()
+        fingerprints = request.fingerprints_to_keep()
+        digest = next(self._digests(request)) if fingerprints is None else b""
+        serial = [at.serial] if request.rules.has_field_history else []
+
+        def keep(kind: int, outcome: bytes, outcome_size: int) -> None:
+            end_us = at.time_us + round(request.ttl * 1e6)
+            size = outcome_size + len(name) + _ROW_BYTES + request.size
+            if digest:
+                self._table.put(name, end_us, kind, size, digest + outcome)
+            else:
+                body = core.encode([fingerprints, outcome, *serial])
+                self._table.put(name, end_us, kind | _HAS_FINGERPRINTS, size, body)
+            self.size += size
+            if row is not None:
+                self.size -= row.size
+            removal_us = end_us + _GRACE_US
+            self.due = min(self.due or removal_us, removal_us)
+            # The checksum omits errors and fingerprints: they may differ between replicas with different code.
+            compared = outcome if kind == _RESULT else b""
+            self._count((digest or name.encode()) + compared)
 
         try:
             result = call()
         except Exception as raised:
-            if once.keeps(raised):
+            if request.is_outcome(raised):
                 fields = vars(raised).get(FIELDS)
-                data = codec.encode([type_name(raised), text_of(raised), fields])
-                keep(_ERROR, data, _TEXT_BYTES + len(codec.encode(fields)))
+                error = codec.encode([type_name(raised), text_of(raised), fields])
+                keep(_ERROR, error, _TEXT_BYTES + len(codec.encode(fields)))
             raise
-        keep(_RESULT, data := core.encode(result), len(data))
+        encoded = core.encode(result)
+        keep(_RESULT, encoded, len(encoded))
         return result
 
+    def _replay(self, row: Row, request: IdempotentRequest) -> Any:
+        """Return or raise the outcome in a record, if the request is a retry of its call."""
+        serial = 0  # A record without one is older than every edit in the history.
+        if row.tag & _HAS_FINGERPRINTS:
+            kept, outcome, *rest = codec.decode(row.body)
+            if rest:
+                serial = rest[0]
+            sent = request.fingerprints or []
+            is_retry = len(kept) == len(sent) and all(map(is_same_call, kept, sent))
+        else:
+            outcome = row.body[DIGEST_BYTES:]
+            is_retry = row.body[:DIGEST_BYTES] in self._digests(request)
+        if not is_retry:
+            key = short(request.key)
+            raise IdempotencyConflict(f"the idempotency key {key} was used for another method or arguments")
+        if row.tag & _ERROR:
+            kind, message, fields = codec.decode(outcome)
+            raise _rebuilt_exception(kind, message, self._history.exception_fields(kind, fields, serial))
+        return self._history.result(outcome, serial)
+
     def prefetch(self, wanted: list[tuple[str, str]]) -> None:
-        """Calls follow with these owners and idempotency keys."""
-        self._table.prefetch([*starmap(_name, wanted)])
+        """Read the rows for these pairs of owner and idempotency key in one query, ahead of their calls."""
+        self._table.prefetch([*starmap(_row_name, wanted)])
 
     def expire(self, at: ApplyContext) -> None:
-        """Remove some of those whose time is over."""
+        """Remove a bounded number of the records whose time is over."""
         if self.due is None or self.due > at.time_us:
             return
-        for name in self._table.due(at.time_us, _AT_ONCE):
-            self.size -= row.size if (row := self._table.get(name)) else 0
+        for name in self._table.due(at.time_us, _EXPIRED_PER_TICK):
+            row = self._table.get(name)
+            if row is not None:
+                self.size -= row.size
             self._table.delete(name)
         first = self._table.first_due()
-        self.due = None if first is None or first >= BEYOND else first + _GRACE_US
+        if first is None or first >= BEYOND:  # The rows from `BEYOND` on are those of alarms.py.
+            self.due = None
+        else:
+            self.due = first + _GRACE_US
 
 
-def _name(owner: str, key: str) -> str:
-    return f"{len(owner)} {owner}{key}"
+def _row_name(owner: str, key: str) -> str:
+    return f"{len(owner)} {owner}{key}"  # Without the length, "ab" and "c" would collide with "a" and "bc".
 
 
-def _repeat(row: Row, once: Once, history: FieldHistory) -> Any:
-    serial = 0  # A receipt without one is older than every edit in the history.
-    if row.tag & _MARKED:
-        marks, data, *date = codec.decode(row.body)
-        serial = date[0] if date else 0
-        again = once.marks or []
-        is_alike = len(marks) == len(again) and all(map(are_alike, marks, again))
-    else:
-        is_alike, data = row.body[:DIGEST_BYTES] in once.digests(), row.body[DIGEST_BYTES:]
-    if not is_alike:
-        raise IdempotencyConflict(f"the idempotency key {short(once.key)} was used for another method or arguments")
-    if row.tag & _ERROR:
-        kind, message, fields = codec.decode(data)
-        raise _again(kind, message, history.exception_fields(kind, fields, serial))
-    return history.result(data, serial)
-
-
-def _again(kind: str, message: str, fields: Any) -> Exception:
-    """An exception that reaches the caller like the one that was kept."""
+def _rebuilt_exception(kind: str, message: str, fields: Any) -> Exception:
+    """Return an exception that reaches the caller like the kept one.  This code need not have its class any more."""
     raised: Exception = type(kind, (Exception,), {})(message)
     vars(raised)[FIELDS] = fields
     return raised
