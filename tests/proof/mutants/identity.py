@@ -144,7 +144,7 @@ MUTANTS = (
     Mutant(
         "a client that was forgotten raises no floor",
         SENDERS,
-        "Incarnations.judge",
+        "Incarnations._judge_client",
         "self._floor = max(self._floor, boot)",
         "pass",
         tests=(_TESTS + "a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on[python]",),

@@ -83,7 +83,7 @@ _OF_RIVALS = (
     (
         "only the survivor knows of the recovery",
         _NODE,
-        "Joining.read",
+        "Joining._learn_lineage",
         "len(node.replaces) > len(stored.replaced)",
         "False",
         _RIVALS + "later_members_keep_the_lineage",
@@ -249,7 +249,7 @@ MUTANTS = (
     Mutant(
         "a joining directory is a founder again after a restart",
         _NODE,
-        "Joining._give_up_founding",
+        "Joining._give_up_bootstrap",
         "list(self.drivers), codec",
         "[], codec",
         tests=(_TESTS + "a_directory_that_has_met_the_cluster_never_founds_one[python]",),

@@ -1,4 +1,12 @@
-"""The start of a node: gathers the inputs of `decide` before the node announces itself, and opens its storage."""
+"""Checks at a node's start that it may run, and opens its storage.
+
+Before the node announces itself, it reads the other nodes' discovery records, and asks `identity.decision.decide`.
+The verdict says whether it restarts, bootstraps a new cluster, or joins one.  Otherwise the start fails here, before
+the node has written to its log or taken a message.
+
+A new directory is judged in `open`, because it is created with the address of its cluster.  An existing one is judged
+in `check_used`, once its contents are known.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +37,10 @@ from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import Claim, NodeRecord, Tenure
 
 _logger = logging.getLogger("raftplug")
-_FIND_S: Final = 5.0  # The longest search of the directory.
-_PARTIAL_S: Final = 0.3  # A long directory calls itself incomplete for seconds after it was read.
-_WATCH_S: Final = 25.0  # Two announcements of the slowest node.
-_LOOK_S: Final = 0.02
+_FIND_S: Final = 5.0  # The longest wait for the discovery directory.
+_PARTIAL_S: Final = 0.3  # A partial reading suffices after this: a long directory is called incomplete for seconds.
+_WATCH_S: Final = 25.0  # The longest wait to see who renews a record: two announcements of the slowest node.
+_POLL_S: Final = 0.02
 
 
 class ClusterNotFound(TransportError):
@@ -42,84 +50,119 @@ class ClusterNotFound(TransportError):
 
 
 def looks(cluster: Cluster, clock: Clock, seconds: float = _WATCH_S) -> Iterator[float]:
-    """Keep a transport going without a loop, for at most `seconds`; yields the seconds that have passed."""
+    """Poll a transport that has no loop yet, for at most `seconds`.  Yield the seconds that have passed."""
     began = clock.monotonic()
     while (passed := clock.monotonic() - began) < seconds:
         yield passed
-        cluster.wait(_LOOK_S)
-        clock.sleep(min(passed / 10, _LOOK_S))  # `wait` returns at once while a message is unread.
+        cluster.wait(_POLL_S)
+        clock.sleep(min(passed / 10, _POLL_S))  # `wait` returns at once while a message is unread.
 
 
 @dataclass(slots=True)
 class Founding:
-    """Opens the storage of a node, and creates its groups."""
+    """The steps of one node's start that concern its membership.
+
+    Attributes:
+        declared: the node's options.
+        keys: of the cluster.
+        clock: for the waits.
+        given: the node's transport, if it is open already.
+        connect: opens a transport, under an id and a cluster's address.
+        verdict: the result of `open` or `check_used`.
+        blind_s: for how long a rival with this node's id may run unseen.  The two write their records to one place, so
+            this node's hides the rival's until that is renewed.
+        past: the nonces of the directory's earlier processes that are known to have ended.
+    """
 
     declared: Declared
     keys: Sequence[Key]
     clock: Clock
-    given: Cluster | None  # The node's transport, if it is open already.
-    connect: Callable[[Id, bytes], Cluster]  # Opens a transport under an id and a digest of names.
+    given: Cluster | None
+    connect: Callable[[Id, bytes], Cluster]
     verdict: Restart | Found | Join = Restart()  # noqa: RUF009
-    blind_s: float = 0.0  # How long a rival with this node's id may run unseen, since its own record hides that one's.
-    past: Collection[int] = ()  # See `Disk`.
+    blind_s: float = 0.0
+    past: Collection[int] = ()
 
     def __post_init__(self) -> None:
         warn_of_case(self.declared)
 
     def open(self, path: str) -> Storage:
-        """Open the data directory; nothing is written there before `begin`."""
-        declared, id, self.verdict = self.declared, self.declared.id, Restart()
-        if not (declared.bootstrap or declared.join or declared.auto_join):
+        """Open the data directory, or prepare a new one.  Nothing is written there before the storage's `begin`."""
+        id = self.declared.id
+        self.verdict = Restart()
+        if not self._may_create():  # An empty directory is then an error: its volume may not be mounted.
             return DirectoryStorage(path, id, begin=False, is_quick=True)
         if not is_new(path):
             with contextlib.suppress(WrongDirectory):
                 return DirectoryStorage(path, id, begin=False, is_quick=True)
-            DirectoryStorage(path, id, bootstrap=True, begin=False).close()  # Raises unless it holds no group.
-        self.verdict, nodes = self._decide(Disk(Stage.NEW, NodeRecord(NO_CLUSTER, b"", b"", id, None, 0, -1)))
+            # A directory that holds no group counts as new.  For any other, this raises the error again.
+            DirectoryStorage(path, id, bootstrap=True, begin=False).close()
+        own = NodeRecord(NO_CLUSTER, cluster_id=b"", replaces=b"", id=id, leader=None, when_ms=0, nonce=-1)
+        self.verdict, nodes = self._decide(Disk(Stage.NEW, own))
         assert not isinstance(self.verdict, Restart)
-        members = {str(node.id) for node in nodes if node.cluster_id and node.names == self.verdict.names}
-        if members and declared.peers and not declared.name and members.isdisjoint(map(str, declared.peers)):
-            text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
-            _logger.warning(text, id, listed(members))
+        self._warn_of_strangers(self.verdict.names, nodes)
         return DirectoryStorage(path, id, cluster=self.verdict.names, bootstrap=True, begin=False)
 
+    def _may_create(self) -> bool:
+        """Return whether an option allows the node to create a data directory, or a group in it."""
+        return self.declared.bootstrap or self.declared.join or self.declared.auto_join
+
+    def _warn_of_strangers(self, address: bytes, nodes: Collection[NodeRecord]) -> None:
+        """Warn if the cluster at `address` may be of another environment, and no name can tell."""
+        declared = self.declared
+        members = {str(node.id) for node in nodes if node.cluster_id and node.names == address}
+        if members and declared.peers and not declared.name and members.isdisjoint(map(str, declared.peers)):
+            text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
+            _logger.warning(text, declared.id, listed(members))
+
     def check_used(self, storage: Storage, path: str | None, residence: Residence) -> None:
-        """Compare a used directory with the nodes that run, before its own inbox is opened."""
-        id = storage.identity.cluster_id
-        stage = Stage.USED if id != NO_CLUSTER or any(map(storage.has_entries, storage.groups())) else Stage.BLANK
-        takes_over = self.declared.take_over and stage is Stage.USED
-        residence.load(id, self.declared.name, takes_over, is_copy=bool(storage.identity.replaced))
+        """Compare an existing directory with the nodes that run, and raise if it must not start.
+
+        This precedes the opening of the node's inbox, from which a copy would take the original's messages.
+        """
+        cluster_id = storage.identity.cluster_id
+        has_data = cluster_id != NO_CLUSTER or any(map(storage.has_entries, storage.groups()))
+        stage = Stage.USED if has_data else Stage.BLANK
+        takes_over = self.declared.take_over and has_data  # An empty directory must not displace a cluster.
+        residence.load(cluster_id, self.declared.name, takes_over, is_copy=bool(storage.identity.replaced))
         if not isinstance(self.verdict, Restart):
-            return
+            return  # The directory is new, and `open` has decided.
         claim = Claim(peers=self.declared.peers_digest())
         own = own_record(storage.identity, [self.declared.name], storage.heard, claim, residence.tenure)
         own = own._replace(is_starting=True)
-        place = Place.SAME
-        if path is not None and not is_in_place(path):
-            place = Place.MOVED_IN_USE if was_in_use(path) else Place.MOVED
+        place = _place_of(path)
+        # A copy lists the original's processes as its past too, but those may still run.
         self.past = storage.identity.past if path is None else ended_here(path, storage.identity.past)
         disk = Disk(
             stage, own, place, self.past, arrival=residence.arrival, away=residence.away, is_barred=residence.is_barred
         )
         try:
-            self.verdict, nodes = self._decide(disk, lambda: residence.bar(id))
-            if takes_over:
-                residence.outbid(nodes)
-            if takes_over or any(node.id == own.id and node.cluster_id != own.cluster_id for node in nodes):
-                self.blind_s = (interval_us(len(self.declared.groups)) + LATE_US) / 1e6
-        except TransportError:  # For a plain restart, opening the node's own transport tells whether it matters.
+            self.verdict, nodes = self._decide(disk, lambda: residence.bar(cluster_id))
+        except TransportError:
+            # A plain restart goes on: opening the node's own transport will show whether the error matters.
             if disk.is_barred or disk.away or disk.arrival is not Arrival.HOME:
                 raise
+            return
+        if takes_over:
+            residence.outbid(nodes)
+        has_rival_twin = any(node.id == own.id and node.cluster_id != own.cluster_id for node in nodes)
+        if takes_over or has_rival_twin:
+            self.blind_s = (interval_us(len(self.declared.groups)) + LATE_US) / 1e6
 
     def _decide(
-        self, disk: Disk, bar: Callable[[], None] = lambda: None
+        self, disk: Disk, store_refusal: Callable[[], None] = lambda: None
     ) -> tuple[Restart | Found | Join, Collection[NodeRecord]]:
-        """The first verdict that needs no further announcement, and the records behind it.  `bar` stores a refusal."""
-        # As a client: under its own id the node would take the messages of a running member with that id.
+        """Watch the other nodes' records until the verdict is certain, and return it with those records.
+
+        Raises:
+            ClusterNotFound: the verdict is to wait, or a new directory cannot read the records.
+            RaftplugError: the verdict is a refusal.
+        """
+        # Connect as a client.  Under its own id, the node would take the messages of a running member with that id.
         cluster = self.given or self.connect("~" + os.urandom(8).hex(), NO_CLUSTER)
         with contextlib.nullcontext() if self.given else contextlib.closing(cluster):
             trust(cluster, self.keys)
-            if not self._read(cluster) and disk.stage is Stage.NEW:
+            if not self._await_directory(cluster) and disk.stage is Stage.NEW:
                 raise ClusterNotFound("the nodes' records could not be read, so the cluster may exist already")
             observer = Observer(self.declared.groups, self.keys, disk.own.nonce, interval_us)
             for passed in looks(cluster, self.clock):
@@ -127,14 +170,16 @@ class Founding:
                 verdict = decide(disk, self.declared, observed)
                 if not (isinstance(verdict, Wait) and verdict.is_brief):
                     break
-        if isinstance(verdict, Refuse) and verdict.lasts:
-            bar()
-        if isinstance(verdict, Wait | Refuse):
-            raise (verdict.error if isinstance(verdict, Refuse) else ClusterNotFound)(verdict.reason)
+        if isinstance(verdict, Refuse):
+            if verdict.lasts:
+                store_refusal()
+            raise verdict.error(verdict.reason)
+        if isinstance(verdict, Wait):
+            raise ClusterNotFound(verdict.reason)
         return verdict, observed.nodes
 
-    def _read(self, cluster: Cluster) -> bool:
-        """Wait until the directory is read; returns whether it is."""
+    def _await_directory(self, cluster: Cluster) -> bool:
+        """Wait until the transport has read the discovery directory.  Return False if that takes too long."""
         for passed in looks(cluster, self.clock, _FIND_S):
             has_records = bool(cluster.directory())
             if cluster.directory_is_complete() or (has_records and passed > _PARTIAL_S):
@@ -145,30 +190,29 @@ class Founding:
         return False
 
     def create_groups(self, storage: Storage) -> None:
-        """Write the bootstrap configuration of each group that the storage lacks; the others keep theirs."""
-        known = [storage.identity.node, *(each.node for each in storage.heard)]  # 1 and "1": the stored form wins.
-        peers = [as_known(peer, known) for peer in self.declared.peers]
+        """Write the first configuration of each group that the storage lacks.  The others keep theirs."""
+        declared = self.declared
+        # The ids 1 and "1" are the same node, and the stored form wins.
+        known = [storage.identity.node, *(peer.node for peer in storage.heard)]
+        peers = [as_known(peer, known) for peer in declared.peers]
         carried = set(storage.groups())
-        new = [group for group in self.declared.groups if group not in carried]
-        if self.declared.bootstrap and carried and carried.isdisjoint(self.declared.groups):
+        if declared.bootstrap and carried and carried.isdisjoint(declared.groups):
             raise WrongDirectory(f"the data directory has none of the given groups; it has: {listed(carried)}")
-        # A group that is added to a cluster gets its first members from that cluster: see `group_list`.
-        founds = self.declared.bootstrap and not isinstance(self.verdict, Join) and not carried
-        first = chosen_core.Configuration(tuple(peers if founds and self.declared.id in self.declared.peers else ()))
+        # Only a new cluster takes its voters from `peers`, which is stale once the members have changed.  A group that
+        # is added later gets its initial members from the cluster: see `group_list`.
+        is_new_cluster = declared.bootstrap and not isinstance(self.verdict, Join) and not carried
+        voters = tuple(peers) if is_new_cluster and declared.id in declared.peers else ()
+        configuration = chosen_core.Configuration(voters)
+        new = [group for group in declared.groups if group not in carried]
         if new:
-            storage.create_all(new, codec.encode(first.plain()))
-        for group in self.declared.groups if peers and not self.declared.join else ():
-            stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
-            if stored.voters and set(peers) != set(stored.members()):
-                text = (
-                    "peers= differs from the stored membership %s of group %s, which takes precedence; "
-                    "this is harmless after a change of members or a restore"
-                )
-                _logger.warning(text, stored.members(), group)
+            storage.create_all(new, codec.encode(configuration.plain()))
+        if peers and not declared.join:
+            for group in declared.groups:
+                _warn_of_other_members(storage, group, peers)
 
     def check_added(self, carried: Collection[str], is_listed: Callable[[str], bool]) -> None:
-        """Refuse a group that the directory did not carry, unless a flag or the cluster's list allows it."""
-        if self.declared.bootstrap or self.declared.join or self.declared.auto_join:
+        """Refuse a group that the directory did not carry, unless an option or the cluster's list allows it."""
+        if self._may_create():
             return
         for group in self.declared.groups:
             if group not in carried and not is_listed(group):
@@ -178,40 +222,71 @@ class Founding:
                 )
 
     def check_first(self, storage: Storage) -> None:
-        """Refuse to start without the group that must fix the cluster's id."""
+        """Refuse to start without the group that must fix the cluster's id: no write would ever be acknowledged."""
         needed = first_group(storage)
-        if (
-            storage.identity.cluster_id == NO_CLUSTER
-            and needed not in self.declared.groups
-            and storage.has_entries(needed)
-        ):
+        lacks_id = storage.identity.cluster_id == NO_CLUSTER
+        if lacks_id and needed not in self.declared.groups and storage.has_entries(needed):
             raise InvalidArgument(
                 f"the data directory has the group {needed!r}, which the new cluster needs for its first election: "
                 "start the nodes with it, or restore only the groups that you want"
             )
 
 
+def _place_of(path: str | None) -> Place:
+    """Return whether the directory's files were moved since they last ran.  A storage without a path never is."""
+    if path is None or is_in_place(path):
+        return Place.SAME
+    return Place.MOVED_IN_USE if was_in_use(path) else Place.MOVED
+
+
+def _warn_of_other_members(storage: Storage, group: str, peers: Collection[Id]) -> None:
+    """Warn that `peers` has no effect, if it differs from the members that the group has stored."""
+    stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
+    if stored.voters and set(peers) != set(stored.members()):
+        text = (
+            "peers= differs from the stored membership %s of group %s, which takes precedence; "
+            "this is harmless after a change of members or a restore"
+        )
+        _logger.warning(text, stored.members(), group)
+
+
 def warn_of_case(declared: Declared) -> None:
-    """Warn if the node's id differs from a peer's only in case."""
-    id, peers = declared.id, declared.peers
-    for peer in peers if id not in peers else ():
+    """Warn if the node's id differs from a peer's only in case, which is probably a typing error."""
+    id = declared.id
+    if id in declared.peers:
+        return
+    for peer in declared.peers:
         if str(peer) != str(id) and str(peer).casefold() == str(id).casefold():
             _logger.warning("%s joins as a further member, beside %s in peers=: case matters", id, peer)
 
 
 def first_group(storage: Storage) -> str:
-    """The group whose leader fixes the cluster's id: the first by name of those that the cluster is founded with."""
+    """Return the group whose leader fixes the cluster's id: the first by name of those that have initial voters."""
     groups = storage.groups()
-    founded = (group for group in groups if codec.decode(storage.configuration(group))[0])
-    return next(founded, groups[0] if groups else "")
+    for group in groups:
+        voters, *_ = codec.decode(storage.configuration(group))
+        if voters:
+            return group
+    return groups[0] if groups else ""
 
 
 def own_record(
     identity: Identity, names: Sequence[str], heard: Sequence[PeerIncarnation], claim: Claim, tenure: Tenure
 ) -> NodeRecord:
-    """A node as the others would read its record."""
-    claim = claim._replace(since_ms=tenure.since_ms, size=len({identity.node, *(each.node for each in heard)}))
-    id, named = b"" if identity.cluster_id == NO_CLUSTER else identity.cluster_id, tuple(filter(None, names))
+    """Return this node's record as the other nodes would read it, so that all judge it alike.
+
+    `names` are those of its cluster, and `heard` the nodes that it has ever heard.
+    """
+    known_nodes = {identity.node, *(peer.node for peer in heard)}
     return NodeRecord(
-        identity.names_digest, id, identity.replaced, identity.node, None, 0, identity.nonce, named, claim, tenure
+        names=identity.names_digest,
+        cluster_id=b"" if identity.cluster_id == NO_CLUSTER else identity.cluster_id,
+        replaces=identity.replaced,
+        id=identity.node,
+        leader=None,
+        when_ms=0,
+        nonce=identity.nonce,
+        cluster_names=tuple(name for name in names if name),
+        claim=claim._replace(since_ms=tenure.since_ms, size=len(known_nodes)),
+        tenure=tenure,
     )

@@ -1,7 +1,14 @@
-"""A running node asks `decide` whenever it has read the directory, and carries out the verdict.
+"""Keeps a running node in the right cluster, and gets a new node admitted to it.
 
-A member reads once per announcement.  Any other node reads once a heartbeat, elects no empty log unless the verdict is
-`Found`, and with `auto_join` asks each group's leader to admit it: see `raftplug.replica.members.replacement`.
+The node reads the other nodes' discovery records, asks `identity.decision.decide`, and carries out the verdict.  A
+member does so with each announcement, and stops if a rival cluster prevails.  A node that is no member yet does so
+with each heartbeat, and *screens* the messages of its groups, which is to say that it drops those it must not act on:
+
+* An initial member with an empty log helps to elect no other empty log, unless the verdict is to bootstrap (`Found`).
+  Otherwise nodes that have lost their volumes could start an empty cluster beside the one with the data.
+* With `auto_join`, a node makes an *application* to the leader of each group, and ignores the group until it is
+  admitted.  Otherwise it could vote in the place of a directory that it replaces.  `replica.members.replacement` is
+  the leader's side.
 """
 
 from __future__ import annotations
@@ -38,10 +45,10 @@ from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import Claim, NodeRecord
 
 _logger = logging.getLogger("raftplug")
-_AT_ONCE: Final = 200  # Groups that ask in one heartbeat.
-_MOST_TAKEN: Final = 20  # Consecutive answers, after which the other process is no straggling frame.
-_MOST_REMOVED: Final = 16  # Ids in a record.
-_QUIET_TIMEOUTS: Final = 3  # A shorter wait is not logged.
+_APPLICATIONS_PER_TICK: Final = 200  # So many groups take a step in one heartbeat; the others wait for their turn.
+_MOST_TAKEN_ANSWERS: Final = 20  # If the id is taken so often in a row, that is a live process and no late frame.
+_MOST_REMOVED: Final = 16  # The most removed ids that a record lists.
+_QUIET_TIMEOUTS: Final = 3  # A wait of fewer election timeouts is normal, and is not logged.
 _NO_LEADER: Final = "no leader answers; if the quorum is lost for good, see `raftplug members recover`"
 
 
@@ -51,7 +58,14 @@ class ClusterFound(Exception):
 
 @dataclass(slots=True)
 class _Application:
-    """The request to be admitted to one group."""
+    """The request to be admitted to one group, which is repeated until it is granted.
+
+    Attributes:
+        reason: why it has not been granted yet, for the operator.
+        answer: to the request that is under way.
+        ask_at: when to repeat it, µs.
+        taken: how many consecutive answers have said that another process has this node's id.
+    """
 
     reason: str = "it is looking for the leader"
     answer: Future | None = None
@@ -61,7 +75,23 @@ class _Application:
 
 @dataclass(kw_only=True, eq=False)
 class Joining:
-    """Only the thread that has the loop uses it.  Attributes without a comment are those of the loop."""
+    """Asks for a running node's verdict, and carries it out.  Only the thread that has the loop uses it.
+
+    Attributes:
+        storage, cluster, identity, incarnations, drivers, keys: those of the node's loop; `cluster` is its transport.
+        declared: the node's options.
+        names: returns the cluster's name, or two while it is renamed.
+        residence: keeps the directory's run history.
+        wall_ms: the wall clock.
+        timeout_us: the election timeout.
+        mark_ready: gives a group a turn.
+        greet: queues a node heartbeat, which a node of a bootstrapped cluster answers with a greeting.
+        obstacle: returns why the cluster has not created a group yet, if that is known.
+        may_move: whether the owner handles `ClusterFound`.
+        renewable: the groups that get a new state machine after `ClusterFound`.
+        past: the nonces of the directory's earlier processes that are known to have ended.
+        has_directory: whether the transport has ever listed a record.
+    """
 
     storage: Storage
     cluster: Cluster
@@ -70,28 +100,32 @@ class Joining:
     drivers: Mapping[str, Driver]
     keys: Sequence[Key]
     declared: Declared
-    names: Callable[[], Sequence[str]]  # The cluster's name; two while it is renamed.
+    names: Callable[[], Sequence[str]]
     residence: Residence
     wall_ms: Callable[[], int]
-    timeout_us: int  # Of an election.
+    timeout_us: int
     mark_ready: Callable[[Driver], None]
-    greet: Callable[[Id], None]  # Queues a node heartbeat, which a node of a founded cluster answers.
-    obstacle: Callable[[str], str | None]  # Why a group is not founded yet.
-    may_move: bool = False  # Whether the owner handles `ClusterFound`.
-    renewable: Container[str] = ()  # The groups that then get a new state machine.
-    past: Collection[int] = ()  # See `Disk`.
+    greet: Callable[[Id], None]
+    obstacle: Callable[[str], str | None]
+    may_move: bool = False
+    renewable: Container[str] = ()
+    past: Collection[int] = ()
 
     def __post_init__(self) -> None:
-        storage, drivers = self.storage, self.drivers
-        self._id, self._directory_id = storage.identity.node, storage.identity.directory_id
-        self._observer, self._observed = Observer(drivers, self.keys, storage.identity.nonce, interval_us), Observed()
-        self._recorded: list[NodeRecord] = []  # The other nodes of a founded cluster at this address.
+        storage = self.storage
+        drivers = self.drivers
+        self.has_directory = False
+        self._id = storage.identity.node
+        self._directory_id = storage.identity.directory_id
+        self._observer = Observer(drivers, self.keys, storage.identity.nonce, interval_us)
+        self._observed = Observed()
+        self._cluster_records: list[NodeRecord] = []  # Of the other nodes of a bootstrapped cluster at this address.
         self._applications: dict[str, _Application] = {}
-        self._screened = {group: driver for group, driver in drivers.items() if self._is_founder(driver)}
-        self._founders = {id for driver in self._screened.values() for id in driver.raft.configuration.voters}
+        self._screened = {group: driver for group, driver in drivers.items() if self._awaits_first_entry(driver)}
+        self._initial_members = {id for driver in self._screened.values() for id in driver.raft.configuration.voters}
+        # The directory may also hold groups that the node does not run now.  Their data counts too.
         self._is_empty = not any(storage.has_entries(group) for group in storage.groups() if group not in drivers)
         self._is_read_due = False
-        self.has_directory = False  # Whether the transport has ever listed a record.
         self._logged: set[str] = set()
         self._log_at = 0
         for driver in self._screened.values():
@@ -102,50 +136,51 @@ class Joining:
         """Switch on `auto_join`, before the first turn."""
         self.declared = replace(self.declared, auto_join=True)
         for driver in self.drivers.values():
-            if driver.raft.joined and driver.raft.configuration.directory_ids.get(self._id) != self._directory_id:
-                self._apply(driver)
+            if driver.raft.joined and not self._is_pinned(driver):
+                self._begin_application(driver)
         self._decide()
 
     def problems(self, group: str) -> list[Problem]:
-        """Why this node takes no part in the group yet."""
+        """Return why this node takes no part in the group yet, if it does not."""
         if group in self._applications:
             return [Problem("not_member", f"{self._id} waits to join: {self._applications[group].reason}")]
-        if group in self._screened and self._is_founder(self._screened[group]) and isinstance(self._verdict, Wait):
+        driver = self._screened.get(group)
+        if driver is not None and self._awaits_first_entry(driver) and isinstance(self._verdict, Wait):
             return [Problem("not_member", f"{self._id} founds no cluster: {self._verdict.reason}")]
         return []
 
     def own(self) -> NodeRecord:
-        """This node, as it announces itself now."""
-        self._is_empty = self._is_empty and all(each.compaction.is_empty() for each in self.drivers.values())
-        is_led = any(driver.leader is not None for driver in self.drivers.values())
-        removed = _removed(self.drivers.values())
-        self.residence.note(self.drivers.values(), is_led)
+        """Bring the run history up to date, and return the record with which this node would announce itself now."""
+        drivers = self.drivers.values()
+        self._is_empty = self._is_empty and all(driver.compaction.is_empty() for driver in drivers)
+        is_led = any(driver.leader is not None for driver in drivers)
+        removed = _removed_ids(drivers)
+        self.residence.note(drivers, is_led)
         claim = Claim(is_led, is_empty=self._is_empty, peers=self.declared.peers_digest(), removed=removed)
         heard = self.incarnations.incarnations()
-        return own_record(self.storage.identity, self.names(), heard, claim, self.residence.tenure)._replace(
-            cluster_id=self.identity.id or b""
-        )
+        record = own_record(self.storage.identity, self.names(), heard, claim, self.residence.tenure)
+        return record._replace(cluster_id=self.identity.id or b"")  # The disk may not have the id yet.
 
     def record(self) -> NodeRecord:
-        """`own`, which the data directory then remembers."""
+        """Return the record to announce, and store its run history in the data directory."""
         own = self.own()
         self.residence.save(self.storage.identity.cluster_id)
         return own
 
     def read(self, now: int) -> Verdict:
-        """Read the directory, and again at the next heartbeat, when the transport has fetched it.  Raises a refusal."""
+        """Read the other nodes' records, and return the new verdict.
+
+        Raises:
+            RaftplugError: the verdict is a refusal, so the node must stop.
+        """
         records = self.cluster.directory()
         self.has_directory = self.has_directory or bool(records)
-        self._is_read_due = True
+        self._is_read_due = True  # That was the transport's cache.  By the next heartbeat it has fetched newer ones.
         self._observed = self._observer.read(records, now, self.wall_ms())
         here = [node for node in self._observed.nodes if node.cluster_id and node.names == self.identity.names]
-        self._recorded = [node for node in here if node.id != self._id]
-        for node in self._recorded:
-            self.identity.forget(node.id, node.replaces)
-            stored = self.storage.identity
-            if node.cluster_id == stored.cluster_id and len(node.replaces) > len(stored.replaced):
-                self.storage.set_cluster_id(node.cluster_id, node.replaces)  # Every member keeps the lineage.
-                self.incarnations.unkept = True
+        self._cluster_records = [node for node in here if node.id != self._id]
+        for node in self._cluster_records:
+            self._learn_lineage(node)
         self._decide()
         if isinstance(self._verdict, Refuse):
             if self._verdict.lasts:
@@ -153,123 +188,195 @@ class Joining:
             raise self._verdict.error(self._verdict.reason)
         return self._verdict
 
+    def _learn_lineage(self, node: NodeRecord) -> None:
+        """Learn from a member's record which earlier clusters this one replaces.
+
+        At first only the recovered node knows that.  Every member stores it, so that the old nodes are also refused
+        while that one is down.
+        """
+        self.identity.forget(node.id, node.replaces)
+        stored = self.storage.identity
+        if node.cluster_id == stored.cluster_id and len(node.replaces) > len(stored.replaced):
+            self.storage.set_cluster_id(node.cluster_id, node.replaces)
+            self.incarnations.unkept = True  # This causes a commit, which stores it.
+
     def tick(self, now: int, is_between_commits: bool) -> None:
-        """Once a heartbeat.  Raises ClusterFound, or the reason why the node must stop."""
-        if not (self._is_read_due or self._screened or self.identity.id is None or self._verdict != Restart()):
+        """Take the next steps towards membership.  Call it once a heartbeat.
+
+        Raises:
+            ClusterFound: the node must start again.  That is raised only between two commits.
+            RaftplugError: the node must stop.
+        """
+        is_settled_member = not self._screened and self.identity.id is not None and self._verdict == Restart()
+        if is_settled_member and not self._is_read_due:
             return
-        for group, driver in list(self._screened.items()):
-            if group not in self.drivers or not (group in self._applications or self._is_founder(driver)):
-                self._screened.pop(group).admits = None  # A member pays nothing for it.
-                self._applications.pop(group, None)
-        verdict, self._is_read_due = self.read(now), False
-        if isinstance(verdict, Join) and not self._give_up_founding() and is_between_commits:
-            raise ClusterFound(verdict.names)
+        self._stop_screening_members()
+        verdict = self.read(now)
+        self._is_read_due = False
+        if isinstance(verdict, Join):
+            joins_in_place = self._give_up_bootstrap()
+            if not joins_in_place and is_between_commits:
+                raise ClusterFound(verdict.names)
         if self.declared.auto_join and not self.is_watching():
-            for node in self._recorded if self.identity.id is None else ():
-                self.greet(node.id)
-            for group in list(islice(self._applications, _AT_ONCE)):
-                application = self._applications[group] = self._applications.pop(group)  # Round robin.
-                self._ask(self.drivers[group], application, now)
-        self._log(now)
+            self._pursue_applications(now)
+        self._log_problems(now)
+
+    def _stop_screening_members(self) -> None:
+        """Remove the screen from the groups that no longer need it, so that a member pays nothing for it."""
+        for group, driver in list(self._screened.items()):
+            needs_screen = group in self.drivers and (group in self._applications or self._awaits_first_entry(driver))
+            if not needs_screen:
+                driver.admits = None
+                del self._screened[group]
+                self._applications.pop(group, None)
 
     def is_watching(self) -> bool:
-        """Whether the verdict depends on the next records of other nodes."""
+        """Return whether the verdict depends on the next records of other nodes."""
         return isinstance(self._verdict, Wait) and self._verdict.is_brief
 
-    def _frames(self) -> tuple[list[Id], list[Id]]:
-        return [id for id in self._founders if self.identity.has_heard(id)], self.identity.founded()
+    def _frame_evidence(self) -> tuple[list[Id], list[Id]]:
+        """Return the initial members whose frames arrive, and the nodes whose frames have a cluster id."""
+        heard = [id for id in self._initial_members if self.identity.has_heard(id)]
+        return heard, self.identity.founded()
 
     def _decide(self) -> None:
-        own, drivers, (heard, founded) = self.own(), self.drivers.values(), self._frames()
-        stage = Stage.USED if own.cluster_id or any(each.raft.log.last_index for each in drivers) else Stage.BLANK
-        as_new = (_is_as_new(each, each.group in self.renewable) for each in drivers)
-        may_move = self.may_move and self._is_empty and (stage is Stage.BLANK or all(as_new))
+        """Compute the verdict from the last reading of the records, and the present state of the node."""
+        own = self.own()
+        drivers = self.drivers.values()
+        heard, founded = self._frame_evidence()
         self._observed = replace(self._observed, heard=heard, founded=founded)
-        disk = Disk(stage, own, past=self.past, founders=self._founders, may_move=may_move)
-        # Only `auto_join` requires this method of a storage: without it, a founder with `join` stays a founder.
+        has_data = bool(own.cluster_id) or any(driver.raft.log.last_index for driver in drivers)
+        may_move = self.may_move and self._is_empty
+        if may_move and has_data:
+            may_move = all(_is_as_new(driver, driver.group in self.renewable) for driver in drivers)
+        stage = Stage.USED if has_data else Stage.BLANK
+        disk = Disk(stage, own, past=self.past, founders=self._initial_members, may_move=may_move)
+        # Only `auto_join` requires `forget_founders` of a storage plugin.  Without that method, an initial member that
+        # is started with `join` stays an initial member.
         can_forget = type(self.storage).forget_founders is not Storage.forget_founders
         declared = self.declared if can_forget else replace(self.declared, join=False)
         self._verdict = decide(disk, declared, self._observed)
 
-    def _log(self, now: int) -> None:
-        if now >= self._log_at:
-            if self._log_at:
-                texts = {str(text): group for group in self._screened for text in self.problems(group)}
-                for text in sorted(texts.keys() - self._logged):
-                    _logger.warning("group %s: %s", texts[text], text)
-                self._logged = set(texts)
-            self._log_at = now + _QUIET_TIMEOUTS * self.timeout_us
+    def _log_problems(self, now: int) -> None:
+        """Every few election timeouts, log the new reasons for waiting: once each, however many groups share it."""
+        if now < self._log_at:
+            return
+        is_first_call = not self._log_at
+        self._log_at = now + _QUIET_TIMEOUTS * self.timeout_us
+        if is_first_call:
+            return
+        group_by_text = {str(problem): group for group in self._screened for problem in self.problems(group)}
+        for text in sorted(group_by_text.keys() - self._logged):
+            _logger.warning("group %s: %s", group_by_text[text], text)
+        self._logged = set(group_by_text)
 
-    # -- founding ----------------------------------------------------------------------------------------------------
+    # -- bootstrap ---------------------------------------------------------------------------------------------------
 
-    def _is_founder(self, driver: Driver) -> bool:
+    def _awaits_first_entry(self, driver: Driver) -> bool:
+        """Return whether this node is an initial member of the group, and has seen nothing of a cluster yet."""
         return self.identity.id is None and not driver.raft.joined and not driver.raft.log.last_index
 
     def _admits(self, driver: Driver, source: Id, kind: int, body: bytes) -> bool:
+        """Return whether a screened group may receive this item."""
         if kind in (REQUEST, REPLY):
-            return True
-        if self._frames() != (self._observed.heard, self._observed.founded):
-            self._decide()
-        if self._give_up_founding() or driver.group in self._applications:
+            return True  # They are no part of Raft, and the application itself needs them.
+        if self._frame_evidence() != (self._observed.heard, self._observed.founded):
+            self._decide()  # This very frame may prove that a cluster exists, so do not wait for the next heartbeat.
+        if self._give_up_bootstrap() or driver.group in self._applications:
             return False
-        if isinstance(self._verdict, Found) or not self._is_founder(driver):
+        if isinstance(self._verdict, Found) or not self._awaits_first_entry(driver):
             return True
         if self.is_watching():
             return False
-        if kind in (PRE_VOTE, VOTE):  # All but what helps to elect an empty log, outside any founded cluster.
-            return bool(driver.core.Message.decode(body).index) or source in self._observed.founded
-        return kind != PRE_VOTE_RESPONSE or not driver.core.Message.decode(body).flag
+        # The verdict is to wait.  Admit all but what would help to elect an empty log outside an existing cluster.
+        if kind in (PRE_VOTE, VOTE):
+            candidate_has_entries = bool(driver.core.Message.decode(body).index)
+            return candidate_has_entries or source in self._observed.founded
+        if kind == PRE_VOTE_RESPONSE:
+            is_granted = driver.core.Message.decode(body).flag
+            return not is_granted
+        return True
 
-    def _give_up_founding(self) -> bool:
-        """Become a joining node at this address, if that is the verdict.  Returns whether it is."""
+    def _give_up_bootstrap(self) -> bool:
+        """If the verdict is to join at this address, turn an initial member into a joining node, and return True."""
         if self._verdict != Join(self.identity.names) or self.identity.id is not None:
             return False
-        nobody = next(iter(self.drivers.values())).core.Configuration(())
+        any_driver = next(iter(self.drivers.values()))
+        nobody = any_driver.core.Configuration(())
         try:
+            # The disk comes first, or a restart would make the node an initial member again, with that one's vote.
             self.storage.forget_founders(list(self.drivers), codec.encode(nobody.plain()))
         except DiskFull:
-            return True
-        self._founders, self._verdict = set(), Restart()
+            return True  # The verdict stays, so messages are still dropped, and the next call tries again.
+        self._initial_members = set()
+        self._verdict = Restart()
         _logger.info("%s: the cluster exists already; this node joins it", self._id)
         for driver in self.drivers.values():
             self.mark_ready(driver)
-            driver.raft.joined = driver.directory_ids.joined = True
+            driver.raft.joined = True
+            driver.directory_ids.joined = True
             driver.raft.set_configuration(nobody)
             driver.membership.forget_role()
             if self.declared.auto_join:
-                self._apply(driver)
+                self._begin_application(driver)
         return True
 
     # -- joining -----------------------------------------------------------------------------------------------------
 
-    def _apply(self, driver: Driver) -> None:
-        self._applications[driver.group] = _Application()
-        self._screened[driver.group], driver.admits = driver, self._admits
+    def _is_pinned(self, driver: Driver) -> bool:
+        """Return whether the group's configuration knows this node by its present data directory."""
+        return bool(driver.raft.configuration.directory_ids.get(self._id) == self._directory_id)
 
-    def _ask(self, driver: Driver, application: _Application, now: int) -> None:
-        if driver.raft.configuration.directory_ids.get(self._id) == self._directory_id:  # It has founded the group.
+    def _begin_application(self, driver: Driver) -> None:
+        self._applications[driver.group] = _Application()
+        self._screened[driver.group] = driver
+        driver.admits = self._admits
+
+    def _pursue_applications(self, now: int) -> None:
+        if self.identity.id is None:  # Only a greeting makes this node believe the others: see `cluster_identity`.
+            for node in self._cluster_records:
+                self.greet(node.id)
+        for group in list(islice(self._applications, _APPLICATIONS_PER_TICK)):
+            application = self._applications.pop(group)
+            self._applications[group] = application  # It moves to the end, so that all groups get their turn.
+            self._pursue_application(self.drivers[group], application, now)
+
+    def _pursue_application(self, driver: Driver, application: _Application, now: int) -> None:
+        """Take the leader's answer if it has come, or ask again if that is due."""
+        if self._is_pinned(driver):  # The group was created meanwhile, with this node as an initial member.
             del self._applications[driver.group]
             return
-        if application.answer is not None:
-            if application.answer.done():
-                answer, application.answer = application.answer, None
-                self._take(driver.group, application, answer)
+        answer = application.answer
+        if answer is not None:
+            if answer.done():
+                application.answer = None
+                self._take_answer(driver.group, application, answer)
             return
-        nodes = [node.id for node in self._recorded if driver.group in self._observer.carried[node]]
-        if now >= application.ask_at and (self.identity.id or self.identity.founded()):  # Else none believes it yet.
-            self.mark_ready(driver)
-            driver.requester.set_nodes(nodes or self.identity.founded() or driver.requester.nodes)
-            application.answer, application.ask_at = Future(), now + self.timeout_us // 2
-            request = administration.encode(administration.Join(self._directory_id))
-            driver.requester.ask(request, application.answer, now + 3 * self.timeout_us)
+        if now < application.ask_at:
+            return
+        if not (self.identity.id or self.identity.founded()):
+            return  # Without the cluster's id, no node would believe the request.
+        self.mark_ready(driver)
+        hosts = [node.id for node in self._cluster_records if driver.group in self._observer.carried[node]]
+        driver.requester.set_nodes(hosts or self.identity.founded() or driver.requester.nodes)
+        application.answer = Future()
+        application.ask_at = now + self.timeout_us // 2
+        request = administration.encode(administration.Join(self._directory_id))
+        driver.requester.ask(request, application.answer, now + 3 * self.timeout_us)
 
-    def _take(self, group: str, application: _Application, answer: Future) -> None:
-        if (error := answer.exception(0)) is not None:
-            if isinstance(error, InvalidArgument):
-                application.reason = f"the leader refuses: {error}"
-            else:
-                obstacle = self.obstacle(group)
-                application.reason = f"the group is not founded yet: {obstacle}" if obstacle else _NO_LEADER
+    def _take_answer(self, group: str, application: _Application, answer: Future) -> None:
+        """End the application if the node is admitted, or else note why it is not.
+
+        Raises:
+            WrongDirectory: another running process has this node's id.
+        """
+        error = answer.exception(0)
+        if isinstance(error, InvalidArgument):  # Keep asking: an operator may yet admit the node.
+            application.reason = f"the leader refuses: {error}"
+            return
+        if error is not None:
+            obstacle = self.obstacle(group)
+            application.reason = f"the group is not founded yet: {obstacle}" if obstacle else _NO_LEADER
             return
         match answer.result(0):
             case [state, _] if state == JoinState.ADMITTED:
@@ -278,22 +385,40 @@ class Joining:
             case [state, str(reason)]:
                 application.reason = reason
                 application.taken = application.taken + 1 if state == JoinState.TAKEN else 0
-        if application.taken >= _MOST_TAKEN:
+        if application.taken >= _MOST_TAKEN_ANSWERS:
             raise WrongDirectory(ID_IN_USE.format(self._id))
 
 
-def _removed(drivers: Collection[Driver]) -> tuple[str, ...]:
-    """The latest ids that an operator has removed, and that are in none of these groups."""
-    ids = {id: None for each in drivers for id, note in each.raft.configuration.departed.items() if note == REMOVED}
-    members = {str(id) for each in drivers for id in each.raft.configuration.members()} if ids else ()
-    return tuple(id for id in ids if id not in members)[-_MOST_REMOVED:]
+def _removed_ids(drivers: Collection[Driver]) -> tuple[str, ...]:
+    """Return the latest ids that an operator has removed, and that are in none of these groups.
+
+    The node announces them, so that a cluster that is recovered from such a node's stale directory does not prevail.
+    """
+    configurations = [driver.raft.configuration for driver in drivers]
+    removed = dict.fromkeys(
+        id for configuration in configurations for id, note in configuration.departed.items() if note == REMOVED
+    )
+    if not removed:
+        return ()
+    members = {str(id) for configuration in configurations for id in configuration.members()}
+    return tuple(id for id in removed if id not in members)[-_MOST_REMOVED:]
 
 
 def _is_as_new(driver: Driver, is_renewable: bool) -> bool:
-    """Whether the machine of an empty group can serve another log: no snapshot, stored index or time remains."""
-    if driver.raft.snapshot_index:
+    """Return whether the state machine of a group without writes can serve another cluster's log.
+
+    It cannot if something of this log remains in it: a snapshot, its own files, or logged time.  The time does not
+    matter if the group gets a new machine, which `is_renewable` says.
+    """
+    if driver.raft.snapshot_index or driver.abilities.on_disk:
         return False
-    log, at = driver.raft.log, 0
-    while (at := log.find(TICK, at + 1)) and Protocol.in_tick(log.payload_at(at)) is not None:
-        pass
-    return (is_renewable or not at) and not driver.abilities.on_disk
+    return is_renewable or not _has_logged_time(driver)
+
+
+def _has_logged_time(driver: Driver) -> bool:
+    """Return whether the log has a TICK entry with a time.  Some only announce a protocol version."""
+    log = driver.raft.log
+    index = log.find(TICK, 1)
+    while index and Protocol.in_tick(log.payload_at(index)) is not None:
+        index = log.find(TICK, index + 1)
+    return bool(index)

@@ -1,11 +1,12 @@
-"""Recovery after the permanent loss of a quorum, from one data directory.  Offline, and unsafe.
+"""Makes a new cluster of one data directory, after a quorum is lost for good.  This is offline, and can lose writes.
 
-The log of the directory gets two entries in a new term: an epoch, and a configuration whose only voter is this node.
-It then elects itself, commits its whole log, and accepts new members.  Entries that only the lost nodes stored are
-lost; entries that this node stored and that were never acknowledged are committed.
+Each group's log gets a configuration whose only voter is this node, in a new term.  The node then elects itself,
+commits its whole log, and accepts new members.  Entries that only the lost nodes stored are lost; entries that this
+node stored and that were never acknowledged are committed.  Before the configuration comes a new *epoch*.  That offset
+keeps fencing tokens above those that the lost entries may have given out.
 
-The cluster gets another id, so that frames of the lost nodes are refused if one of them runs again.  It replaces
-the old cluster, whose nodes then stop, unless that had removed this node.
+The cluster gets another id, so that frames of the lost nodes are refused if one of them runs again.  It also records
+that it *replaces* the old cluster, whose nodes then stop (see `identity.rivalry`), unless that had removed this node.
 """
 
 from __future__ import annotations
@@ -38,17 +39,24 @@ _TERMS_AHEAD = 1 << 20
 entry would match an entry of theirs in a delayed frame (Ongaro 2014 §3.5)."""
 
 _REPLACED_BYTES = 512
-_MOST_TERMS = 1 << 62
+"""The room for replaced clusters in a node's record: the ids and marks of 16 recoveries."""
+_HIGHEST_REAL_TERM = 1 << 62
 """Elections do not reach a higher term: a forged frame set it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What a recovery of one data directory covers."""
+    """What a recovery of one data directory covers.
+
+    Attributes:
+        groups: those that are recovered.
+        left_out: the cluster's other groups, as far as the directory knows them.
+        was_removed: whether the node is a member of no group, so that its cluster may have gone on without it.
+    """
 
     groups: list[str]
-    left_out: list[str]  # The cluster's other groups, as far as the directory knows them.
-    was_removed: bool  # The node is a member of no group, so its cluster may have gone on without it.
+    left_out: list[str]
+    was_removed: bool
 
 
 def survey(data_dir: str | os.PathLike[str], id: Id) -> Scope:
@@ -67,17 +75,20 @@ def recover(
         id: of the node.
         announce: called with what the recovery covers, before anything changes.
 
-    Returns: for each group {"group", "last", "acknowledged", "term", "voters_before"}: its last index; the last index
-    that
-        this node had acknowledged, which is higher if damage of the disk took entries; its term and its voters before.
+    Returns: a dict for each group.  "group" is its name, and "last" its last index.  "acknowledged" is the last index
+        that this node had acknowledged, which is higher if damage of the disk took entries.  "term" and "voters_before"
+        are as before the recovery.
 
     Raises:
         WrongDirectory, DirectoryInUse, Corrupt, StorageFailed: nothing was changed.
         InvalidArgument: there is no node's data in it, or it is a witness's: nothing was changed.
     """
     with _open(data_dir, id) as storage:
-        writes, reports, outcomes = [], [], storage.outcomes()
-        announce(scope := _scope(storage))
+        outcomes = storage.outcomes()
+        scope = _scope(storage)
+        announce(scope)
+        writes = []
+        reports = []
         for group in scope.groups:
             stored = _load(storage, group)
             write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)
@@ -85,7 +96,7 @@ def recover(
             writes.append(write)
             reports.append(report)
         commit(storage, writes, replaces=not scope.was_removed, wall_ms=time.time_ns() // 10**6)
-        _cut_outcomes(storage, outcomes, reports)
+        _tie_outcomes(storage, outcomes, reports)
         return reports
 
 
@@ -96,26 +107,37 @@ def _open(data_dir: str | os.PathLike[str], id: Id) -> contextlib.closing[Direct
 
 
 def _scope(storage: RecordStorage) -> Scope:
-    """A group that has no entries here, or has moved away, has its data elsewhere: this node must not lead it."""
+    """Choose the groups to recover.
+
+    A group that has no entries here, or from which this node was removed, has its data elsewhere.  Leading it from here
+    would present an empty or stale state as the truth, so it is recovered only if the directory has nothing better.
+    """
     used = [group for group in storage.groups() if storage.has_entries(group)]
-    known, moved = dict.fromkeys(used, GroupEntry(is_founded=True)), set()
+    known = dict.fromkeys(used, GroupEntry(is_founded=True))  # All groups of the cluster that the logs mention.
+    moved_away = set()
     for group in used:
         stored = _load(storage, group)
         with contextlib.suppress(MalformedMessage):  # `sole_voter` reports it.
-            configuration = last_members(storage, group, stored, stored.log(core))[0]
+            configuration, _ = last_members(storage, group, stored, stored.log(core))
             if storage.identity.node not in configuration.members():
-                moved.add(group)
+                moved_away.add(group)
             for name, entry in description_of(configuration).groups.items():
                 known[name] = entry.merged(known.get(name, entry))
-    groups = [group for group in used if group not in moved] or used or storage.groups()
+    current = [group for group in used if group not in moved_away]
+    groups = current or used or storage.groups()
     live = {name for name, entry in known.items() if entry.is_founded and not entry.is_removed}
-    return Scope(groups, sorted(live.difference(groups)), bool(moved) and live.intersection(used) <= moved)
+    was_removed = bool(moved_away) and live.intersection(used) <= moved_away
+    return Scope(groups, sorted(live.difference(groups)), was_removed)
 
 
-def _cut_outcomes(storage: RecordStorage, outcomes: Outcomes, reports: Sequence[dict[str, Any]]) -> None:
-    """Tie the record of outcomes to the recovered logs, which may have got other terms."""
+def _tie_outcomes(storage: RecordStorage, outcomes: Outcomes, reports: Sequence[dict[str, Any]]) -> None:
+    """Give the record of outcomes the checksums of the recovered logs, which change if terms were renumbered.
+
+    A replay verifies its results against that record, but only if the record's checksum matches the log.
+    """
     for report in reports:
-        record, log = outcomes.of(report["group"]), _load(storage, report["group"]).log(core)
+        record = outcomes.of(report["group"])
+        log = _load(storage, report["group"]).log(core)
         record.chain = max(0, log.checksum_at(record.last))
     with contextlib.suppress(OSError):  # A record that does not fit the log is dropped at the start.
         outcomes.store(storage.identity.nonce)
@@ -130,30 +152,39 @@ def commit(storage: RecordStorage, writes: Sequence[Write], replaces: bool = Tru
     Raises:
         StorageFailed, DiskFull: the storage failed.
     """
-    identity, old = storage.identity, _cluster_id(storage) if replaces else b""
-    replaced = identity.replaced + old + (restored_mark(old, wall_ms) if old and wall_ms else b"")
+    identity = storage.identity
+    replaced = identity.replaced
+    if replaces:
+        old_id = _old_cluster_id(storage)
+        replaced += old_id
+        if old_id and wall_ms:
+            replaced += restored_mark(old_id, wall_ms)
     storage.set_cluster_id(recovered_id(identity), replaced[-_REPLACED_BYTES:])
     storage.commit(writes, storage.heard)
 
 
-def _cluster_id(storage: RecordStorage) -> bytes:
-    """The id that the cluster has had.  A node that stopped soon after the bootstrap may have it in its log only."""
-    known = storage.identity.cluster_id
-    for group in storage.groups() if known == NO_CLUSTER else ():
+def _old_cluster_id(storage: RecordStorage) -> bytes:
+    """Return the id that the cluster has had."""
+    cluster_id = storage.identity.cluster_id
+    if cluster_id != NO_CLUSTER:
+        return cluster_id
+    # A node that stopped soon after the bootstrap may have the id in its logs only.
+    for group in storage.groups():
         stored = _load(storage, group)
-        known = last_members(storage, group, stored, stored.log(core))[0].cluster_id or known
-    return known
+        configuration, _ = last_members(storage, group, stored, stored.log(core))
+        cluster_id = configuration.cluster_id or cluster_id
+    return cluster_id
 
 
 def recovered_id(identity: Identity) -> bytes:
-    """The new cluster id.  It contains the directory's boot counter, so each recovery gives another one."""
+    """Return the new cluster id.  It depends on the directory and its boot counter, so each recovery gives another."""
     return cluster_id_of(
         identity.cluster_id, {identity.node: identity.directory_id + identity.boot.to_bytes(8, "little")}
     )
 
 
 def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> tuple[Write, dict[str, Any]]:
-    """The write that makes a storage's node the only voter of a group, and the group's part of the result of `recover`.
+    """Return the write that makes a storage's node the only voter of a group, and the group's report for `recover`.
 
     Terms that leave no room for elections, which a forged frame can cause, are renumbered from 1.  A damaged log ends
     before the damage.  The new epoch begins at the wall-clock time `wall_us`.
@@ -170,7 +201,8 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
     before, kind = last_members(storage, group, stored, log)
     if id in before.witnesses or kind == snapshot_format.WITNESS:
         raise InvalidArgument(f"{id} is a witness of group {group!r}: it has no state; take another node's directory")
-    term, last = max(stored.term, log.last_term), log.last_index
+    term = max(stored.term, log.last_term)
+    last = log.last_index
     acknowledged = last if stored.repair is None else max(last, stored.repair.bound)
     voters = list(before.voters)
     report = {"group": group, "last": last, "acknowledged": acknowledged, "term": term, "voters_before": voters}
@@ -183,12 +215,19 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
         description=before.description,
     ).encode()
     epoch = new_epoch(wall_us, restoring=False).encode()
-    if term > HIGHEST - _MOST_TERMS:
+    if term > HIGHEST - _HIGHEST_REAL_TERM:
         return _with_low_terms(group, stored, log, epoch, alone), report
-    index = log.append(term + _TERMS_AHEAD, CONFIGURATION, FENCE)
-    log.append(term + _TERMS_AHEAD, TICK, epoch)
-    log.append(term + _TERMS_AHEAD, CONFIGURATION, alone)
-    return Write(group, term + _TERMS_AHEAD, None, first=index, block=log.slice(index, index + 3)), report
+    new_term = term + _TERMS_AHEAD
+    _append_recovery(log, new_term, epoch, alone)
+    block = log.slice(last + 1, log.last_index + 1)
+    return Write(group, new_term, None, first=last + 1, block=block), report
+
+
+def _append_recovery(log: Any, term: int, epoch: bytes, alone: bytes) -> None:
+    """Append the entries of a recovery: the new `epoch`, and the configuration `alone`."""
+    log.append(term, CONFIGURATION, FENCE)  # A release without epochs refuses this entry; it would misread the next.
+    log.append(term, TICK, epoch)
+    log.append(term, CONFIGURATION, alone)
 
 
 def _load(storage: RecordStorage, group: str) -> StoredGroup:
@@ -199,29 +238,29 @@ def _load(storage: RecordStorage, group: str) -> StoredGroup:
 
 
 def _with_low_terms(group: str, stored: StoredGroup, log: Any, epoch: bytes, alone: bytes) -> Write:
-    """The whole log in terms that leave room for elections, then the `epoch` and the configuration `alone`."""
-    snapshot, highest = stored.snapshot, 1
+    """Return a write that replaces the whole log by one without forged terms, followed by the recovery's entries.
+
+    Each forged term is lowered to the highest real one, so the terms still never decrease.
+    """
     entries = log.entries(log.base_index + 1, log.last_index + 1)
-    for term in (log.base_term, *(term for _, term, _ in entries)):
-        if highest < term <= _MOST_TERMS:
-            highest = term
-    base = min(log.base_term, highest)
-    lowered = core.Log(log.base_index, base, log.checksum_at(log.base_index))
+    terms = [log.base_term, *(term for _, term, _ in entries)]
+    highest = max([1, *(term for term in terms if term <= _HIGHEST_REAL_TERM)])
+    new_term = highest + _TERMS_AHEAD
+    lowered = core.Log(log.base_index, min(log.base_term, highest), log.checksum_at(log.base_index))
     for kind, term, payload in entries:
         lowered.append(min(term, highest), kind, payload)
-    lowered.append(highest + _TERMS_AHEAD, CONFIGURATION, FENCE)
-    lowered.append(highest + _TERMS_AHEAD, TICK, epoch)
-    lowered.append(highest + _TERMS_AHEAD, CONFIGURATION, alone)
-    first, end = log.base_index + 1, lowered.last_index + 1
-    if snapshot is not None:
+    _append_recovery(lowered, new_term, epoch, alone)
+    first = log.base_index + 1
+    snapshot = stored.snapshot
+    if snapshot is not None:  # It names the term and the checksum of its last entry, which may both have changed.
         first = snapshot.index + 1
         snapshot = replace(snapshot, term=min(snapshot.term, highest), checksum=lowered.checksum_at(snapshot.index))
     return Write(
         group,
-        highest + _TERMS_AHEAD,
+        new_term,
         None,
         first=first,
-        block=lowered.slice(first, end),
+        block=lowered.slice(first, lowered.last_index + 1),
         snapshot=snapshot,
         snapshot_resets_log=snapshot is not None,
         resets_term=True,

@@ -1,9 +1,13 @@
-"""What a data directory remembers of where it runs: its `Tenure` there, and the places at which it was refused.
+"""Remembers where a data directory has last run, what it did there, and where it was refused.
 
-A place is a prefix on a server.  The file is rewritten with each record of the node; only news is synced.
+A *place* is a prefix on a server.  The directory's *run history* at its place (`Tenure`) says when it first ran there,
+last had a leader, last saw a write, and when its outages were.  The node announces it, and `identity.rivalry` decides
+by it which of two clusters goes on.  It must survive restarts, so it is kept in the file `residence`.  That file is
+rewritten with each announcement, but synced only for a new place or a refusal.
 
-A move may be a slip, such as a mistyped prefix.  So until a write is acknowledged at the new place, the file also keeps
-the earlier stays, and a directory that goes back takes up its old tenure as if it had only been stopped.
+A move to another place may be a *slip*, such as a mistyped prefix, and that must not cost a cluster its standing.  So
+until a write is acknowledged at the new place, the file also keeps the earlier *stays*.  A directory that goes back
+resumes its old history, as if it had only been stopped.
 """
 
 from __future__ import annotations
@@ -29,13 +33,21 @@ _MOST_REFUSALS: Final = 16
 
 
 def place_of(url: str, prefix: str) -> list[str]:
-    """Digests of the prefix and of the servers.  Another password is no other place."""
-    servers = sorted(re.sub(r"(?<=//).*@|password=[^&]*", "", each) for each in each_of(url))
-    return [hashlib.blake2b(ascii(each).encode(), digest_size=6).hexdigest() for each in (prefix, servers)]
+    """Return a place: the digests of the prefix and of the servers.  Another password makes no other place."""
+    servers = sorted(re.sub(r"(?<=//).*@|password=[^&]*", "", server) for server in each_of(url))
+    return [_digest(prefix), _digest(servers)]
+
+
+def _digest(value: object) -> str:
+    return hashlib.blake2b(ascii(value).encode(), digest_size=6).hexdigest()
+
+
+def _prefix_of(place: list[str]) -> str:
+    return place[0]
 
 
 class Stay(NamedTuple):
-    """What a directory has done at one place."""
+    """A place, and the run history of a directory there."""
 
     place: list[str]
     tenure: Tenure
@@ -47,25 +59,38 @@ class Stay(NamedTuple):
 
 
 class Residence:
-    """Keeps a directory's `Tenure` up to date.  Only the thread that has the loop uses it.
+    """Keeps one data directory's run history and refusals up to date.  Only the thread that has the loop uses it.
 
-    Without a `path` it lasts as long as the process.
+    A start calls `load`, and then `bar` if it is refused, or `settle` if it succeeds.  The running node calls `note`
+    and `save`.
+
+    Args:
+        wall_ms: the wall clock.
+        path: of the data directory.  Without one, nothing outlasts the process.
+        place: where the node runs now: see `place_of`.
 
     Attributes:
-        tenure: at this place.
-        arrival, away: see `identity.facts.Disk`.
+        tenure: the run history at this place.
+        arrival: whether the directory comes from another place.
+        away: its history under the prefix that it comes from, if it had been moved there and had a leader there.
     """
 
     def __init__(self, wall_ms: Callable[[], int], path: str | None = None, place: list[str] | None = None) -> None:
-        self._wall_ms, self._path, self._place = wall_ms, path, place or []
-        self._noted_ms, self._was_led, self._steady_ms = wall_ms(), False, 0
-        self._writes: dict[str, int] = {}  # Of each group, at the last `note`.
-        self._stored: list[Stay] | None = []  # The stays in the file, the latest last; None once the node runs here.
-        self._earlier: list[Stay] = []  # The stays that the directory can take up again.
-        self._refusals: list[list[str]] = []
-        self.tenure = Tenure(self._noted_ms, outages=())
+        now = wall_ms()
+        self.tenure = Tenure(now, outages=())
         self.arrival = Arrival.HOME
         self.away: Tenure | None = None
+        self._wall_ms = wall_ms
+        self._path = path
+        self._place = place or []
+        self._stored: list[Stay] | None = []  # The stays in the file, the latest last; None once the node runs here.
+        self._earlier: list[Stay] = []  # The stays that the directory can resume.
+        self._refusals: list[list[str]] = []  # The places at which it is refused.
+        # As of the last call of `note`:
+        self._noted_ms = now
+        self._was_led = False
+        self._led_through_ms = 0  # No outage has begun before this time.
+        self._write_counts: dict[str, int] = {}  # By group.
 
     @property
     def is_barred(self) -> bool:
@@ -73,51 +98,72 @@ class Residence:
         return self._place in self._refusals
 
     def load(self, cluster_id: bytes, name: str, take_over: bool, is_copy: bool = False) -> None:
-        """Read the file before a start; `is_copy` if the cluster was restored or recovered."""
-        stays = self._stored = self._read(cluster_id)
+        """Read the file before a start, and derive the run history at this place.
+
+        Args:
+            cluster_id, name: of the directory's cluster.
+            take_over: whether the operator has told it to displace its rivals.
+            is_copy: whether the cluster was restored or recovered.
+        """
+        stays = self._read(cluster_id)
+        self._stored = stays
         now = self._wall_ms()
         self.tenure = Tenure(now, name=name, outages=())
-        if stays and stays[-1].place == self._place:
-            self._earlier = stays[:-1]
-            self.tenure = _with_outage(stays[-1].tenure, stays[-1].tenure.led_ms, NEVER)
-        elif stays:
-            self._move(stays if stays[-1].is_slip else stays[-1:], is_copy)
-            self.tenure = self.tenure._replace(arrived_ms=now)
+        if stays:
+            last = stays[-1]
+            if last.place == self._place:
+                self._earlier = stays[:-1]
+                self.tenure = _after_stop(last.tenure)
+            else:
+                # A write at the last place has made the move there final, so the stays before it are void.
+                self._move(stays if last.is_slip else [last], is_copy)
+                self.tenure = self.tenure._replace(arrived_ms=now)
         if take_over:
             self.tenure = self.tenure._replace(taken_ms=now)
 
     def _move(self, stays: list[Stay], is_copy: bool) -> None:
-        """Come from the last of `stays`.  Nothing was written after the first."""
+        """Arrive here from the last of `stays`.  All but the first of them are slips."""
         last = stays[-1]
         # Another URL may lead to the same server, but another prefix is certainly another place.
-        if last.place[0] != self._place[0] and last.tenure.led_ms > last.tenure.arrived_ms > 0:
+        has_other_prefix = _prefix_of(last.place) != _prefix_of(self._place)
+        was_led_after_move = last.tenure.led_ms > last.tenure.arrived_ms > 0
+        if has_other_prefix and was_led_after_move:
             self.away = last.tenure
         elsewhere = [stay for stay in stays if stay.place != self._place]
-        self._earlier = elsewhere[:1] + elsewhere[1:][-1:]  # The file has room for two.
+        if len(elsewhere) > 2:  # The file has room for two: keep the home, and the latest.
+            elsewhere = [elsewhere[0], elsewhere[-1]]
+        self._earlier = elsewhere
         here = next((stay.tenure for stay in stays if stay.place == self._place), None)
         # A copy that has never served belongs nowhere yet: its first start may have been the slip.
         is_unused = is_copy and not any(stay.tenure.written_ms or stay.tenure.origin for stay in stays)
         if here is not None:
-            self.tenure = _with_outage(here, here.led_ms, NEVER)
+            self.tenure = _after_stop(here)
         elif not is_unused:
             self.arrival = Arrival.MOVED
-            self.tenure = self.tenure._replace(origin=last.place[0])
+            self.tenure = self.tenure._replace(origin=_prefix_of(last.place))
 
     def _read(self, cluster_id: bytes) -> list[Stay]:
-        """A file that is damaged, or from before a recovery, counts as missing."""
+        """Load the refusals, and return the stays.  A file that is damaged, or from before a recovery, is ignored."""
         stays: list[Stay] = []
         with contextlib.suppress(ValueError, RecursionError):
             match json.loads(read_residence(self._path) if self._path else b""):
                 case [id, place, fields, list(refusals), *earlier] if id in (cluster_id.hex(), NO_CLUSTER.hex()):
                     self._refusals = refusals
-                    stays = [stay for each in (*earlier, [place, fields]) if (stay := _read_stay(each))]
-        if stays and stays[-1].tenure.led_ms and (late_ms := unrecorded_ms(self._path or "")):
-            place, tenure = stays[-1]
-            tenure = tenure._replace(led_ms=tenure.led_ms + late_ms)
-            if place != self._place:  # It was killed there, perhaps just after a write: that is no mere slip.
-                tenure = tenure._replace(written_ms=tenure.led_ms)
-            stays[-1] = Stay(place, tenure)
+                    parsed = map(_read_stay, [*earlier, [place, fields]])
+                    stays = [stay for stay in parsed if stay is not None]
+        if stays and stays[-1].tenure.led_ms:
+            stays[-1] = self._with_unrecorded_work(stays[-1])
         return stays
+
+    def _with_unrecorded_work(self, stay: Stay) -> Stay:
+        """Extend the last stay by the time for which a killed node went on writing after it had saved the file."""
+        late_ms = unrecorded_ms(self._path or "")
+        if not late_ms:
+            return stay
+        tenure = stay.tenure._replace(led_ms=stay.tenure.led_ms + late_ms)
+        if stay.place != self._place:  # It may have been killed there just after a write, so that was no mere slip.
+            tenure = tenure._replace(written_ms=tenure.led_ms)
+        return Stay(stay.place, tenure)
 
     def outbid(self, nodes: Collection[NodeRecord]) -> None:
         """Date the order to take over after all that these nodes have done, although their clocks may be ahead."""
@@ -127,47 +173,60 @@ class Residence:
         self.tenure = self.tenure._replace(taken_ms=max(self.tenure.taken_ms, latest_ms + 1))
 
     def note(self, drivers: Collection[Driver], is_led: bool) -> None:
-        """Bring `tenure` up to date."""
-        now, before, writes = self._wall_ms(), self._noted_ms, self._writes
-        self._writes = {driver.group: driver.compaction.count_writes() for driver in drivers}
-        is_written = any(count > writes.get(group, count) for group, count in self._writes.items())
-        # A process that was suspended still believes in its leader, and its last writes are from before.
-        is_steady = 1000 * (now - before) < interval_us(len(drivers)) + LATE_US
+        """Bring the run history up to date.  `is_led` says whether one of the groups has a leader now."""
+        now = self._wall_ms()
+        before = self._write_counts
+        self._write_counts = {driver.group: driver.compaction.count_writes() for driver in drivers}
+        is_written = any(count > before.get(group, count) for group, count in self._write_counts.items())
+        # A long gap between two calls means that the process was suspended.  It then still believes in its leader, and
+        # the writes that it finds are from before the gap.  Neither may count as work during the gap.
+        is_on_time = 1000 * (now - self._noted_ms) < interval_us(len(drivers)) + LATE_US
         if is_written:
-            self.tenure = self.tenure._replace(written_ms=now if is_steady and (is_led or self._was_led) else before)
-        if is_steady and self._was_led:
-            self._steady_ms = now  # No outage has begun before this, whenever the last note was.
-        elif is_led:
-            self.tenure = _with_outage(self.tenure, max(self.tenure.led_ms, self._steady_ms), now)
+            is_recent = is_on_time and (is_led or self._was_led)
+            self.tenure = self.tenure._replace(written_ms=now if is_recent else self._noted_ms)
+        if is_on_time and self._was_led:
+            self._led_through_ms = now
+        elif is_led:  # An outage has just ended.
+            began_ms = max(self.tenure.led_ms, self._led_through_ms)
+            self.tenure = _with_outage(self.tenure, began_ms, now)
         if is_led:
             self.tenure = self.tenure._replace(led_ms=now)
-        self._noted_ms, self._was_led = now, is_led
+        self._noted_ms = now
+        self._was_led = is_led
 
     def settle(self, cluster_id: bytes) -> None:
-        """The node has started here."""
-        is_news = self.is_barred or any(stay.place != self._place for stay in (self._stored or [])[-1:])
-        self._stored, self._refusals = None, [each for each in self._refusals if each != self._place]
-        self.save(cluster_id, durably=is_news)
+        """Record that the node has started here, which ends a refusal at this place."""
+        last = self._stored[-1] if self._stored else None
+        has_moved = last is not None and last.place != self._place
+        was_barred = self.is_barred
+        self._stored = None
+        self._refusals = [place for place in self._refusals if place != self._place]
+        self.save(cluster_id, durably=has_moved or was_barred)  # A plain restart does not pay for a sync.
 
     def bar(self, cluster_id: bytes) -> None:
         """Remember a refusal at this place."""
-        self._refusals += [] if self.is_barred else [self._place]
+        if not self.is_barred:
+            self._refusals.append(self._place)
         self.save(cluster_id, durably=True)
 
     def save(self, cluster_id: bytes, durably: bool = False) -> None:
-        """Write the file; before `settle` only a refusal."""
-        if self._path is None or not (durably or self._stored is None):
+        """Write the file.  Before `settle` only a refusal is written: a start that fails must not count as a move."""
+        if self._path is None:
             return
-        stays = self._stored
-        if stays is None:
+        if self._stored is None:
             here = Stay(self._place, self.tenure)
             stays = [*self._earlier, here] if here.is_slip else [here]
-        *earlier, last = [[stay.place, stay.tenure.plain()] for stay in stays or [Stay([], Tenure())]]
+        elif durably:
+            stays = self._stored or [Stay([], Tenure())]
+        else:
+            return
+        *earlier, last = [[stay.place, stay.tenure.plain()] for stay in stays]
         content = [cluster_id.hex(), *last, self._refusals[-_MOST_REFUSALS:], *earlier]
         write_residence(self._path, json.dumps(content, separators=(",", ":")).encode(), durably)
 
 
 def _read_stay(plain: object) -> Stay | None:
+    """Parse a stay from the file, or return None if it is invalid."""
     match plain:
         case [[_, *_] as place, fields]:
             tenure = read_tenure(fields) or Tenure()
@@ -175,15 +234,25 @@ def _read_stay(plain: object) -> Stay | None:
     return None
 
 
+def _after_stop(tenure: Tenure) -> Tenure:
+    """Return the history of a directory that starts again: it has been in an outage since it last had a leader."""
+    return _with_outage(tenure, tenure.led_ms, NEVER)
+
+
 def _with_outage(tenure: Tenure, paused_ms: int, resumed_ms: int) -> Tenure:
-    """Return the tenure with a new last outage; `resumed_ms` is NEVER while that lasts.
+    """Return the history with a new last outage; `resumed_ms` is NEVER while that lasts.
 
     A restore or recovery may have happened during an earlier one, so some are kept.  The one that is shortest for its
     age is forgotten first: elections and restarts must not push out the loss of the cluster.
     """
+
+    def length_per_age(outage: tuple[int, int]) -> float:
+        start, end = outage
+        return (end - start) / max(1, paused_ms - start)
+
     outages = list(tenure.outages or ())
     if 0 < tenure.paused_ms < tenure.resumed_ms < NEVER:
         outages.append((tenure.paused_ms, tenure.resumed_ms))
     if len(outages) > MOST_OUTAGES:
-        outages.remove(min(outages, key=lambda outage: (outage[1] - outage[0]) / max(1, paused_ms - outage[0])))
+        outages.remove(min(outages, key=length_per_age))
     return tenure._replace(paused_ms=paused_ms, resumed_ms=resumed_ms, outages=tuple(outages))

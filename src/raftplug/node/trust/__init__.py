@@ -1,7 +1,9 @@
-"""Which frames a node delivers.
+"""Decides which frames a node delivers to its groups.
 
-admission.py     each frame of a trusted process at most once
-handshake.py     whether a process is trusted
-incarnations.py  which process of a data directory is the latest
-refusals.py      counts and reports the other frames
+Redis may repeat a frame, keep it for long, or hold frames of another cluster, and a data directory may be a stale copy.
+
+admission.py     delivers each frame of a trusted process at most once
+handshake.py     decides whether a process is trusted
+incarnations.py  knows which process of each data directory is the latest
+refusals.py      counts and reports the frames that are not delivered
 """

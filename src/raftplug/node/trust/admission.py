@@ -1,9 +1,14 @@
-"""Admission of frames: each frame of a trusted process is delivered at most once, in whatever order frames arrive.
+"""Delivers each frame of a trusted process at most once, in whatever order frames arrive.
 
-`Handshake` decides whether to trust a process.  Its decision is cached by the frame's header, so a later frame of that
-process costs a lookup, its MAC and a comparison of sequence numbers, for any number of nodes and clients.
+A transport may repeat a frame, and anybody with access to Redis can replay a signed one.  Raft tolerates that, but a
+request that was refused must not take effect through its duplicate.  So each process numbers its frames, and the
+receiver keeps a *replay window* of the numbers that it has admitted.
 
-Like the rules this is written in Cython's pure-Python mode, and both cores run it.
+`Handshake` decides whether to trust a process.  Its decision is cached by the frame's *origin*, the part of the header
+that identifies the process.  So a later frame of that process costs a lookup, its MAC and a comparison of sequence
+numbers, for any number of nodes and clients.
+
+Like `core/raft.py`, this is written in Cython's pure-Python mode, and both cores run it.
 """
 
 from array import array
@@ -19,14 +24,16 @@ if not cython.compiled:
     from raftplug.wire.framing import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
     from raftplug.wire.signing import has_mac
 
-_SLOTS = cython.declare(cython.longlong, 251)  # A prime: a sender numbers its frames to all receivers in one series.
+# The size of a replay window.  A sender numbers its frames to all receivers in one series, so a receiver may see only
+# every second or fourth number.  With a prime, those still spread over all slots.
+_SLOTS = cython.declare(cython.longlong, 251)
 _FRAMES_BEHIND = cython.declare(cython.longlong, 1_000)  # An older frame is dropped, also if it never arrived before.
 
 
 @cython.final
 @cython.cclass
 class Process:
-    """One incarnation of a node or a client, and its replay window.
+    """One run of a node or a client, and its replay window.
 
     The window keeps the highest admitted sequence number for each remainder modulo `_SLOTS`.  A frame must exceed the
     number in its slot, so none is admitted twice, and a late one is lost only if a newer one has taken its slot.
@@ -34,6 +41,10 @@ class Process:
     Args:
         source, directory_id, boot, nonce: as in its frames.
         refresh: marks it as recently heard, so that it is not evicted.
+
+    Attributes:
+        origin, ids: the parts of the header that are the same in all its frames: who it is, and the two parties' ids.
+        newest: the highest sequence number so far.
     """
 
     source: Any = cython.declare(object, visibility="readonly")
@@ -54,7 +65,8 @@ class Process:
         self.boot = boot
         self.nonce = nonce
         self.refresh = refresh
-        self.origin = self.ids = b""
+        self.origin = b""
+        self.ids = b""
         self.newest = 0
         self._window = array("Q", [0]) * _SLOTS
 
@@ -63,7 +75,7 @@ class Process:
 
     @cython.cfunc
     def take(self, sequence: cython.longlong) -> cython.bint:
-        """Record a sequence number; False if it may have been recorded before."""
+        """Record a sequence number.  Return False if it may have been recorded before."""
         slot: cython.longlong = sequence % _SLOTS
         if sequence > self.newest:
             self.newest = sequence
@@ -81,7 +93,7 @@ class Admission:
     Args:
         handshake: a `Handshake`; judges unknown processes, and handles the items that are for the node itself.
         peers: the `Peers`; learns when a node was heard.
-        traffic: frames and bytes received from each peer that the owner has put in.
+        traffic: counts the frames and the bytes received, in a list for each peer that the owner has put in.
         nonces: gets the nonce of the process that was last heard under each id.
         keys: the accepted ones; without any, frames are unsigned.
         ahead: the most that one frame may raise a sequence number.
@@ -139,6 +151,7 @@ class Admission:
         """
         try:
             process: Process | None = self._by_origin.get(frame_origin(data))
+            # Anybody can copy an origin, so the cached trust holds only for a frame with the same ids and a valid MAC.
             if process is None or not has_ids(data, process.ids) or not self._is_authentic(data):
                 process = self._identify(data, now)
                 if process is None:
@@ -171,19 +184,22 @@ class Admission:
 
     @cython.cfunc
     def _identify(self, data: bytes, now: cython.longlong) -> Process | None:
-        """The sender of a frame whose header is not cached; None if it is not trusted."""
+        """Have the handshake judge a frame, and return and cache its sender.  Return None if that is not trusted."""
         frame = self._handshake.judge(data, now)
         if frame is None:
             return None
         incarnations = self._handshake.incarnations
-        if incarnations.forgotten is not None:
+        if incarnations.forgotten is not None:  # Evict the same sender here, which keeps these tables bounded too.
+            forgotten_id, _ = incarnations.forgotten
             self._forget(incarnations.forgotten)
-            self._nonces.pop(incarnations.forgotten[0], None)
+            self._nonces.pop(forgotten_id, None)
         key = frame.source, frame.directory_id
         process: Process | None = self._forget(key)
+        # The same process keeps its window, or its earlier frames could be admitted again.
         if process is None or process.boot != frame.boot or process.nonce != frame.nonce:
             process = Process(frame.source, frame.directory_id, frame.boot, frame.nonce, incarnations.refresher(key))
-        process.origin, process.ids = frame_origin(data), frame_ids(data)
+        process.origin = frame_origin(data)
+        process.ids = frame_ids(data)
         self._processes[key] = process
         if self._handshake.is_final():
             self._by_origin[process.origin] = process
@@ -191,6 +207,7 @@ class Admission:
 
     @cython.cfunc
     def _forget(self, key: object) -> Process | None:
+        """Remove the process with this id and data directory from the cache, and return it."""
         process: Process | None = self._processes.pop(key, None)
         if process is not None:
             self._by_origin.pop(process.origin, None)
@@ -198,11 +215,13 @@ class Admission:
 
     @cython.cfunc
     def _is_new(self, process: Process, sequence: cython.longlong) -> cython.bint:
-        """Whether to admit the frame with this number; if so, no copy of it is admitted later."""
+        """Return whether to admit the frame with this number.  If so, no copy of it is admitted later."""
         if sequence - process.newest > self._ahead:
-            process.newest += self._ahead  # After a RENEW the next frames are within reach.
+            # One forged frame must not use up all numbers.  A real sender that is far ahead is reached in steps.
+            process.newest += self._ahead
             self.refuse("a frame whose sequence is far ahead")
         elif process.newest - sequence > _FRAMES_BEHIND:
+            # If a forged frame has raised `newest`, the real sender would be mute for ever.  Tell it where to go on.
             self.duplicates += 1
             self._handshake.renew(process.source, process.nonce, process.newest, self.items)
         elif process.take(sequence):
@@ -210,16 +229,18 @@ class Admission:
         else:
             self.duplicates += 1
             return False
+        # The frame may carry such a RENEW for this node.  Two nodes that drop each other's frames must still get it.
         self._handshake.learn(process.source, self.items)
         return False
 
     @cython.cfunc
     def _hear(self, process: Process, now: cython.longlong) -> None:
+        """Tell the failure detector that the sender is alive.  Usually that only updates a time, without a call."""
         source = process.source
         process.refresh()
-        is_other: cython.bint = self._nonces.get(source) != process.nonce
-        if is_other or source in self._lost:
-            self._peers.record_contact(source, now, is_other)
+        is_new_process: cython.bint = self._nonces.get(source) != process.nonce
+        if is_new_process or source in self._lost:
+            self._peers.record_contact(source, now, is_new_process)
             self._nonces[source] = process.nonce
             return
         heard: dict[Any, Any] = self._peers.heard
@@ -231,14 +252,16 @@ class Admission:
         """Handle the items that belong to no group, and leave the others in `items`."""
         item: tuple[Any, ...]
         kept: cython.longlong = 0
-        for item in self.items:
+        for item in self.items:  # The list is filtered in place, since this runs for every frame.
             kind: cython.longlong = item[1]
             if kind == NODE_HEARTBEAT:
                 if process.source not in self._peers.heard:
+                    # It watches this node, but not the other way round.  Without an answer it would think us dead.
                     self._peers.unwatched[process.source] = None
-                if item[2]:
-                    self._handshake.releases.receive(process.source, process.nonce, item[2])
-            elif DISPLACED <= kind <= RENEW:
+                body = item[2]
+                if body:
+                    self._handshake.releases.receive(process.source, process.nonce, body)
+            elif DISPLACED <= kind <= RENEW:  # The items of the handshake.
                 self._handshake.learn(process.source, [item])
             else:
                 self.items[kept] = item

@@ -1,4 +1,15 @@
-"""Decides whether a node trusts the process that sent a frame, and exchanges the items that establish that trust."""
+"""Decides whether a node trusts the process that sent a frame, and exchanges the items that establish that trust.
+
+A process is trusted if its frame passes three checks:
+
+1. It is intact, and signed with the cluster's key if there is one.
+2. It is for this node, and of this cluster (see `replica.members.cluster_identity`).
+3. It comes from the latest *incarnation*, or start, of the sender's data directory (see `incarnations`).
+
+An honest process may fail the last two just because one side lacks information.  So a refused frame is answered with
+what is needed to pass, and the items of this exchange are read even in refused frames: otherwise two processes that
+do not trust each other yet could never begin.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +32,18 @@ from raftplug.wire.renewal import RENEWAL, sequence_to_use
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Handshake:
-    """The decisions of `Admission` that are made once for each process.  All attributes are those of the loop."""
+    """Makes the costly checks of a frame, whose result `Admission` then caches for the sending process.
+
+    Attributes:
+        identity: of this node and its data directory.
+        cluster_identity: what this node knows of the cluster's id.
+        incarnations: the latest incarnation of each other process.
+        releases: tracks which release the other nodes run.
+        refusals: counts refused frames.
+        sender: has the nonce and the sequence number of this process's own frames.
+        outbox: queues the answers.
+        keys: of the cluster.
+    """
 
     identity: Identity
     cluster_identity: ClusterIdentity
@@ -33,11 +55,11 @@ class Handshake:
     keys: Sequence[Key]
 
     def judge(self, data: bytes, now: int) -> Frame | None:
-        """The frame, if it is for this node and from the latest incarnation of a process of this cluster.
+        """Return the decoded frame if its sender is trusted, else None.
 
         Raises:
             MalformedMessage: it is damaged, or not signed with our key.
-            WrongDirectory: see `learn`.
+            WrongDirectory: it says that the others know this node by another data directory.
         """
         frame = decode_frame(data, self.keys)
         verdict = self._judge_cluster(frame)
@@ -56,7 +78,7 @@ class Handshake:
         return None
 
     def is_final(self) -> bool:
-        """Whether `judge` will trust a process until its next incarnation: not while the cluster id is unknown."""
+        """Return whether trust may be cached.  While the cluster id is unknown, each frame can change the verdict."""
         return self.cluster_identity.id is not None
 
     def renew(self, source: Id, nonce: int, sequence: int, items: Sequence[tuple[int, int, bytes]]) -> None:
@@ -72,6 +94,7 @@ class Handshake:
         """
         id = self.identity.node
         for _, kind, body in items:
+            # The item names this very process, so an old frame cannot stop a later one.
             if kind == DISPLACED and body == incarnation(self.sender.directory_id, self.sender.nonce):
                 raise WrongDirectory(
                     f"the others know {id} by another data directory; this one is new, or old, or a copy, and may "
@@ -81,11 +104,13 @@ class Handshake:
                 )
             if kind == RENEW:
                 self.sender.sequence = sequence_to_use(body, self.sender)
-            if kind == INCARNATIONS_WANTED and (boot := boot_wanted(self.identity, body)) is not None:
-                self.outbox.add(source, NO_GROUP, INCARNATIONS, incarnations_item(self.identity, boot))
+            if kind == INCARNATIONS_WANTED:
+                boot = boot_wanted(self.identity, body)
+                if boot is not None:
+                    self.outbox.add(source, NO_GROUP, INCARNATIONS, incarnations_item(self.identity, boot))
 
     def _judge_cluster(self, frame: Frame) -> int:
-        """`ClusterIdentity.judge`; also FOREIGN, for a frame that is not for this node.  A foreign one is counted."""
+        """Return BELIEVED, UNKNOWN or FOREIGN.  The last is counted, and includes frames for another node."""
         if frame.target != self.identity.node:
             refusal = f"a frame for {frame.target!r}"
         elif frame.source == frame.target and frame.nonce != self.sender.nonce:
@@ -99,15 +124,19 @@ class Handshake:
         return FOREIGN
 
     def _is_latest(self, frame: Frame) -> bool:
-        """Whether the frame is of the latest incarnation of its sender.  The drivers judge its data directory."""
+        """Return whether the frame is of the latest incarnation of its sender's data directory.
+
+        Whether that is the right directory for the member is for each group to judge: see `directory_ids`.
+        """
         verdict = self.incarnations.judge(frame, is_client(frame.source))
         if verdict.kind:
             self.outbox.add(frame.source, NO_GROUP, verdict.kind, verdict.body)
         if verdict.reason is not None:
-            self.refusals.add(verdict.reason, is_problem=not self.incarnations.is_of_predecessor(frame))
+            is_late_frame = self.incarnations.is_of_predecessor(frame)  # Those are normal after any restart.
+            self.refusals.add(verdict.reason, is_problem=not is_late_frame)
         return verdict.believed
 
     def _answer(self, target: Id, kind: int, body: bytes) -> None:
         """Queue an item, unless one of its kind is queued for that target: a backlog of frames gets one answer."""
-        if not any(item[1] == kind for item in self.outbox.items.get(target, ())):
+        if not any(queued_kind == kind for _, queued_kind, _ in self.outbox.items.get(target, ())):
             self.outbox.add(target, NO_GROUP, kind, body)

@@ -1,16 +1,17 @@
-"""Which frames are accepted: of each data directory, those of its latest incarnation.
+"""Accepts frames only from the latest incarnation of each data directory, which exposes stale copies of it.
 
-An incarnation is one opening of a directory.  Its boot counter orders it, its nonce identifies it.  A node stores the
-latest incarnation that it heard of each other node.  A directory that was restored from a backup, or copied, may lack
-entries that the original acknowledged.  Its boot counter is below the one that was heard, or is the same with another
-nonce; after enough starts it is above, but the directory then does not contain the nonce that was heard.  So a new
-incarnation is accepted once it has listed the nonces of its predecessors: in its first frame to each node, and on
-request.
+An *incarnation* is one opening of a directory.  Its *boot* counter orders it, and its random *nonce* identifies it.  A
+node stores the latest incarnation that it has heard of each other node.
 
-Clients have no directory and count no boots.  When a node forgets the client that was silent longest, it raises a
-floor: from then on it accepts an unknown client only with a boot number above those of all forgotten clients, and sends
-it the number to use.  So a recorded frame of a forgotten client is refused.  A new client seldom needs to be told: it
-starts from `renewal.first_boot`.
+A directory that was restored from a disk image, or copied, may lack entries that the original has acknowledged, and so
+must not take part.  Its boot counter is below the one that was heard, or is the same with another nonce.  After enough
+starts it is above, but the directory then does not contain the nonce that was heard.  So a new incarnation is accepted
+only once it has listed the nonces of its predecessors, which it does in its first frame to each node, and on request.
+
+Clients have no directory and count no boots, and there may be too many to remember.  When a node forgets the client
+that was silent longest, it raises a *floor*: from then on it accepts an unknown client only with a boot number above
+those of all forgotten clients, and sends it the number to use (RENEW).  So a recorded frame of a forgotten client is
+refused.  A new client seldom needs to be told, since it derives its number from the time (`renewal.first_boot`).
 
 Within an incarnation, `admission` drops the frames that were delivered before.
 """
@@ -34,6 +35,7 @@ _CLIENTS_REMEMBERED = 10_000
 _NODES_REMEMBERED = 1_000  # Also on the disk.
 _LISTED = 100  # The most predecessors in the first frame to a node.
 _BOOT = struct.Struct("<Q")
+_Sender = tuple[Id, bytes]  # The id of a process, and that of its data directory.
 
 ABOUT_INCARNATIONS = frozenset({DISPLACED, INCARNATIONS_WANTED, INCARNATIONS, GREETING, RENEW})
 """Item kinds accepted from any incarnation: their content cannot become false, or the request has no effect."""
@@ -58,102 +60,123 @@ _BELIEVED = Verdict(True)
 
 
 class Incarnations:
-    """The latest incarnation of each node and client that was heard.
+    """Remembers the latest incarnation of each node and client that was heard, and judges new ones.
 
     Args:
-        heard: the stored ones.
+        heard: the incarnations of nodes that the disk has stored.  Those of clients are not stored.
+
+    Attributes:
+        unkept: whether an incarnation was heard that the disk does not have yet.
+        forgotten: the sender that was evicted to make room for that of the last accepted frame, if any.
     """
 
     def __init__(self, heard: Iterable[PeerIncarnation]) -> None:
-        self._floor = -1
-        """The highest boot number of a forgotten client; that of an unknown client must be above it."""
         self.unkept = False
-        """Whether an incarnation was heard that the disk does not have yet."""
-        # By id and directory: boot and nonce, least recently heard first.  Clients are not stored.
-        self._nodes: OrderedDict[tuple[Id, bytes], tuple[int, int]] = OrderedDict()
-        self._clients: OrderedDict[tuple[Id, bytes], tuple[int, int]] = OrderedDict()
+        self.forgotten: _Sender | None = None
+        self._floor = -1  # The highest boot number of a forgotten client.
+        # The boot and the nonce of each sender, the least recently heard first.
+        self._nodes: OrderedDict[_Sender, tuple[int, int]] = OrderedDict()
+        self._clients: OrderedDict[_Sender, tuple[int, int]] = OrderedDict()
         for node, directory_id, boot, nonce in heard:
             self._nodes[node, directory_id] = (boot, nonce)
+        # The directory, boot and nonce of the latest incarnations that were succeeded.
         self._predecessors: deque[tuple[bytes, int, int]] = deque(maxlen=_LISTED)
-        self.forgotten: tuple[Id, bytes] | None = None
-        """The id and directory that were evicted for the last accepted frame: those that were silent longest."""
 
-    def refresher(self, sender: tuple[Id, bytes]) -> Callable[[], None]:
-        """A function that marks this id and directory as heard just now; valid until they are `forgotten`."""
-        return partial((self._clients if sender in self._clients else self._nodes).move_to_end, sender)
+    def refresher(self, sender: _Sender) -> Callable[[], None]:
+        """Return a function that marks a sender as heard just now.  It is valid until the sender is `forgotten`."""
+        known = self._clients if sender in self._clients else self._nodes
+        return partial(known.move_to_end, sender)
 
     def directory_of(self, id: Id) -> bytes | None:
-        """The data directory that was heard last under a node's id."""
+        """Return the data directory that was heard last under a node's id."""
         return next((directory_id for node, directory_id in reversed(self._nodes) if node == id), None)
 
     def is_of_predecessor(self, frame: Frame) -> bool:
-        """Whether the frame is of an incarnation that was accepted and then succeeded, as after any restart."""
+        """Return whether the frame is of an incarnation that was accepted and then succeeded, as after any restart."""
         return (frame.directory_id, frame.boot, frame.nonce) in self._predecessors
 
     def judge(self, frame: Frame, is_client: bool) -> Verdict:
-        """Accept the incarnation that sent a frame, and remember it, or refuse it.
+        """Accept and remember the incarnation that sent a frame, or refuse it.
 
         Raises:
             MalformedMessage: its list of predecessors is damaged.
         """
-        known, sender = self._clients if is_client else self._nodes, (frame.source, frame.directory_id)
-        last = known.get(sender)
+        return self._judge_client(frame) if is_client else self._judge_node(frame)
+
+    def _judge_client(self, frame: Frame) -> Verdict:
+        last = self._clients.get((frame.source, frame.directory_id))
+        # The upper bound keeps one forged frame from raising the floor so far that no numbers are left.
+        if last is None and not self._floor < frame.boot <= self._floor + BOOTS_AHEAD:
+            return Verdict(False, None, RENEW, RENEWAL.pack(frame.nonce, min(self._floor + 1, LIMIT - 1)))
+        last_boot, _ = last or (0, 0)
+        if frame.boot < last_boot:
+            return Verdict(False)  # It was sent before a RENEW.
+        boot = self._remember(frame, self._clients, _CLIENTS_REMEMBERED)
+        if boot is not None:
+            self._floor = max(self._floor, boot)
+        return _BELIEVED
+
+    def _judge_node(self, frame: Frame) -> Verdict:
+        last = self._nodes.get((frame.source, frame.directory_id))
         boot, nonce = last or (0, frame.nonce)
         verdict = _BELIEVED
-        if is_client and last is None and not self._floor < frame.boot <= self._floor + BOOTS_AHEAD:
-            return Verdict(False, None, RENEW, RENEWAL.pack(frame.nonce, min(self._floor + 1, LIMIT - 1)))
-        if is_client and frame.boot < boot:
-            return Verdict(False)  # Sent before a RENEW.
-        if not is_client and (frame.boot, frame.nonce) != (boot, nonce):
-            if sender in known:
+        if (frame.boot, frame.nonce) != (boot, nonce):
+            if last is not None:  # A directory that was never heard has no past to contradict.
                 verdict = self._judge_incarnation(frame, boot, nonce)
-            if verdict.believed:
-                self.unkept = True
-                self._predecessors.append((frame.directory_id, boot, nonce))
-        if verdict.believed:
-            known[sender] = (frame.boot, frame.nonce)
-            known.move_to_end(sender)
-            self.forgotten = None
-            if len(known) > (_CLIENTS_REMEMBERED if is_client else _NODES_REMEMBERED):
-                self.forgotten, (boot, _) = known.popitem(last=False)
-                if is_client:
-                    self._floor = max(self._floor, boot)
-        elif not may_answer(frame.items):
-            return verdict._replace(kind=0)
+            if not verdict.believed:
+                return verdict if may_answer(frame.items) else verdict._replace(kind=0)
+            self.unkept = True
+            self._predecessors.append((frame.directory_id, boot, nonce))
+        self._remember(frame, self._nodes, _NODES_REMEMBERED)
         return verdict
 
+    def _remember(self, frame: Frame, known: OrderedDict[_Sender, tuple[int, int]], capacity: int) -> int | None:
+        """Record the frame's incarnation in `known`.  If that evicts another sender, return that one's boot number."""
+        sender = (frame.source, frame.directory_id)
+        known[sender] = (frame.boot, frame.nonce)
+        known.move_to_end(sender)
+        self.forgotten = None
+        if len(known) <= capacity:
+            return None
+        self.forgotten, (boot, _) = known.popitem(last=False)
+        return boot
+
     def take_unkept(self) -> list[PeerIncarnation]:
-        """`incarnations`, for a commit that begins now."""
+        """Return the nodes' latest incarnations for a commit that begins now, and count them as stored."""
         self.unkept = False
         return self.incarnations()
 
     def incarnations(self) -> list[PeerIncarnation]:
-        """The nodes' latest incarnations, for the disk."""
+        """Return the nodes' latest incarnations."""
         return [PeerIncarnation(*sender, boot, nonce) for sender, (boot, nonce) in self._nodes.items()]
 
     @staticmethod
     def _judge_incarnation(frame: Frame, boot: int, nonce: int) -> Verdict:
-        """Whether to accept another incarnation than the latest one, which has this `boot` and `nonce`."""
-        told = _nonce_told(frame, boot) if frame.boot > boot else -1
-        if told == nonce:
-            # The earlier process may still run, if its directory was copied: it learns that it was displaced.
-            return Verdict(True, None, DISPLACED, incarnation(frame.directory_id, nonce))
-        if told is None:
-            return Verdict(
-                False, None, INCARNATIONS_WANTED, incarnation(frame.directory_id, frame.nonce) + _BOOT.pack(boot)
-            )
-        # The sender learns that it was displaced.  If this is an old frame, the present process ignores the item.
+        """Judge a frame of another incarnation than the latest known one, which has this `boot` and `nonce`."""
+        sender = incarnation(frame.directory_id, frame.nonce)
+        if frame.boot > boot:
+            listed = _listed_nonce(frame, boot)
+            if listed == nonce:
+                # It is a successor.  If the directory was copied, the earlier process may still run, and must stop.
+                return Verdict(True, None, DISPLACED, incarnation(frame.directory_id, nonce))
+            if listed is None:
+                return Verdict(False, None, INCARNATIONS_WANTED, sender + _BOOT.pack(boot))
+        # The sender must stop.  If this is merely an old frame, the present process ignores an item with that nonce.
         reason = f"a frame of an older or copied data directory of {frame.source!r}"
-        return Verdict(False, reason, DISPLACED, incarnation(frame.directory_id, frame.nonce))
+        return Verdict(False, reason, DISPLACED, sender)
 
 
 def may_answer(items: Iterable[tuple[int, int, bytes]]) -> bool:
-    """Whether to answer a refused frame: not if it only answers, else two nodes that refuse each other never stop."""
+    """Return whether to answer a refused frame with these items.
+
+    A frame that is itself only an answer gets none, or two nodes that refuse each other would never stop.  A list of
+    incarnations is the exception: its sender must learn that the list has exposed it as a copy.
+    """
     return any(kind not in ABOUT_INCARNATIONS or kind == INCARNATIONS for _, kind, _ in items)
 
 
-def _nonce_told(frame: Frame, boot: int) -> int | None:
-    """The nonce of that boot, if the frame lists it."""
+def _listed_nonce(frame: Frame, boot: int) -> int | None:
+    """Return the nonce that the sender's directory had in that boot, or None if the frame does not list it."""
     for item in frame.items:
         if item.kind == INCARNATIONS:
             if len(item.body) % _BOOT.size or not item.body:
@@ -165,17 +188,20 @@ def _nonce_told(frame: Frame, boot: int) -> int | None:
 
 
 def incarnations_item(identity: Identity, boot: int | None = None) -> bytes:
-    """The item that lists the nonces of this directory's predecessors: the last ones, or that of `boot` only."""
+    """Return the body of an INCARNATIONS item: a boot number, then this directory's nonces from that boot on.
+
+    It lists the latest predecessors, or only that of `boot` if one is given.
+    """
     if boot is None:
-        told = identity.past[-_LISTED:]
-        return struct.pack(f"<{1 + len(told)}Q", identity.boot - len(told), *told)
+        nonces = identity.past[-_LISTED:]
+        return struct.pack(f"<{1 + len(nonces)}Q", identity.boot - len(nonces), *nonces)
     first = identity.boot - len(identity.past)
-    known = first <= boot < identity.boot
-    return struct.pack("<2Q", boot, identity.past[boot - first] if known else 0)  # 0 is no nonce.
+    nonce = identity.past[boot - first] if first <= boot < identity.boot else 0  # No process has the nonce 0.
+    return struct.pack("<2Q", boot, nonce)
 
 
 def boot_wanted(identity: Identity, body: bytes) -> int | None:
-    """The boot whose nonce an item asks for; None if it asks another incarnation of this directory.
+    """Return the boot whose nonce an INCARNATIONS_WANTED asks for, or None if it is meant for another incarnation.
 
     Raises:
         MalformedMessage: the item is damaged.

@@ -1,4 +1,8 @@
-"""Refused frames: counted for the metrics, logged once for each reason, and shown in `status` while they arrive."""
+"""Reports the frames that a node refuses, which usually point to a wrong key, prefix or data directory.
+
+They may arrive thousands of times a second.  So each is counted for the metrics, but its reason is logged only once,
+and is shown in `status` only while such frames keep arriving.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,12 @@ from raftplug.wire.frames import NO_KEY, OTHER_KEY
 
 _logger = logging.getLogger("raftplug")
 _MOST_REASONS: Final = 100
-_SHOWN_US: Final = 1_000_000 * LASTS_S
-_LATE_US: Final = 5_000_000  # Until the other nodes and the clients know that a group has left this node.
+_SHOWN_US: Final = 1_000_000 * LASTS_S  # For how long `status` shows a reason after its last frame.
+_STRAYS_EXPECTED_US: Final = 5_000_000  # Until the other nodes and the clients know that a group has left this node.
 
 
 class Refusals:
-    """Only the thread that has the loop uses it.
+    """Counts one node's refused frames by reason.  Only the thread that has the loop uses it.
 
     Args:
         id: of this node.
@@ -31,15 +35,17 @@ class Refusals:
         self.counts: dict[str, int] = {}
         self._id = id
         self._now = now
-        self._late_until: dict[int, int] = {}  # By the number of a group that has left.
+        self._strays_expected_until: dict[int, int] = {}  # By the number of a group that has left.
         self._shown_until: dict[str, int] = {}
 
     def add(self, reason: str, is_problem: bool = True) -> None:
-        """Count a refused frame or item."""
+        """Count a refused frame or item.  Unless it `is_problem`, it is neither warned of nor shown."""
         if reason not in self.counts and len(self.counts) > _MOST_REASONS:
+            # Reasons quote the sender's id, so senders could make these tables grow without bound.
             self.counts.clear()
             self._shown_until.clear()
-        self.counts[reason] = count = self.counts.get(reason, 0) + 1
+        count = self.counts.get(reason, 0) + 1
+        self.counts[reason] = count
         _logger.debug("%s: refused %s (%d times)", self._id, reason, count)
         if is_problem:
             if reason not in self._shown_until:
@@ -48,20 +54,22 @@ class Refusals:
 
     def add_stray(self, number: int, source: Id) -> None:
         """Count an item for a group that this node does not host.  It is no problem just after that group has left."""
-        is_late = self._now() < self._late_until.get(number, 0)
+        is_late = self._now() < self._strays_expected_until.get(number, 0)
         self.add(f"a message for a group that this node does not host, from {source!r}", is_problem=not is_late)
 
     def expect_strays(self, group: str) -> None:
-        """A group has left this node."""
+        """Record that a group has left this node, so that the messages still on their way to it raise no alarm."""
         now = self._now()
-        self._late_until = {number: until for number, until in self._late_until.items() if now < until}
-        self._late_until[group_number(group)] = now + _LATE_US
+        self._strays_expected_until = {
+            number: until for number, until in self._strays_expected_until.items() if now < until
+        }
+        self._strays_expected_until[group_number(group)] = now + _STRAYS_EXPECTED_US
 
     def refuses_key(self, now: int) -> bool:
-        """Whether a frame was refused in the last few seconds because of the key that signed it."""
+        """Return whether a frame was refused in the last few seconds because of the key that signed it."""
         return any(now < self._shown_until.get(reason, 0) for reason in (OTHER_KEY, NO_KEY))
 
     def problems(self, now: int) -> list[str]:
-        """One line for each reason of the last few seconds."""
+        """Return a problem for each reason that has occurred in the last few seconds."""
         recent = [reason for reason, until in self._shown_until.items() if now < until]
         return [Problem("frames_refused", f"{reason} ({self.counts[reason]} times)") for reason in recent]
