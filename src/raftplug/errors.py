@@ -45,7 +45,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from raftplug._util.deprecations import deprecated
+from raftplug._deprecations import deprecated
 
 if TYPE_CHECKING:
     from collections.abc import Callable

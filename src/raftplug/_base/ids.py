@@ -13,7 +13,7 @@ from typing import Final
 import msgpack
 
 from raftplug._base.constants import LIMIT
-from raftplug._util.deprecations import deprecated
+from raftplug._deprecations import deprecated
 from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
 

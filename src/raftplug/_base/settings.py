@@ -13,7 +13,7 @@ from inspect import Parameter, Signature, signature
 from typing import Any, Final
 
 from raftplug import reading
-from raftplug._util.deprecations import deprecated, renamed
+from raftplug._deprecations import deprecated, renamed
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
 

@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-from raftplug._util.deprecations import deprecated
+from raftplug._deprecations import deprecated
 
 # By earlier and present package: the modules that moved whole.  "old=new" is one whose name changed as well.
 _FOLDERS: Final = {

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftplug._util.deprecations import deprecated as deprecated
-from raftplug._util.deprecations import renamed as renamed
+from raftplug._deprecations import deprecated as deprecated
+from raftplug._deprecations import renamed as renamed
 
 
 def accept_repair(storage: Any) -> None:

@@ -18,9 +18,9 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import Any, ClassVar
 
 from raftplug._base.protocol import NO_MACHINE_VERSION
+from raftplug._deprecations import deprecated
 from raftplug._machine.adapters import Adapter, driven
 from raftplug._machine.apply_context import ApplyContext, Topic, check_topic
-from raftplug._util.deprecations import deprecated
 from raftplug._util.foreign import described, short, short_name, type_name
 from raftplug.errors import InvalidArgument
 

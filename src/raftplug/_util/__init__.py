@@ -1,6 +1,5 @@
 """Helpers that any package may import.
 
-deprecations.py warnings for outdated names
 foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
 imports.py     imports during another import, or after the main thread has ended

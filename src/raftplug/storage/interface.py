@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from raftplug._compat.deprecations import accept_repair
-from raftplug._util.deprecations import renamed
+from raftplug._deprecations import renamed
 from raftplug.errors import WrongDirectory
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes

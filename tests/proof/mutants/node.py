@@ -306,8 +306,8 @@ MUTANTS = (
     Mutant(
         "a resting node overlooks a missing heartbeat",
         REST,
-        "Rest.tick",
-        " if told[1] >= oldest",
+        "Rest._forget_overdue",
+        " if last.received_at >= oldest",
         "",
         tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-nobody]",),
     ),
