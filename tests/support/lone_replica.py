@@ -167,7 +167,9 @@ class Replica:
     def lead(self):
         """What it does in a turn as the leader."""
         self.given({"raft.role": LEADER, "raft.leader": "a"}).turn()
-        return " ".join(self.done + ["execute"] * bool(self.verifier.executes_in) + ["block"] * self.sealer.is_blocked)
+        return " ".join(
+            self.done + ["execute"] * bool(self.verifier.executes_in_term) + ["block"] * self.sealer.is_blocked
+        )
 
     def told(self):
         """The last report to each member since the last turn began."""

@@ -1,8 +1,15 @@
-"""The vote on digests, which ends with a group's first SEAL entry: members of release 0.3.0 know nothing else.
+"""The vote on digests, by which replicas compare their states while a member still runs release 0.3.0.
 
-Replicas that applied the same entries hold the same state, unless a state machine is not deterministic.  Each sends the
-digests of its state to the leader, and the leader judges: the digest of a majority of the voters is right; if no
-majority has the same, though all have answered or had the time to, the leader's digest is right.
+Replicas that applied the same entries hold the same state, unless a state machine is not deterministic.  Later releases
+find such a difference by checksums in the log (SEAL entries), which release 0.3.0 does not know.  Until the group's
+first SEAL entry they therefore vote, as that release does:
+
+1. Each replica takes digests of its state at the same indexes, and sends them to the leader.
+2. The leader judges: the digest of a majority of the voters is right.  If no majority has the same one, though all have
+   answered or had the time to, the leader's digest is right.
+3. A replica with another digest is *outvoted*: it serves no caller, saves nothing, and gives up the leadership.
+
+`replica.agreement.Agreement` is the one place that plugs this in.
 """
 
 from __future__ import annotations
@@ -27,12 +34,13 @@ from raftplug.replica.leader.stuck import heard
 from raftplug.replica.snapshots.compaction import Compaction
 
 KEPT: Final = 8
-"""Of so many indexes, the newest, digests are remembered; and so many are sent at once, since one may be lost."""
+"""The digests of so many indexes, the newest, are remembered.  All are sent each time, since an item may be lost."""
 _COMPARE_TIMEOUTS: Final = 10  # Election timeouts that the leader waits for the digests of a majority.
+_MAX_DIGEST_BYTES: Final = 64
 
 
 class Digests:
-    """The known digests of a group's replicas.
+    """The digests that a group's replicas have sent, and the rule that says which of them is right.
 
     Args:
         id: this replica.
@@ -47,13 +55,13 @@ class Digests:
         self._waited = 0  # Up to this index the leader does not wait for digests any more.
 
     def add(self, replica: Id, index: int, digest: bytes) -> None:
-        """The state of `replica` after entry `index` has this digest; the first digest for an index counts."""
+        """Record the digest of a replica's state after the entry `index`.  The first one for an index counts."""
         self._known.setdefault(index, {}).setdefault(replica, digest)
         while len(self._known) > KEPT:
             del self._known[min(self._known)]
 
     def of(self, replica: Id, index: int) -> bytes | None:
-        """A replica's digest there, if it is known."""
+        """Return a replica's digest at an index, if it is known."""
         return self._known.get(index, {}).get(replica)
 
     def forget(self) -> None:
@@ -62,35 +70,38 @@ class Digests:
             known.pop(self._id, None)
 
     def latest(self) -> list[tuple[int, bytes]]:
-        """This replica's digests, the oldest first."""
+        """Return this replica's digests with their indexes, the oldest first."""
         return [(index, known[self._id]) for index, known in sorted(self._known.items()) if self._id in known]
 
     def deadline(self) -> int:
-        """When `judge` should be called, if nothing comes before: microseconds."""
+        """Return when the wait for silent voters ends, and `judge` should be called: µs."""
         return self._judge_at
 
     def wait_no_more(self) -> None:
-        """Another replica is the leader, and judges."""
+        """Stop waiting for silent voters: another replica leads now, and judges."""
         self._judge_at = NEVER
 
     def judge(self, voters: Sequence[Id], now: int) -> tuple[int, list[Divergence], set[Id]]:
-        """The leader's verdict: the newest index that can be judged, the diverged replicas there, and the others.
+        """Return the leader's verdict: the newest index that can be judged, who is wrong there, and who is right.
 
         Args:
             voters: their majority is right.
-            now: microseconds.
+            now: the time, µs.
         """
         if now >= self._judge_at:
-            self._waited, self._judge_at = max(self._known, default=0), NEVER
+            self._waited = max(self._known, default=0)
+            self._judge_at = NEVER
         for index, known in sorted(self._known.items(), reverse=True):
-            digests = Counter(known[voter] for voter in voters if voter in known)
-            if not digests:
+            votes = Counter(known[voter] for voter in voters if voter in known)
+            if not votes:
                 continue
-            right, count = digests.most_common(1)[0]
-            if 2 * count <= len(voters):
-                if len(set(known.values())) == 1 or self._id not in known:
+            right, count = votes.most_common(1)[0]
+            if 2 * count <= len(voters):  # No digest has a majority.
+                is_undisputed = len(set(known.values())) == 1
+                if is_undisputed or self._id not in known:
                     continue
-                if sum(digests.values()) < len(voters) and index > self._waited:
+                if votes.total() < len(voters) and index > self._waited:
+                    # The silent voters may yet make a majority, and it may be against the leader.
                     self._judge_at = min(self._judge_at, now + self._patience_us)
                     continue
                 right = known[self._id]
@@ -100,40 +111,39 @@ class Digests:
 
 
 class Vote:
-    """A follower sends its digests to the leader; the leader compares those of all replicas, and sends its verdict.
+    """One replica's part in the vote: a follower sends its digests, and the leader judges them and sends its verdict.
 
-    Once the group has seals, it takes no more digests and has no deadline.  The loop's thread calls all of it.
+    Once the group has seals, it takes no more digests and has no deadline.  It runs in the loop's thread.
     """
 
     def __init__(
         self, context: Context, divergences: Divergences, verifier: Verifier, replay: Replay, compaction: Compaction
     ) -> None:
-        self._verifier, self._replay, self._compaction = verifier, replay, compaction
-        verifier.on_first_seal = self._end
-        self._divergences, self._known = divergences, divergences.known
+        self._verifier = verifier
+        self._replay = replay
+        self._compaction = compaction
+        self._divergences = divergences
+        self._diverged = divergences.known
         self._standing = context.standing
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._digests = Digests(context.raft.id, _COMPARE_TIMEOUTS * self._election_us)
         self._send = context.send
         self._transfers = 0
+        verifier.on_first_seal = self._end
 
     def _end(self) -> None:
-        """An outvoted replica differs from the first seal, so it heals like any other."""
+        """End the vote.  An outvoted replica counts as differing from the first seal, so that it copies a state."""
         verifier = self._verifier
         if self._standing.has(Status.OUTVOTED):
             verifier.differ(verifier.seals.first, verifier.seals.first, verifier.code)
 
     def problems(self) -> list[Problem]:
-        """The remedy for `status`, if this replica is outvoted."""
+        """Return the problem for `status`, if this replica is outvoted."""
         return [Problem("diverged", DIVERGED_REMEDY)] if self._standing.has(Status.OUTVOTED) else []
 
-    def _set_status(self) -> None:
-        own = self._divergences.own
-        self._standing.change(Status.OUTVOTED, own is not None, lambda: Diverged(f"{own}; {DIVERGED_REMEDY}"))
-
     def latest(self) -> list[tuple[int, bytes]]:
-        """Index and digest of this replica's states, the oldest first."""
+        """Return index and digest of this replica's recent states, the oldest first."""
         return self._digests.latest()
 
     def add(self, digests: list[tuple[int, bytes]]) -> None:
@@ -145,45 +155,54 @@ class Vote:
         if raft.role == LEADER:
             self._judge()
         elif raft.leader is not None:
-            self._send(raft.leader, DIGESTS, encode_digests(self._digests.latest(), False))
+            self._send(raft.leader, DIGESTS, encode_digests(self._digests.latest(), verdict=False))
 
     def receive(self, source: Id, body: bytes) -> None:
-        """Take the leader's verdict on this replica, or, as the leader, the digests of another one.
+        """Handle the leader's verdict on this replica, or, as the leader, the digests of another one.
 
-        Repeated or late it is harmless.
+        A repeated or late item is harmless.
 
         Raises:
             MalformedMessage: it is neither.
         """
         raft = self._raft
         if self._verifier.trail.verified:
-            return
+            return  # The group has seals.
         digests, is_verdict = decode_digests(body)
         if is_verdict:
-            for index, right in digests if source == raft.leader else ():
-                own = self._digests.of(raft.id, index)
-                if own is not None and own != right:
-                    self._report(Divergence(raft.id, index, own, right))
-                elif own is not None:
-                    self._absolve(raft.id, index)
+            if source == raft.leader:
+                self._accept_verdict(digests)
         elif raft.role == LEADER and source in raft.configuration.members():
             for index, digest in digests:
                 if index <= raft.commit:
                     self._digests.add(source, index, digest)
             self._judge()
 
+    def _accept_verdict(self, right_digests: list[tuple[int, bytes]]) -> None:
+        """Compare this replica's digests with those that the leader has found right."""
+        id = self._raft.id
+        for index, right in right_digests:
+            own = self._digests.of(id, index)
+            if own is None:
+                continue
+            if own != right:
+                self._mark_diverged(Divergence(id, index, own, right))
+            else:
+                self._clear_divergence(id, index)
+
     def turn(self, now: int) -> None:
-        """Let a diverged leader hand over, and judge if the time to wait for digests is over; `now` is in µs."""
+        """Let an outvoted leader hand over, and judge if the time to wait for digests is over; `now` is in µs."""
         if self._standing.has(Status.OUTVOTED) and not self._verifier.trail.verified:
             self._hand_over()
         if now >= self.deadline():
             self._judge()
-        if self._standing.has(Status.OUTVOTED):  # Nothing of such a state may outlast the process.
+        if self._standing.has(Status.OUTVOTED):
+            # Nothing of a wrong state may outlast the process, or a restart would bring it back.
             self._replay.forget_outcomes()
             self._compaction.abandon_after(0)
 
     def deadline(self) -> int:
-        """When `turn` is due: microseconds."""
+        """Return when `turn` is due, µs."""
         return NEVER if self._verifier.trail.verified else self._digests.deadline()
 
     def forget_own(self) -> None:
@@ -191,6 +210,7 @@ class Vote:
         self._digests.forget()
 
     def _judge(self) -> None:
+        """As the leader, judge the known digests, and tell each replica that is wrong, or is right again."""
         raft = self._raft
         if raft.role != LEADER:
             self._digests.wait_no_more()
@@ -198,49 +218,59 @@ class Vote:
         configuration = raft.configuration
         voters = [voter for voter in configuration.voters if configuration.may_lead(voter)]  # A witness has no state.
         index, wrong, right = self._digests.judge(voters, raft.now)
-        for each in wrong:
-            self._report(each)
-            if each.replica != raft.id:
-                self._send(each.replica, DIGESTS, encode_digests([(index, each.expected)], True))
-        for replica in [each for each in self._known if each in right]:
+        for divergence in wrong:
+            self._mark_diverged(divergence)
+            if divergence.replica != raft.id:
+                self._send_verdict(divergence.replica, index, divergence.expected)
+        for replica in [replica for replica in self._diverged if replica in right]:
             digest = self._digests.of(replica, index)
-            if self._absolve(replica, index) and replica != raft.id and digest is not None:
-                self._send(replica, DIGESTS, encode_digests([(index, digest)], True))
+            was_cleared = self._clear_divergence(replica, index)
+            if was_cleared and replica != raft.id and digest is not None:
+                self._send_verdict(replica, index, digest)
 
-    def _absolve(self, replica: Id, index: int) -> bool:
-        """A replica has the right state at `index`.  Returns: whether it was known to have diverged before.
+    def _send_verdict(self, replica: Id, index: int, right: bytes) -> None:
+        self._send(replica, DIGESTS, encode_digests([(index, right)], verdict=True))
 
-        It came back with another state; or it was the leader that had diverged, and the others' digests were missing.
+    def _mark_diverged(self, divergence: Divergence) -> None:
+        self._divergences.add(divergence)
+        self._update_status()
+
+    def _clear_divergence(self, replica: Id, index: int) -> bool:
+        """Record that a replica has the right state at `index`.  Return whether that ends an earlier divergence.
+
+        It may have come back with another state.  Or the leader that named it had diverged itself, and lacked the
+        digests of the others.
         """
-        if replica not in self._known or self._known[replica].index >= index:
+        if replica not in self._diverged or self._diverged[replica].index >= index:
             return False
-        del self._known[replica]
-        self._set_status()
+        del self._diverged[replica]
+        self._update_status()
         return True
 
-    def _report(self, divergence: Divergence) -> None:
-        self._divergences.add(divergence)
-        self._set_status()
+    def _update_status(self) -> None:
+        own = self._divergences.own
+        self._standing.change(Status.OUTVOTED, own is not None, lambda: Diverged(f"{own}; {DIVERGED_REMEDY}"))
 
     def _hand_over(self) -> None:
+        """Transfer the leadership to a voter that answers and has not diverged, if this replica leads."""
         raft = self._raft
         if raft.role == LEADER and raft.transferee is None:
-            others = heard(raft, raft.now - self._election_us, self._known)
-            if others:  # Each in its turn: the last one may be unable to win (sim seed 502232).
+            others = heard(raft, raft.now - self._election_us, self._diverged)
+            if others:  # Try each in its turn: one may be unable to win the election.
                 self._transfers += 1
                 raft.transfer(others[self._transfers % len(others)])
 
 
 def encode_digests(digests: Sequence[tuple[int, bytes]], verdict: bool) -> bytes:
-    """The body of an item: a replica's digests by index; or, as a verdict, the right ones."""
-    return bytes(msgpack.packb([verdict, [list(each) for each in digests]]))
+    """Return the body of a DIGESTS item: a replica's digests by index; or, as a verdict, the right ones."""
+    return bytes(msgpack.packb([verdict, [[index, digest] for index, digest in digests]]))
 
 
 def decode_digests(body: bytes) -> tuple[list[tuple[int, bytes]], bool]:
-    """The digests, and whether they are a verdict.
+    """Return the digests in the body of a DIGESTS item, and whether they are a verdict.
 
     Raises:
-        MalformedMessage: they are none.
+        MalformedMessage: the body is invalid.
     """
     try:
         verdict, pairs = msgpack.unpackb(body)
@@ -248,7 +278,9 @@ def decode_digests(body: bytes) -> tuple[list[tuple[int, bytes]], bool]:
     except (ValueError, TypeError, msgpack.exceptions.UnpackException):
         raise MalformedMessage("malformed state digests") from None
     for index, digest in digests:
-        if type(index) is not int or not 0 < index < LIMIT or type(digest) is not bytes or len(digest) > 64:
+        is_index = type(index) is int and 0 < index < LIMIT
+        is_digest = type(digest) is bytes and len(digest) <= _MAX_DIGEST_BYTES
+        if not (is_index and is_digest):
             raise MalformedMessage("invalid state digests")
     if type(verdict) is not bool or len(digests) > KEPT:
         raise MalformedMessage("invalid state digests")

@@ -117,7 +117,7 @@ def test_a_call_that_was_logged_before_the_shape_of_its_code_keeps_its_changes(c
     new = app("s.count = 0", each="s.count += 1")
     fleet.deploy(new, fleet.followers[0])
     raft = fleet.raft(fleet.first)
-    with patch.object(sealer := fleet.driver(fleet.first).agreement.sealer, "_is_aware", return_value=False):
+    with patch.object(sealer := fleet.driver(fleet.first).agreement.sealer, "_has_heard_all", return_value=False):
         sealer.turn(fleet.now)  # It executes nothing more.
         entry = codec.encode(["run", "s.rows.append(1)"])
         fleet.nodes[fleet.first].call(fleet.driver(fleet.first), raft.propose, TRANSITION, entry)

@@ -14,9 +14,9 @@ TESTS = (
 MUTANTS = tuple(
     Mutant(*fields, deployments=scenario)
     for *fields, scenario in (
-        ("match: a seal is believed", VERIFIER, "Verifier._matches", "if differs or digest or", "if", "clean"),
+        ("match: a seal is believed", VERIFIER, "Verifier._matches", "if differs or other_digest or", "if", "clean"),
         ("match: the order is ignored", VERIFIER, "Verifier._matches", "STABLE not in authors", "False", "clean"),
-        ("match: the digest is ignored", VERIFIER, "Verifier._matches", "differs or digest", "differs", "clean"),
+        ("match: the digest is ignored", VERIFIER, "Verifier._matches", "differs or other_digest", "differs", "clean"),
         (
             "hold: results do not wait",
             "replica/execution.py",
@@ -41,11 +41,18 @@ MUTANTS = tuple(
             "if trail.is_granted or raft.role == LEADER:",
             "any",
         ),
-        ("guard: the grant stays", SEALER, "Sealer._lead", "r.code == own and ", "", "paced"),
+        (
+            "guard: the grant stays",
+            SEALER,
+            "Sealer._may_answer_before_seal",
+            "report.code != own_code or ",
+            "",
+            "paced",
+        ),
         (
             "guard: strict code has a grant",
             VERIFIER,
-            "Verifier.is_cautious",
+            "Verifier.refuses_grants",
             "self._context.settings.strict_outcomes or ",
             "",
             "random-strict",
@@ -71,13 +78,20 @@ MUTANTS = tuple(
         (
             "keep: nothing before other code's entries",
             VERIFIER,
-            "Verifier._limit",
-            "if is_foreign and",
-            "if False and",
+            "Verifier._save_before_other_code",
+            "next_author.id != self.code.id",
+            "False",
             "any",
         ),
-        ("copy: never", "replica/agreement/healing.py", "Healing._fetch", "if offer is None or", "if True or", "clean"),
-        ("yield: never", SEALER, "Sealer._other_majority", "return code, is_wary", "return None", "paced"),
+        ("copy: never", "replica/agreement/healing.py", "Healing._fetch", "if not fields:", "if True:", "clean"),
+        (
+            "yield: never",
+            SEALER,
+            "Sealer._other_majority",
+            "return _Majority(code, saw_nondeterminism)",
+            "return None",
+            "paced",
+        ),
     )
 )
 MUTANTS += tuple(
@@ -93,7 +107,7 @@ MUTANTS += tuple(
             "self._raft.role != LEADER",
         ),
         ("yield: codes are not passed on", REPORTS, "Reports._send", "self._plain_codes()", "[]"),
-        ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= last", "False"),
+        ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= self._batch_last", "False"),
     )
 )
 MUTANTS += (

@@ -26,7 +26,7 @@ MUTANTS = (
                 ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
             ),
             GROUP + "a_difference_with_equal_code_needs_the_whole_state": (
-                ("follows equal code", HEALING, "Healing._find_base", "verifier.wary_until", "False"),
+                ("follows equal code", HEALING, "Healing._find_base", "verifier.distrust_until", "False"),
             ),
             GROUP + "a_patched_state_is_a_checkpoint_at_once": (
                 ("is not saved", HEALING, "Healing.save", "self._compaction.want_checkpoint()", "pass"),

@@ -101,7 +101,7 @@ MUTANTS = (
         "rollout: a refused state counts as loaded",
         "replica/agreement/healing.py",
         "Healing.loaded",
-        "self._refused is not None",
+        "failed is not None",
         "False",
         tests=UNLOADED,
     ),

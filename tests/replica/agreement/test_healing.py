@@ -35,13 +35,13 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
     reader = SimpleNamespace(agreement=[True, *OTHER], snapshot=from_fields(snapshot(1)))
     a.applier.load.side_effect, error.__cause__ = [error, None], KeyError("field")
     a.healing.load(reader)
-    assert not a.turn().verifier.needed
+    assert not a.turn().verifier.needed_code
     a.healing._began = 0  # The state is a copy, which is logged too.
     a.healing.loaded(1)
     assert str(a.standing.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
     assert a.turn().compaction.abandon_after.call_count == 1 and "other: this code cannot" in str(a.agreement.problem)
     a.healing.load(reader)
-    assert not a.given({"verifier.needed": None}).turn().agreement.problem and not a.standing.has(Status.DIVERGED)
+    assert not a.given({"verifier.needed_code": None}).turn().agreement.problem and not a.standing.has(Status.DIVERGED)
 
 
 @cases(

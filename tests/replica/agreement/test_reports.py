@@ -58,7 +58,7 @@ def test_a_members_own_word_on_its_code_is_later_than_hearsay(time, then):
     ("stored", "facts", "available", "may_lead"),
     [
         (1, {}, 2, True),
-        (1, {"verifier.needed": OTHER, Status.HEALING: True}, 1, False),
+        (1, {"verifier.needed_code": OTHER, Status.HEALING: True}, 1, False),
         (2, {"compaction.can_make": False, Status.HELD: True}, 2, False),
         (3, {"compaction.can_make": False, Status.STOPPING: True}, 0, False),
     ],
@@ -77,9 +77,9 @@ def test_a_report_offers_only_proven_states_and_a_lead_that_can_be_taken(stored,
         ("grant*", {}, True),
         ("grant*", {"raft.leader": None}, False),
         ("grant", {"verifier.is_unordered": True}, True),
-        ("grant", {"verifier.needed": OTHER, "installer.is_idle": False}, True),
-        ("grant", {"verifier.wary_until": START}, False),
-        ("grant", {"verifier.wary_until": NEVER}, True),
+        ("grant", {"verifier.needed_code": OTHER, "installer.is_idle": False}, True),
+        ("grant", {"verifier.distrust_until": START}, False),
+        ("grant", {"verifier.distrust_until": NEVER}, True),
     ],
 )
 def test_news_is_repeated_each_heartbeat_until_the_leader_answers(log, facts, tells):
@@ -94,8 +94,8 @@ def test_a_report_names_the_revocation_and_not_a_later_entry():
 
 
 def test_the_leader_is_told_when_a_member_trusts_grants_again():
-    a = Replica().given({"verifier.wary_until": START + 900_000}).turn().hear("b").turn()
-    assert a.agreement.deadline() == START + 900_000 and not a.at(900).turn().told()["b"].is_wary
+    a = Replica().given({"verifier.distrust_until": START + 900_000}).turn().hear("b").turn()
+    assert a.agreement.deadline() == START + 900_000 and not a.at(900).turn().told()["b"].saw_nondeterminism
 
 
 @cases(("log", "due"), [("grant", NEVER), ("revoke", 0)])

@@ -54,7 +54,7 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
     [
         ("grant", None, None, {}, "execute", NEVER),
         ("grant", {}, EDITED, {}, "revoke", 1),
-        ("grant", {}, {"is_cautious": True}, {}, "revoke", 1),
+        ("grant", {}, {"refuses_grants": True}, {}, "revoke", 1),
         ("grant", {}, {}, {"replay.record.is_failing": True}, "revoke", 1),
         ("grant*", {}, {}, {}, "revoke", 1),
         ("| grant", {}, {}, {}, "", NEVER),
@@ -89,8 +89,8 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
         ("grant* revoke | t", EDITED, None, WITNESS, "execute", 1),
         ("grant* | t revoke", {"code": OTHER.id}, {}, {}, "to b", 0),
         ("grant* | t revoke", {"proven": 2}, {"proven": 1}, {}, "to b", 0),
-        ("revoke", {"proven": 2}, {"proven": 1}, {"verifier.needed": OTHER}, "to b", 0),
-        ("| revoke", {"proven": 2}, {}, {"verifier.needed": OTHER}, "to b", 0),
+        ("revoke", {"proven": 2}, {"proven": 1}, {"verifier.needed_code": OTHER}, "to b", 0),
+        ("| revoke", {"proven": 2}, {}, {"verifier.needed_code": OTHER}, "to b", 0),
     ],
 )
 def test_what_a_leader_does_next_and_whether_it_takes_proposals(log, b, c, facts, done, open_term):
@@ -115,10 +115,10 @@ def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
 # -- yielding --------------------------------------------------------------------------------------------------------
 
 
-@cases(("wary_until", "done"), [(0, "to c"), (NEVER, "execute")])
-def test_a_leader_yields_to_a_majority_that_has_differed_unless_it_has_too(wary_until, done):
-    a = Replica("revoke | t").given({"verifier.wary_until": wary_until})
-    assert a.hear(is_wary=True, is_cautious=True).lead() == done
+@cases(("distrust_until", "done"), [(0, "to c"), (NEVER, "execute")])
+def test_a_leader_yields_to_a_majority_that_has_differed_unless_it_has_too(distrust_until, done):
+    a = Replica("revoke | t").given({"verifier.distrust_until": distrust_until})
+    assert a.hear(saw_nondeterminism=True, refuses_grants=True).lead() == done
 
 
 @cases(("learners", "lost", "done"), [("", "", "to d"), ("", "e", "to d"), ("ef", "", "execute")])

@@ -45,7 +45,7 @@ def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
 
 def test_a_seal_that_does_not_advance_is_passed_over():
     a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
-    assert (a.trail.verified, a.seals.sealed, a.verifier.needed) == (3, 3, None)
+    assert (a.trail.verified, a.seals.sealed, a.verifier.needed_code) == (3, 3, None)
 
 
 def test_a_snapshot_may_know_of_seals_that_the_log_lacks():

@@ -10,7 +10,7 @@ from raftplug.replica.agreement.divergences import Divergence
 from support.lone_replica import FIXED, OTHER, OWN, Replica
 
 cases = pytest.mark.parametrize
-EXECUTES = {"raft.role": LEADER, "verifier.executes_in": 1}
+EXECUTES = {"raft.role": LEADER, "verifier.executes_in_term": 1}
 
 
 # -- the state -------------------------------------------------------------------------------------------------------
@@ -32,7 +32,7 @@ def test_only_the_copy_that_heals_discards_the_recorded_outcomes(differs):
 def test_a_disk_ahead_of_the_snapshot_has_unknown_outcomes_but_does_not_differ(on_disk, unknown):
     a = Replica("|", on_disk=on_disk)
     a.verifier.load(2, Replica("grant t").verifier.plain())
-    assert a.trail.unknown == unknown and a.verifier.needed is None
+    assert a.trail.unknown == unknown and a.verifier.needed_code is None
 
 
 @cases(("log", "proven"), [("grant t", 2), ("grant t revoke t t", 3), ("revoke t t t seal:3", 3)])
@@ -68,7 +68,7 @@ def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_en
         ("revoke | t", {}, [Status.WAITING]),
         ("revoke | t", {"skips.holds_at": True}, []),
         ("revoke t", {}, [Status.UNSEALED]),
-        ("revoke t", {"verifier.needed": OTHER}, []),
+        ("revoke t", {"verifier.needed_code": OTHER}, []),
         ("revoke t | t seal:3", {}, [Status.VERIFYING]),
         ("revoke | t seal:2", {}, []),
         ("grant | waive", {}, [Status.UNSEALED, Status.WAITING]),
@@ -92,7 +92,7 @@ def test_the_state_before_the_first_seal_is_saved_for_other_code(options, is_sav
 
 def test_a_replica_that_was_outvoted_heals_once_seals_begin():
     a = Replica("t | grant").given({Status.OUTVOTED: True})
-    assert a.apply().verifier.needed == OWN and not a.verifier.is_proven
+    assert a.apply().verifier.needed_code == OWN and not a.verifier.is_proven
 
 
 def test_a_waiver_takes_effect_once_and_not_on_a_state_that_is_sealed_beyond_it():
@@ -125,7 +125,7 @@ TRACKS = {"applier.abilities.tracks": True}
 )
 def test_which_differences_from_a_seal_count(seal, sums, options, facts, differs):
     a = Replica("grant t", **options).given(facts).write(seal, sums).apply()
-    assert bool(a.verifier.needed) == differs
+    assert bool(a.verifier.needed_code) == differs
 
 
 @cases(
@@ -142,7 +142,7 @@ def test_which_differences_from_a_seal_count(seal, sums, options, facts, differs
 )
 def test_an_unproven_state_that_has_passed_other_codes_digest_is_replaced(first, digests, seal, sums, on_disk, differs):
     a = Replica(f"{first} | t t", on_disk=on_disk).apply(digests[0]).apply(digests[1])
-    assert bool(a.write(seal, sums).apply().verifier.needed) == differs
+    assert bool(a.write(seal, sums).apply().verifier.needed_code) == differs
 
 
 @cases(("sums", "is_unordered", "warnings"), [((), False, 0), (ORDER, True, 0), ((0, 0, -1), False, 1)])
@@ -159,7 +159,7 @@ def test_a_difference_names_its_entry_and_discredits_only_equal_code(seal, entry
     a = Replica("grant t t", strict_outcomes=1).given({"replay.first_difference": entry})
     own, is_equal = a.write(seal, (1, -1, -1)).apply().divergences.own, "*" not in seal
     assert own.cause.startswith(named) and own.expected == b"\1" + bytes(11)
-    assert a.replay.forget_outcomes.called == bool(a.verifier.wary_until) == ("equal code" in own.cause) == is_equal
+    assert a.replay.forget_outcomes.called == bool(a.verifier.distrust_until) == ("equal code" in own.cause) == is_equal
     assert a.replay.record.diverged == 4 * is_equal and len(a.agreement.notes()) == is_equal
 
 
@@ -187,18 +187,18 @@ def test_an_edit_is_logged_once_and_a_fault_each_time(caplog, is_edit, logged):
         ("| t", {}, NEVER),
         ("| n grant t", {}, 2),
         ("grant | t", {}, NEVER),
-        ("grant | t", {"verifier.needed": OTHER}, 0),
+        ("grant | t", {"verifier.needed_code": OTHER}, 0),
         ("grant | t", {"compaction.is_keeping": True}, 1),
-        ("grant | t", {"verifier.wary_until": 1}, 1),
+        ("grant | t", {"verifier.distrust_until": 1}, 1),
         ("grant | t t seal:2", {}, 2),
         ("revoke | t grant t", {}, 1),
         ("revoke t grant | t", {}, 3),
         ("revoke | n compare", {}, 2),
         ("revoke | t", EXECUTES, NEVER),
         ("revoke | t", {"raft.role": LEADER}, 1),
-        ("revoke | t", {"verifier.executes_in": 1}, 1),
+        ("revoke | t", {"verifier.executes_in_term": 1}, 1),
         ("revoke t | t", EXECUTES, 2),
-        ("revoke t | t", EXECUTES | {"verifier.continues_at": 2}, NEVER),
+        ("revoke t | t", EXECUTES | {"verifier.batch_continues_at": 2}, NEVER),
         ("revoke t | waive", EXECUTES, NEVER),
         ("revoke waive | t", EXECUTES, 2),
         ("grant | t revoke", EXECUTES, NEVER),

@@ -1,4 +1,15 @@
-"""The driver's view of the agreement on outcomes: one turn for its parts, and what `status` says of them."""
+"""Runs the parts of the agreement on outcomes in the driver's turn, and says what they mean for the operator.
+
+The agreement keeps a caller's answer true although members may run different code: the leader logs checksums of its
+outcomes (*seals*, `Sealer`), each replica compares its own with them (`Verifier`), and one that differs copies another
+member's state (`Healing`).  While all run one code, a logged *grant* lets them answer before the seal.
+
+Besides calling these parts in order, `Agreement` does what concerns the replica as a whole:
+
+* It tells the leader when this replica is not the usual case, so that the leader revokes the grant.
+* It stops serving, and names the missing code, when no member can reproduce outcomes that callers may have seen.
+* It says when a restarted replica is ready, so that a rollout may go on to the next node.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +24,7 @@ from raftplug._compat.vote import Vote
 from raftplug.errors import Diverged, MachineFailed
 from raftplug.problems import Problem
 from raftplug.replica.agreement.departure import Departure
-from raftplug.replica.agreement.divergences import Divergences
+from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.sealer import Sealer
@@ -36,12 +47,13 @@ _UNLOADED: Final = (
 
 
 class Agreement:
-    """Only the loop's thread uses it.
+    """The driver's single entry point to the agreement on outcomes.  It runs in the loop's thread.
 
     Args:
-        stop: see `Failure.stop`.
+        stop: stops this replica with an error.
 
     Attributes:
+        vote: compares the replicas in a group that has no seals yet, because a member runs release 0.3.0.
         problem: names the code without which this replica cannot go on; None while it can.
     """
 
@@ -59,151 +71,244 @@ class Agreement:
         compaction: Compaction,
         stop: Callable[[BaseException], None],
     ) -> None:
-        self.verifier, self.reports, self.sealer = verifier, reports, sealer
+        self.verifier = verifier
+        self.reports = reports
+        self.sealer = sealer
         self.departure = Departure(context, verifier, reports)
         self.vote = Vote(context, divergences, verifier, replay, compaction)
         self.problem: Problem | None = None
-        self._context, self._raft, self._standing = context, context.raft, context.standing
-        self._healing, self._divergences, self._replay = healing, divergences, replay
-        self._compaction, self._donor, self._stop = compaction, donor, stop
-        self._seen: tuple[Any, ...] = ()  # What the last turn has dealt with.
-        self._news: tuple[Any, ...] = ()  # What the leader was last told …
-        self._told_from = 0  # … in the questions from this number on.
-        self._tell_at = NEVER
-        self._known = 0, NEVER  # The term whose leader knows this replica's code, and its last index by then.
+        self._context = context
+        self._raft = context.raft
+        self._standing = context.standing
+        self._resync = healing
+        self._divergences = divergences
+        self._replay = replay
+        self._compaction = compaction
+        self._donor = donor
+        self._stop = stop
+        self._handled_inputs: tuple[Any, ...] = ()  # `_inputs` at the end of the last turn.
+
+        # The report that the leader must get.  The two tuples are only compared, to notice a change.
+        self._told_leadership: tuple[Any, ...] = ()
+        self._told_facts: tuple[Any, ...] = ()
+        self._first_telling_number = 0  # The reports from this number on have those facts.
+        self._tell_at = NEVER  # When to repeat the report.
+
+        # The last term whose leader has confirmed that it knows this replica's code, and the end of its log by then.
+        self._confirmed_term = 0
+        self._confirmed_index = NEVER
 
     def loaded(self, index: int, data: Any) -> None:
-        """The state was replaced: see `Verifier.load`."""
-        self._healing.loaded(index)
+        """Tell the parts that a snapshot at `index` has replaced the state.  `data` is what it kept for `Verifier`."""
+        self._resync.loaded(index)
         self.vote.forget_own()
         self.verifier.load(index, data)
         self.verifier.update()
-        self._healing.save(index)
+        self._resync.save(index)
 
     def receive(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None) -> None:
-        """Take a REPORT or DIGESTS item.  Raises MalformedMessage."""
-        if kind == REPORT and self._is_active():
-            self.verifier.update()
-            self.reports.receive(source, nonce, directory_id, body)
-        elif kind == REPORT and self.verifier.is_leaving and self._standing.is_witness:
-            self.reports.receive(source, nonce, directory_id, body)
-        elif kind != REPORT:
+        """Handle a REPORT or DIGESTS item from another member.
+
+        Raises:
+            MalformedMessage: its body is invalid.
+        """
+        if kind != REPORT:
             self.vote.receive(source, body)
-
-    def _is_active(self) -> bool:
-        return self._standing.may_vote and self._standing.is_witness is False
-
-    def _present(self) -> tuple[Any, ...]:
-        raft, verifier, trail = self._raft, self.verifier, self.verifier.trail
-        progress = bool(trail.verified) if trail.is_granted else (trail.last, trail.verified, verifier.seals.scanned)
-        return raft.term, raft.leader, progress, verifier.needed, verifier.is_unordered
+        elif self._is_active():
+            self.verifier.update()  # The answer must reflect all that is committed by now.
+            self.reports.receive(source, nonce, directory_id, body)
+        elif self.verifier.is_leaving and self._standing.is_witness:
+            self.reports.receive(source, nonce, directory_id, body)  # A witness that stops awaits the leader's answer.
 
     def deadline(self) -> int:
-        """When `turn` is due: µs."""
+        """Return when `turn` is due, µs."""
         if not self._is_active():
             return NEVER
-        if self._seen != self._present():
+        if self._handled_inputs != self._inputs():
             return 0
-        parts = min(self.vote.deadline(), self.sealer.due, self._healing.due, self._compaction.deadline())
-        return min(parts, self._donor.deadline(), self._tell_at, self.verifier.wary_until or NEVER)
+        return min(
+            self.vote.deadline(),
+            self.sealer.due,
+            self._resync.due,
+            self._compaction.deadline(),
+            self._donor.deadline(),
+            self._tell_at,
+            self.verifier.distrust_until or NEVER,
+        )
 
     def turn(self, now: int) -> None:
-        """Do what is due.  Raises as `Failure.stop`."""
+        """Let each part do what is due.  If this replica must stop, the error of `stop` may propagate."""
         verifier = self.verifier
         if not self._is_active():
             return
-        if now >= verifier.wary_until:
-            verifier.wary_until = 0
+        if now >= verifier.distrust_until:
+            verifier.distrust_until = 0
         verifier.update()
         self.vote.turn(now)
-        self._healing.turn(now)
+        self._resync.turn(now)
         self.sealer.turn(now)
         if not verifier.trail.is_granted:
-            verifier.update()
-        if self.problem or self._healing.is_stranded or self.sealer.is_blocked:
-            self._ask_for_code()
+            verifier.update()  # Without a grant, the limit depends on what the sealer has just decided.
+        if self.problem or self._resync.is_stranded or self.sealer.is_blocked:
+            self._update_problem()
         if verifier.trail.verified:
             self._tell_leader(now)
         self._compaction.turn(now)
         self._donor.turn(now)
-        self._seen = self._present()
+        self._handled_inputs = self._inputs()
+
+    def _is_active(self) -> bool:
+        """Return whether this replica runs, and is known to have a state machine."""
+        return self._standing.may_vote and self._standing.is_witness is False
+
+    def _inputs(self) -> tuple[Any, ...]:
+        """Return the values whose change makes a turn due at once."""
+        raft = self._raft
+        verifier = self.verifier
+        trail = verifier.trail
+        # Under a grant, which is the usual case, applied entries need no turn.  That keeps writes cheap.
+        progress: object = bool(trail.verified)
+        if not trail.is_granted:
+            progress = (trail.last, trail.verified, verifier.seals.scanned)
+        return raft.term, raft.leader, progress, verifier.needed_code, verifier.is_unordered
+
+    # -- keeping the leader informed ---------------------------------------------------------------------------------
 
     def _tell_leader(self, now: int) -> None:
-        """Repeat this replica's report until the leader has it, unless it has nothing to tell."""
-        raft, verifier, reports = self._raft, self.verifier, self.reports
-        is_usual = verifier.has_grant() and not verifier.needed and verifier.is_unordered <= verifier.seals.is_unordered
-        state = verifier.is_cautious(), bool(verifier.wary_until), verifier.needed, verifier.is_unordered, self.problem
-        if self._news[:2] != (raft.term, raft.leader):
+        """Repeat this replica's report each heartbeat until the leader answers it, unless there is nothing to tell."""
+        raft = self._raft
+        verifier = self.verifier
+        reports = self.reports
+        leadership = (raft.term, raft.leader)
+        if self._told_leadership != leadership:
+            # What members reported of their divergences in an earlier term may be over, and nobody would say so.
             for id in self._divergences.known.keys() - {raft.id, *reports.current()}:
                 del self._divergences.known[id]
-            if is_usual:
+            # A new leader assumes that a silent member runs the granted code, and has no trouble with it.
+            order_is_news = verifier.is_unordered and not verifier.seals.is_unordered
+            if verifier.has_grant() and not verifier.needed_code and not order_is_news:
                 self._tell_at = NEVER
                 return
-        if self._news != (news := (raft.term, raft.leader, state, verifier.code)):
-            self._news, self._told_from, self._tell_at = news, reports.number + 1, now
+        facts = (
+            verifier.refuses_grants(),
+            bool(verifier.distrust_until),
+            verifier.needed_code,
+            verifier.is_unordered,
+            self.problem,
+            verifier.code,
+        )
+        if self._told_leadership != leadership or self._told_facts != facts:
+            self._told_leadership = leadership
+            self._told_facts = facts
+            self._first_telling_number = reports.number + 1
+            self._tell_at = now
+
         if raft.leader in (None, raft.id):
             self._tell_at = NEVER
-        elif reports.answered.get(raft.leader, 0) >= self._told_from:
+        elif reports.answered.get(raft.leader, 0) >= self._first_telling_number:
             self._tell_at = NEVER
-            if self._known[0] != raft.term:
-                self._known = raft.term, reports.heard[raft.leader].report.last
+            if self._confirmed_term != raft.term:
+                self._confirmed_term = raft.term
+                self._confirmed_index = reports.heard[raft.leader].report.last
         elif now >= self._tell_at:
             self._tell_at = now + 1000 * self._context.settings.heartbeat_ms
             reports.ask([raft.leader])
 
-    def _ask_for_code(self) -> None:
-        """Stop serving, and name the code that is needed; or go on."""
-        context, verifier, own = self._context, self.verifier, self._divergences.own
-        before, self.problem = self.problem, None
-        is_stranded = self._healing.is_stranded and verifier.needed is not None
-        if is_stranded and verifier.needed is not None and own is not None:
-            text = f"{own.cause or own}, and no member has a state to copy"
-            remedy = _UNLOADED if self._standing.has(Status.UNLOADED) else None if own.is_edit else _EQUAL_CODE
-            self.problem = Problem("code_needed", f"needs the code {verifier.needed.label}: {text}", remedy)
+    # -- when other code is needed -----------------------------------------------------------------------------------
+
+    def _update_problem(self) -> None:
+        """Refuse callers and name the code that is needed, or serve again once it is needed no more."""
+        verifier = self.verifier
+        divergence = self._divergences.own
+        had_problem = self.problem is not None
+        missing_code = verifier.needed_code if self._resync.is_stranded else None
+        is_stranded = missing_code is not None
+        self.problem = None
+        if missing_code is not None and divergence is not None:
+            text = f"needs the code {missing_code.label}: {divergence.cause or divergence}"
+            self.problem = Problem(
+                "code_needed", f"{text}, and no member has a state to copy", self._remedy(divergence)
+            )
         elif self.sealer.is_blocked:
             text = f"it may have answered the callers of entry {verifier.next_change()} and later ones"
             self.problem = Problem("code_needed", f"needs the code {verifier.seals.grant.code.label}: {text}")
         self._standing.change(Status.DIVERGED, is_stranded, self._refusal)
         self._standing.change(Status.BLOCKED, self.problem is not None and not is_stranded, self._refusal)
-        if self.problem is None or (context.settings.accept_changed_outcomes and not self.reports.others()):
+
+        if self.problem is None:
             return
-        # A faulty rollout ends at its first node, where no member could ever help.
-        is_replay = own is not None and own.index <= self._replay.until and not context.settings.accept_changed_outcomes
-        if not self.reports.others() or (is_replay and not self._healing.is_possible()):
-            if not self._compaction.is_at_work():
+        if self._context.settings.accept_changed_outcomes and not self.reports.others():
+            return  # The only member is about to waive the outcomes.
+        if self._is_beyond_help(divergence):
+            if not self._compaction.is_at_work():  # A snapshot that is under way becomes durable first.
                 self._stop(MachineFailed(str(self._refusal())))
-        elif before is None:
+        elif not had_problem:
             _logger.error("%s", self._refusal())
 
+    def _remedy(self, divergence: Divergence) -> str | None:
+        """Return the advice for a replica that finds no state to copy; None stands for the problem's usual advice."""
+        if self._standing.has(Status.UNLOADED):
+            return _UNLOADED
+        if divergence.is_edit:
+            return None
+        return _EQUAL_CODE
+
+    def _is_beyond_help(self, divergence: Divergence | None) -> bool:
+        """Return whether no member could ever help this replica.  It then stops, and a faulty rollout ends with it."""
+        if not self.reports.others():
+            return True
+        if divergence is None or self._context.settings.accept_changed_outcomes:
+            return False
+        differs_in_replay = divergence.index <= self._replay.until
+        return differs_in_replay and not self._resync.is_possible()
+
     def _refusal(self) -> Diverged:
+        """Return the error for callers while there is a `problem`."""
         assert self.problem is not None
         return Diverged(f"group {self._context.group}: {self._raft.id} {self.problem}. {self.problem.remedy}")
 
+    # -- status ------------------------------------------------------------------------------------------------------
+
     def is_ready(self) -> bool:
-        """Whether a rollout may go on: this replica has all outcomes that the leader decided unaware of its code."""
-        raft, verifier = self._raft, self.verifier
+        """Return whether a rollout may go on to the next node.
+
+        This replica must have every outcome that the leader decided before it knew this replica's code.  Otherwise the
+        rollout could replace the last code that can reproduce them.
+        """
+        raft = self._raft
+        verifier = self.verifier
         if not self._standing.may_write:
             return False
         if self._standing.is_witness:
             return True
         if raft.leader is None or raft.log.term_at(raft.commit) != raft.term:
-            return False
+            return False  # It does not know yet how much is committed.
         grant = verifier.seals.newest_grant()
-        if grant is None or (grant == verifier.seals.grant and verifier.has_grant()):
+        if grant is None:
             return True
-        term, index = (raft.term, verifier.seals.sealed) if raft.role == LEADER else self._known
-        return term == raft.term and verifier.proven() >= max(index, grant.end)
+        if grant == verifier.seals.grant and verifier.has_grant():
+            return True  # Its own code decides.
+        if raft.role == LEADER:
+            required = verifier.seals.sealed
+        elif self._confirmed_term == raft.term:
+            required = self._confirmed_index
+        else:
+            return False
+        return verifier.proven() >= max(required, grant.end)
 
     def notes(self) -> list[str]:
-        """Return the notes for `status`."""
-        verifier, notes = self.verifier, []
-        if verifier.wary_until:
+        """Return the notes for `status`: signs of a machine that is not deterministic, and why writes are slower."""
+        verifier = self.verifier
+        notes = []
+        if verifier.distrust_until:
             notes.append("its state has differed although its code is equal: the state machine is not deterministic")
         elif verifier.variation:
             notes.append(f"{verifier.variation}: the state machine is not deterministic")
-        if self._raft.role == LEADER and any(r.code != verifier.code.id for r in self.reports.current().values()):
+        if self._raft.role != LEADER:
+            return notes
+        if any(report.code != verifier.code.id for report in self.reports.current().values()):
             notes.append("the members run different code, so each answer waits for a second commit")
-        elif self._raft.role == LEADER and verifier.trail.verified and not verifier.seals.grant.is_open:
+        elif verifier.trail.verified and not verifier.seals.grant.is_open:
             away = [id for id in self._raft.configuration.voters if self._context.node.is_lost(id)]
             notes += [f"{id} is away, so each answer waits for a second commit" for id in away]
         return notes

@@ -1,6 +1,13 @@
-"""Leave and Drain: a voter that stops cleanly takes no outcome with it that only an absent member could reproduce.
+"""The clean stop of a voter, after which the group must be able to go on with edited code.
 
-docs/internals/agreement.md shows why any quorum of such voters can then go on with other code.
+Under a *grant*, replicas answer callers before the checksums of those outcomes (the *seal*) are in the log, and only
+the granted code may execute such entries again.  If all nodes stopped then and came back with edited code, nobody
+could.  So a voter takes two steps before it stops:
+
+1. Rule Leave: it tells the leader, which revokes the grant and seals what was executed under it.  It waits for that.
+2. Rule Drain: it stores no more entries, executes all that its code has sealed, and saves that state.
+
+docs/internals/agreement.md shows why any quorum of such voters has every outcome that a caller has seen.
 """
 
 from __future__ import annotations
@@ -18,6 +25,7 @@ from raftplug.replica.environment import Context
 
 _PATIENCE_TIMEOUTS: Final = 10  # Election timeouts that a stop waits for the end of the grant, while a quorum runs.
 _ANSWER_HEARTBEATS: Final = 2  # Without a grant, it waits only so long for the leader's answer.
+_ASKS_PER_HEARTBEAT: Final = 4
 
 
 class Phase(Enum):
@@ -30,49 +38,70 @@ class Phase(Enum):
 
 
 class Departure:
-    """Only the loop's thread uses it."""
+    """Take one replica through the phases of a clean stop.  It runs in the loop's thread."""
 
     def __init__(self, context: Context, verifier: Verifier, reports: Reports) -> None:
         self.phase = Phase.STAYING
-        self._context, self._raft, self._verifier, self._reports = context, context.raft, verifier, reports
-        self._began = self._ask_at = 0
-        self._first = NEVER  # The number of the first report that announces the stop.
+        self._context = context
+        self._raft = context.raft
+        self._verifier = verifier
+        self._reports = reports
+        self._began = 0
+        self._ask_at = 0
+        self._announcement = NEVER  # The number of the first report that announces the stop.
 
     def step(self, now: int) -> Phase:
         """Begin the stop, or go on with it.  Call it every few milliseconds while it returns LEAVING."""
-        raft, verifier = self._raft, self._verifier
         if self.phase is Phase.STAYING:
-            voters = {*raft.configuration.voters, *raft.configuration.outgoing}
-            is_needed = raft.id in voters and len(raft.configuration.members()) > 1  # Learners show entries too.
-            verifier.is_leaving = is_needed and verifier.code.id != STABLE
-            self.phase = Phase.LEAVING if verifier.is_leaving else Phase.FREE
-            self._began, self._first = now, self._reports.number + 1
-            self._context.touch()
-        if self.phase is Phase.LEAVING and not self._must_wait(now):
+            self._begin(now)
+        if self.phase is not Phase.LEAVING:
+            return self.phase
+        leader = self._raft.leader
+        if not self._must_wait(now):
             self.phase = Phase.DRAINING
-            if self._context.standing.may_vote and self._context.standing.is_witness is False:
-                verifier.drain()
-        elif self.phase is Phase.LEAVING and now >= self._ask_at and raft.leader not in (None, raft.id):
-            self._ask_at = now + 250 * self._context.settings.heartbeat_ms
-            self._reports.ask([raft.leader])
+            standing = self._context.standing
+            if standing.may_vote and standing.is_witness is False:
+                self._verifier.drain()
+        elif now >= self._ask_at and leader not in (None, self._raft.id):
+            self._ask_at = now + 1000 * self._context.settings.heartbeat_ms // _ASKS_PER_HEARTBEAT
+            self._reports.ask([leader])  # The report announces the stop.
         return self.phase
 
+    def _begin(self, now: int) -> None:
+        """Decide whether the group depends on how this replica stops."""
+        raft = self._raft
+        voters = {*raft.configuration.voters, *raft.configuration.outgoing}
+        has_others = len(raft.configuration.members()) > 1  # Learners count: they show outcomes to readers too.
+        depends_on_code = self._verifier.code.id != STABLE
+        self._verifier.is_leaving = raft.id in voters and has_others and depends_on_code
+        self.phase = Phase.LEAVING if self._verifier.is_leaving else Phase.FREE
+        self._began = now
+        self._announcement = self._reports.number + 1
+        self._context.touch()
+
     def _must_wait(self, now: int) -> bool:
-        raft, context, waited_ms = self._raft, self._context, (now - self._began) // 1000
+        """Return whether the grant may still be in force, and waiting can end it."""
+        raft = self._raft
+        context = self._context
+        waited_ms = (now - self._began) // 1000
         running = {id for id in raft.configuration.members() if id == raft.id or not context.node.is_lost(id)}
         if waited_ms >= _PATIENCE_TIMEOUTS * context.settings.election_timeout_ms:
             return False
         if not context.standing.may_vote or not raft.configuration.has_quorum(running):
-            return False
-        is_answered = self._reports.answered.get(raft.leader, 0) >= self._first
-        # A witness reads no seals, so the leader answers once the grant has ended.  Earlier releases never do.
+            return False  # No revocation can be committed.
+        is_answered = self._reports.answered.get(raft.leader, 0) >= self._announcement
         if context.standing.has(Status.WITNESS):
-            return not is_answered and not (
-                raft.leader is not None and 0 < context.node.protocol_of(raft.leader) < HAS_SHAPES
-            )
+            # A witness reads no seals, so the leader answers it once the grant has ended.  Earlier releases never do.
+            return not is_answered and not self._has_early_leader()
         if not self._verifier.is_settled():
             return True
-        # The leader may have appended a grant before it knew of this stop.
-        is_current = is_answered and self._reports.heard[raft.leader].report.last <= raft.log.last_index
-        is_late = waited_ms >= _ANSWER_HEARTBEATS * context.settings.heartbeat_ms
-        return not (is_current or is_late or raft.role == LEADER or not self._verifier.trail.verified)
+        if raft.role == LEADER or not self._verifier.trail.verified:
+            return False
+        # This log has no open grant, but the leader may have appended one before it knew of this stop.
+        has_leaders_log = is_answered and self._reports.heard[raft.leader].report.last <= raft.log.last_index
+        return not has_leaders_log and waited_ms < _ANSWER_HEARTBEATS * context.settings.heartbeat_ms
+
+    def _has_early_leader(self) -> bool:
+        """Return whether the leader is known to run release 0.4.0 or an earlier one."""
+        leader = self._raft.leader
+        return leader is not None and 0 < self._context.node.protocol_of(leader) < HAS_SHAPES

@@ -1,4 +1,9 @@
-"""The replicas that are known to differ from what the group has agreed on."""
+"""The replicas whose state is known to differ from the one that the group has agreed on.
+
+During a rollout that is expected: edited code computes other outcomes.  With equal code it shows a state machine that
+is not deterministic.  Either way the operator learns of it from `status`, the log and the hook `raftplug_diverged`, and
+a leader does not hand over to such a replica.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ class Divergence:
     """A replica whose state at `index` has another digest than it should have.
 
     Attributes:
-        cause: says more, if it is known.
+        cause: a text that says which entries differ and with which code; empty if only the digests are known.
         is_edit: whether other code has computed the state, as in any rollout.
     """
 
@@ -30,21 +35,23 @@ class Divergence:
     def __str__(self) -> str:
         if self.is_edit:
             return f"{self.replica} runs other code: {self.cause}"
+        if self.cause:
+            return f"{self.replica} has diverged: {self.cause}"
         state = f"its state has the digest {self.digest.hex()}, expected {self.expected.hex()}"
-        return f"{self.replica} has diverged: {self.cause or f'after entry {self.index} {state}'}"
+        return f"{self.replica} has diverged: after entry {self.index} {state}"
 
 
 class Divergences:
-    """Only the loop's thread uses it.
+    """Remember which replicas differ, and announce each difference once.  It runs in the loop's thread.
 
     Attributes:
-        known: by replica: on the leader of all, elsewhere of this replica.
+        known: the divergence of each replica that differs now.  The leader knows all; a follower knows its own.
     """
 
     def __init__(self, context: Context) -> None:
         self.known: dict[Id, Divergence] = {}
         self._context = context
-        self._edited: set[Id] = set()
+        self._announced_edits: set[Id] = set()
 
     @property
     def own(self) -> Divergence | None:
@@ -52,16 +59,18 @@ class Divergences:
         return self.known.get(self._context.raft.id)
 
     def add(self, divergence: Divergence) -> None:
-        """Log a divergence, and call the hooks, once for each replica.  An edit makes it differ again and again."""
-        if self.known.setdefault(divergence.replica, divergence) is not divergence:
+        """Record a divergence, log it and call the hooks, unless that replica is already known to differ."""
+        if divergence.replica in self.known:
             return
+        self.known[divergence.replica] = divergence
+        level = logging.ERROR
         if divergence.is_edit:
-            if divergence.replica in self._edited:
+            # Edited code may differ again after each copy of the state, which would flood the log.
+            if divergence.replica in self._announced_edits:
                 return
-            self._edited.add(divergence.replica)
-        _logger.log(
-            logging.WARNING if divergence.is_edit else logging.ERROR, "group %s: %s", self._context.group, divergence
-        )
+            self._announced_edits.add(divergence.replica)
+            level = logging.WARNING
+        _logger.log(level, "group %s: %s", self._context.group, divergence)
         self._context.on_event(
             "raftplug_diverged",
             replica=divergence.replica,

@@ -1,9 +1,15 @@
-"""The payloads of SEAL entries.  The layout is in docs/internals/protocol.md."""
+"""The payloads of SEAL entries, by which a group agrees on the outcomes of its other entries.
+
+Members may run different code, so the entries alone do not determine the state.  The leader therefore logs checksums
+of the outcomes that it computed, and says which code may answer callers before that.  All of it uses one kind of log
+entry, SEAL; `Act` lists what such an entry can say.  The byte layout is in docs/internals/protocol.md.
+
+A *position* is the index of a SEAL entry itself, as opposed to the index of the last entry that it seals.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, NamedTuple
@@ -12,7 +18,7 @@ from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL
 from raftplug._machine.fingerprint import Code
 from raftplug.errors import MalformedMessage
 
-_ENTRY: Final = Struct("<Bqqqq?8s")
+_ENTRY: Final = Struct("<Bqqqq?8s")  # The act, the `Sums`, `is_unordered` and the code's id; its label follows.
 
 
 class Act(IntEnum):
@@ -33,12 +39,13 @@ class Act(IntEnum):
 
 
 class Sums(NamedTuple):
-    """The outcomes of all entries up to `index`.  A value of -1 is unknown.
+    """The checksums of the outcomes of all entries up to `index`.  A value of -1 is unknown.
 
     Attributes:
-        results: running CRC-32 of the checksums of results, which ignore the order of items; of a `Replicated` class,
-            of its changes.
-        orders: the same of the encoded results that are lists or dicts; of a `Replicated` class, of all.
+        results: a running CRC-32 over the checksum of each result, which ignores the order of items in lists and
+            dicts.  For a `Replicated` class, it covers the changes of the state instead.
+        orders: a running CRC-32 over the encoded results that are lists or dicts, so that it shows their order.  For a
+            `Replicated` class, it covers all results.
         digest: CRC-32 of the state machine's digest after that entry.
     """
 
@@ -52,6 +59,7 @@ class Seal(NamedTuple):
     """The content of a SEAL entry.
 
     Attributes:
+        code: the code that computed the sums, or that gets the grant; for the other acts, the leader's.
         is_unordered: whether equal code has returned the same items in another order, so that order does not count.
     """
 
@@ -71,13 +79,23 @@ class Seal(NamedTuple):
         if len(payload) < _ENTRY.size or payload[0] > Act.WAIVE:
             raise MalformedMessage("a malformed seal")
         act, *sums, is_unordered, id = _ENTRY.unpack_from(payload)
-        return cls(Act(act), Code(id, payload[_ENTRY.size :].decode(errors="replace")), Sums(*sums), is_unordered)
+        label = payload[_ENTRY.size :].decode(errors="replace")
+        return cls(Act(act), Code(id, label), Sums(*sums), is_unordered)
 
 
 def seals_in(log: Any, after: int, last: int) -> Iterator[tuple[int, Seal]]:
-    """Yield position and content of the SEAL entries in (after, last].  Every replica ignores a malformed one."""
-    at = max(after, log.base_index)
-    while at < last and 0 < (at := log.find(SEAL, at + 1)) <= last:
-        with suppress(MalformedMessage):
-            if (seal := Seal.decode(log.payload_at(at))).sums.index < at:
-                yield at, seal
+    """Yield position and content of the SEAL entries in (after, last].
+
+    An invalid one is ignored, by every replica alike: it is in the log for good, so an error would stop the group.
+    """
+    position = max(after, log.base_index)
+    while position < last:
+        position = log.find(SEAL, position + 1)
+        if not 0 < position <= last:
+            return
+        try:
+            seal = Seal.decode(log.payload_at(position))
+        except MalformedMessage:
+            continue
+        if seal.sums.index < position:  # No leader knows the outcomes of later entries.
+            yield position, seal

@@ -1,10 +1,17 @@
-"""Copy: a replica that differs replaces its state by another member's proven one, and keeps its log.
+"""Resynchronization: a replica whose outcomes differ from the sealed ones copies another member's state.
 
-Keyed objects copy only a *patch* of the rows that changed since a state that has matched a seal, unless that may not
-suffice: see `_find_base`.
+During a rollout, a replica's code may give an entry another outcome than the leader's code did.  It cannot compute the
+agreed state, so it fetches a snapshot from a *source*, a member whose state is proven to match the log's checksums
+(the *seals*).  It keeps its log, and goes on from that snapshot.  Meanwhile `status` calls it `healing`.
 
-While other code leads, each new entry may make it differ again.  So repeated copies are further and further apart,
-unless a read or the leader waits for this replica.
+One *search* goes like this: ask all members for their reports, choose a source, ask it for a snapshot, and fetch the
+one that it offers.  If no member can help for a while, the replica is *stranded*, and names the code that it needs.
+
+Two things keep this cheap:
+
+* Keyed objects copy only a *patch*: the rows that have changed since a state that matched a seal, the *base*.
+* While other code leads, each new entry may make the replica differ again.  So repeated copies are further and further
+  apart, unless a read or the leader waits for this replica.
 """
 
 from __future__ import annotations
@@ -12,7 +19,7 @@ from __future__ import annotations
 import logging
 from array import array
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftplug._base.constants import LEADER, NEVER, SEAL
 from raftplug._base.ids import Id
@@ -38,18 +45,27 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 PATIENCE_TIMEOUTS: Final = 4
 """Election timeouts after which a replica says that no member helps it."""
-_DOUBLINGS: Final = 6  # Of the pause between two copies, from a heartbeat on.
-_PAUSE_SHARE: Final = 4  # The pause also has so many times the duration of a copy.
+_MAX_DOUBLINGS: Final = 6  # The pause between two copies begins at a heartbeat, and doubles at most so often.
+_PAUSE_PER_COPY_TIME: Final = 4  # The pause also includes so many times the duration of the last copy.
+
+
+class _FailedLoad(NamedTuple):
+    """A snapshot that this replica's code could not load: the code that made it, and the error."""
+
+    author: Code
+    error: MachineFailed
 
 
 class Healing:
-    """Only the loop's thread uses it, except for `load`.
+    """Find and fetch a proven state whenever this replica differs from a seal.
+
+    It runs in the loop's thread, except for `load`, which is a job of the state machine.
 
     Args:
-        has_readers: whether reads wait for this replica's state.
+        has_readers: returns whether reads wait for this replica's state.
 
     Attributes:
-        due: when `turn` is, µs.
+        due: when `turn` must be called next, µs.
     """
 
     def __init__(
@@ -65,168 +81,273 @@ class Healing:
         has_readers: Callable[[], bool],
     ) -> None:
         self.due = NEVER
-        self._is_hopeless = False
-        self._context, self._raft, self._applier = context, context.raft, applier
-        self._verifier, self._reports, self._installer, self._has_readers = verifier, reports, installer, has_readers
+        self._context = context
+        self._raft = context.raft
+        self._applier = applier
+        self._verifier = verifier
+        self._reports = reports
+        self._installer = installer
+        self._compaction = compaction
+        self._record = replay.record
+        self._divergences = divergences
+        self._has_readers = has_readers
         self._heartbeat_us = 1000 * context.settings.heartbeat_ms
         self._election_us = 1000 * context.settings.election_timeout_ms
-        self._began: int | None = None  # Of the present search and its copy.
-        self._hoped_at = self._ask_at = self._ended_at = self._took_us = self._repeats = 0
-        self._wanted: dict[Id, int] = {}  # Fixed for one search: a busy member's state is always newer than its offer.
-        self._copied = 0  # The index of the last copy; the next one must be newer.
-        self._divergences, self._compaction, self._record = divergences, compaction, replay.record
-        self._sure = self._since = 0  # The state was right at the first index; a patch starts at the second, unless 0.
-        self._is_patched, self._size = False, 0  # Whether the last load was that of a patch, and its bytes.
-        self._refused: tuple[Code, MachineFailed] | None = None  # The author of the last snapshot, if it did not load.
+
+        # The present search and its copy.
+        self._began: int | None = None  # None while there is no search.
+        self._source_seen_at = 0  # When a member last seemed able to help.
+        self._has_no_source = False  # Whether that was too long ago.
+        self._ask_at = 0
+        self._wanted: dict[Id, int] = {}  # The index that each source was asked for.
+        self._last_right = 0  # The last index at which the state is known to have been right.
+        self._patch_base = 0  # The index from which a patch must start; 0 asks for the whole state.
+
+        # The last copy.
+        self._copied_index = 0  # The next copy must be newer.
+        self._ended_at = 0
+        self._took_us = 0
+        self._repeats = 0  # How many copies have followed each other closely.
+
+        # The last load.
+        self._is_patched = False
+        self._loaded_bytes = 0
+        self._failed_load: _FailedLoad | None = None
 
     @property
     def is_stranded(self) -> bool:
         """Whether this replica differs, and finds no state that it can copy."""
-        return self._is_hopeless or self._context.standing.has(Status.UNLOADED)
+        return self._has_no_source or self._context.standing.has(Status.UNLOADED)
+
+    def is_possible(self) -> bool:
+        """Return whether a copy could ever be made: the machine has snapshots, and another member has a state."""
+        return self._applier.abilities.snapshots and bool(self._reports.others())
+
+    # -- loading a state ---------------------------------------------------------------------------------------------
 
     def load(self, reader: Reader) -> bool:
-        """As `Applier.load`.  A member that cannot load other code's state goes on without one: its vote is needed.
+        """Load a snapshot or a patch into the state machine.
 
-        Returns False, and changes nothing, for a patch that lacks a row which only this replica may have changed.
+        A replica that cannot load a snapshot of other code goes on without a state, because the group needs its vote.
+
+        Returns:
+            False, and changes nothing, for a patch that lacks a row which only this replica may have changed.
+
+        Raises:
+            MachineFailed: the machine has failed to load it, and no later copy could help.
+            MalformedMessage: the snapshot is damaged.
         """
-        self._is_patched = self._installer.loading is not None and self._installer.loading.is_patch
-        self._size = reader.snapshot.size
-        if self._is_patched and not self._applier.machine.patches.fits(self._sure, reader.stream()):
-            self._since = 0
+        loading = self._installer.loading
+        self._is_patched = loading is not None and loading.is_patch
+        self._loaded_bytes = reader.snapshot.size
+        if self._is_patched and not self._applier.machine.patches.fits(self._last_right, reader.stream()):
+            self._patch_base = 0
             return False
         try:
             self._applier.load(reader)
-            self._refused = None
+            self._failed_load = None
         except MachineFailed as error:
-            is_refusal = error.__cause__ is not None and not stops(error)
-            if not is_refusal or self._applier.abilities.on_disk or self._context.settings.accept_changed_outcomes:
+            author = self._author_to_blame(reader, error)
+            if author is None:
                 raise
-            match reader.agreement:
-                case [_, bytes(id), str(label), *_] if self.is_possible():
-                    if (code := self._verifier.identity.read(id, label)).id == self._verifier.code.id:
-                        raise
-                    self._refused = code, error
-                    self._applier.pass_over(reader.snapshot.index)
-                case _:
-                    raise
+            self._failed_load = _FailedLoad(author, error)
+            self._applier.pass_over(reader.snapshot.index)
         return True
 
-    def check_loaded(self) -> None:
-        """A replica without a state differs, also after outcomes were waived."""
-        if self._refused and self._verifier.needed is None and self._context.standing.has(Status.UNLOADED):
-            (code, error), index = self._refused, self._verifier.trail.last
-            cause = f"this code cannot load the state at entry {index} ({described(error.__cause__ or error)})"
-            self._divergences.add(Divergence(self._raft.id, index, b"", b"", cause, is_edit=True))
-            self._verifier.differ(index + 1, index + 1, code)
-
-    def is_possible(self) -> bool:
-        """Whether a copy could ever be made."""
-        return self._applier.abilities.snapshots and bool(self._reports.others())
+    def _author_to_blame(self, reader: Reader, error: MachineFailed) -> Code | None:
+        """Return the other code that made a snapshot which did not load; None if the replica must stop instead."""
+        if error.__cause__ is None or stops(error):
+            return None  # The machine did not reject the content: the fault is local, such as a lack of memory.
+        if self._applier.abilities.on_disk or self._context.settings.accept_changed_outcomes:
+            return None
+        match reader.agreement:  # See `Verifier.plain`.
+            case [_, bytes(id), str(label), *_] if self.is_possible():
+                author = self._verifier.identity.read(id, label)
+                if author.id != self._verifier.code.id:
+                    return author
+        return None
 
     def loaded(self, index: int) -> None:
-        """The state was replaced by a snapshot."""
-        need = f"group {self._context.group}: {self._raft.id} needs the code {self._refused and self._refused[0].label}"
-        self._context.standing.change(Status.UNLOADED, self._refused is not None, lambda: Diverged(need))
+        """End the search, if there is one: the snapshot at `index` has replaced the state, or has failed to load."""
+        group = self._context.group
+        failed = self._failed_load
+        need = f"group {group}: {self._raft.id} needs the code {failed and failed.author.label}"
+        self._context.standing.change(Status.UNLOADED, failed is not None, lambda: Diverged(need))
         if self._began is not None:
-            text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
-            form = "changed rows" if self._is_patched else "a whole"
-            if self._refused is None:
-                _logger.info(text, self._context.group, index, form, self._size)
+            if failed is None:
+                text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
+                form = "changed rows" if self._is_patched else "a whole"
+                _logger.info(text, group, index, form, self._loaded_bytes)
             now = self._context.environment.clock()
-            is_repeated = self._began - self._ended_at < self._pause_us() + (self._heartbeat_us << _DOUBLINGS)
-            self._repeats = min(self._repeats + 1, _DOUBLINGS) if is_repeated else 0
-            self._ended_at, self._took_us, self._began, self._copied = now, now - self._began, None, index
-        self._is_hopeless = False
+            longest_pause_us = self._heartbeat_us << _MAX_DOUBLINGS
+            is_repeated = self._began - self._ended_at < self._backoff_us() + longest_pause_us
+            self._repeats = min(self._repeats + 1, _MAX_DOUBLINGS) if is_repeated else 0
+            self._ended_at = now
+            self._took_us = now - self._began
+            self._began = None
+            self._copied_index = index
+        self._has_no_source = False
 
     def save(self, index: int) -> None:
-        """After `loaded` and the verifier's load: no snapshot has a patched state, which reads may see from now on."""
-        if self._is_patched and self._refused is None and self._verifier.is_proven:
+        """Make a patched state durable.  Call it after `loaded` and `Verifier.load`.
+
+        Reads may see that state from now on, but no snapshot has it: without this, a restart could show an older one.
+        """
+        if self._is_patched and self._failed_load is None and self._verifier.is_proven:
             if index > self._record.last:
                 chain = self._raft.log.checksum_at(index)
                 self._record.append(index, index, chain, array("I"), self._verifier.trail.claim())
             self._compaction.want_checkpoint()
         self._is_patched = False
 
+    def check_loaded(self) -> None:
+        """Record that a replica without a state differs, so that it searches for one, also after a waiver."""
+        failed = self._failed_load
+        if failed and self._verifier.needed_code is None and self._context.standing.has(Status.UNLOADED):
+            index = self._verifier.trail.last
+            reason = described(failed.error.__cause__ or failed.error)
+            cause = f"this code cannot load the state at entry {index} ({reason})"
+            self._divergences.add(Divergence(self._raft.id, index, b"", b"", cause, is_edit=True))
+            self._verifier.differ(index + 1, index + 1, failed.author)
+
+    # -- the search --------------------------------------------------------------------------------------------------
+
     def turn(self, now: int) -> None:
-        """Look for a state to copy, if this replica differs."""
+        """Search for a state to copy, if this replica differs."""
         self.check_loaded()
-        if self._verifier.needed is None or not self.is_possible():
-            self.due, self._began, self._is_hopeless = NEVER, None, self._verifier.needed is not None
+        differs = self._verifier.needed_code is not None
+        if not differs or not self.is_possible():
+            self.due = NEVER
+            self._began = None
+            self._has_no_source = differs
             return
         self.due = now + self._heartbeat_us
         if not self._installer.is_idle():
-            self._hoped_at = now
+            self._source_seen_at = now  # A snapshot is on its way.
             return
         if self._began is None:
-            if now < self._ended_at + self._rest_us():
+            if now < self._ended_at + self._pause_us():
                 return
-            self._began = self._hoped_at = self._ask_at = now
-            self._wanted, self._since = {}, self._find_base()
-        source = self._source(max(self._began, now - 2 * self._election_us))
+            self._began = self._source_seen_at = self._ask_at = now
+            self._wanted = {}
+            self._patch_base = self._find_base()
+
+        source = self._choose_source(since=max(self._began, now - 2 * self._election_us))
         if source is not None:
-            if self._is_hopeless:
-                self._began = self._ask_at = now
-            self._hoped_at = now
-        self._is_hopeless = now - self._hoped_at >= PATIENCE_TIMEOUTS * self._election_us
-        if (source is None or not self._fetch(source)) and now >= self._ask_at:
-            self._ask_at = now + (self._election_us if self._is_hopeless else self._heartbeat_us // 2)
-            for id in self._reports.others():
-                self._reports.ask([id], *((self._wanted[id], self._since) if id == source else ()))
+            if self._has_no_source:
+                self._began = self._ask_at = now  # The wait is no part of the copy's duration, which sets the pause.
+            self._source_seen_at = now
+        self._has_no_source = now - self._source_seen_at >= PATIENCE_TIMEOUTS * self._election_us
+        is_fetching = source is not None and self._fetch(source)
+        if not is_fetching and now >= self._ask_at:
+            self._ask_members(now, source)
         self.due = max(self._ask_at, now + 1)
 
+    def _ask_members(self, now: int, source: Id | None) -> None:
+        """Ask the source for a snapshot or a patch, and the other members for their reports."""
+        self._ask_at = now + (self._election_us if self._has_no_source else self._heartbeat_us // 2)
+        for id in self._reports.others():
+            if id == source:
+                self._reports.ask([id], wanted=self._wanted[id], since=self._patch_base)
+            else:
+                self._reports.ask([id])
+
     def _find_base(self) -> int:
-        """The index from which a patch must start; 0 if only the whole state is sure to be right."""
-        verifier, log = self._verifier, self._raft.log
-        if not self._applier.abilities.is_keyed or self._refused or verifier.wary_until or verifier.variation:
+        """Return the index from which a patch must start; 0 if only the whole state is sure to be right."""
+        verifier = self._verifier
+        if not self._applier.abilities.is_keyed or self._failed_load:
             return 0
-        self._sure, may_change = verifier.trail.verified, self._context.core.may_change
-        for index in range(self._sure + 1, verifier.trail.last + 1) if self._sure >= log.base_index else ():
-            if may_change(kind := log.kind_at(index), log.payload_at(index) if kind == SEAL else b""):
-                break
-            self._sure = index
+        if verifier.distrust_until or verifier.variation:
+            return 0  # The machine is not deterministic, so rows may differ that no entry has changed.
+        self._last_right = self._find_last_right()
         try:
-            found = self._applier.machine.patches.doubtful(self._sure)
+            doubtful = self._applier.machine.patches.doubtful(self._last_right)
         except Exception as error:  # If the file is damaged, the load of the whole state reports it.
             _logger.warning("group %s: its changed rows cannot be read: %s", self._context.group, described(error))
             return 0
-        return found.low if found is not None and found.low >= verifier.seals.waived else 0
+        if doubtful is None:
+            return 0  # The file has forgotten which rows have changed since then.
+        if doubtful.low < verifier.seals.waived:
+            return 0  # The seals do not cover outcomes that were waived.
+        return int(doubtful.low)
+
+    def _find_last_right(self) -> int:
+        """Return the index of the last matched seal, moved past the following entries that cannot change the state."""
+        trail = self._verifier.trail
+        log = self._raft.log
+        if trail.verified < log.base_index:
+            return trail.verified
+        last_right = trail.verified
+        for index in range(trail.verified + 1, trail.last + 1):
+            kind = log.kind_at(index)
+            payload = log.payload_at(index) if kind == SEAL else b""
+            if self._context.core.may_change(kind, payload):
+                break
+            last_right = index
+        return last_right
+
+    def _backoff_us(self) -> int:
+        """Return the pause between two copies for which nobody waits."""
+        return (self._heartbeat_us << self._repeats) + _PAUSE_PER_COPY_TIME * self._took_us
 
     def _pause_us(self) -> int:
-        return (self._heartbeat_us << self._repeats) + _PAUSE_SHARE * self._took_us
-
-    def _rest_us(self) -> int:
-        """The time between the last copy and the next.  A leader asks only if it waits for a successor."""
-        of_leader = self._reports.current(self._ended_at).get(self._raft.leader)
-        if not self._copied or self._raft.role == LEADER or (of_leader is not None and not of_leader.answers):
+        """Return how long after the last copy the next search may begin."""
+        leaders_report = self._reports.current(since=self._ended_at).get(self._raft.leader)
+        # A leader sends a question, rather than an answer, only if it waits for a successor.
+        leader_waits = leaders_report is not None and not leaders_report.answers
+        if not self._copied_index or self._raft.role == LEADER or leader_waits:
             return 0
-        return self._took_us // 2 if self._has_readers() else self._pause_us()
+        if self._has_readers():
+            return self._took_us // 2
+        return self._backoff_us()
 
-    def _least(self) -> int:
-        """The lowest index of a snapshot that takes this replica further, and that its storage accepts."""
-        verifier, applier = self._verifier, self._applier
-        stored = max(applier.applied, applier.on_disk) if applier.abilities.on_disk else 0
-        return max(1 + max(verifier.proven(), self._copied, stored), self._raft.snapshot_index, verifier.seals.waived)
+    def _least_useful_index(self) -> int:
+        """Return the lowest index of a snapshot that takes this replica further, and that its storage accepts."""
+        applier = self._applier
+        reached = max(self._verifier.proven(), self._copied_index)
+        if applier.abilities.on_disk:  # Such a machine cannot go back to an earlier state.
+            reached = max(reached, applier.applied, applier.on_disk)
+        return max(reached + 1, self._raft.snapshot_index, self._verifier.seals.waived)
 
-    def _source(self, since: int) -> Id | None:
-        """The leader if it can help, since its outcomes are sealed; else the member that has got furthest."""
-        least = self._least()
-        useful = {id: each.available for id, each in self._reports.current(since).items() if each.available >= least}
-        source = max(useful, key=lambda id: (id == self._raft.leader, useful[id]), default=None)
-        if source is not None and not least <= self._wanted.get(source, 0) <= useful[source]:
-            self._wanted[source], self._ask_at = useful[source], 0
+    def _choose_source(self, since: int) -> Id | None:
+        """Return the leader if it can help, since its outcomes get sealed; else the member that has got furthest.
+
+        Only reports that have arrived since the time `since` count.
+        """
+        least = self._least_useful_index()
+        reports = self._reports.current(since)
+        available = {id: report.available for id, report in reports.items() if report.available >= least}
+        if not available:
+            return None
+        source = max(available, key=lambda id: (id == self._raft.leader, available[id]))
+        # Keep asking for the same index.  A busy source is always past its last snapshot, so none would be new enough.
+        if not least <= self._wanted.get(source, 0) <= available[source]:
+            self._wanted[source] = available[source]
+            self._ask_at = 0
         return source
 
     def _fetch(self, source: Id) -> bool:
-        heard = self._reports.heard[source]
-        since, *fields = (heard.report.patch or [0]) if self._since else [0, *heard.report.offer]
-        if since != self._since:
+        """Start to fetch what the source has offered, if that is what was asked for.  Return whether it was."""
+        received = self._reports.heard[source]
+        report = received.report
+        if self._patch_base:
+            if not report.patch or report.patch[0] != self._patch_base:
+                return False  # The source has not answered this request yet.
+            fields = list(report.patch[1:])
+            if not fields or has_skip(self._raft.log, self._patch_base):
+                # It can make no patch, or the seals do not cover a skipped entry: ask for the whole state, at once.
+                self._patch_base = 0
+                self._ask_at = 0
+                return False
+        else:
+            fields = report.offer
+        if not fields:
             return False
-        if since and (not fields or has_skip(self._raft.log, since)):
-            self._since = self._ask_at = 0
+        offer = snapshot_transfer.from_fields(fields)
+        # This replica keeps its log, so it must know that the snapshot's last entry is committed there.
+        if not self._wanted[source] <= offer.index <= self._raft.applicable():
             return False
-        offer = snapshot_transfer.from_fields(fields) if fields else None
-        if offer is None or not self._wanted[source] <= offer.index <= self._raft.applicable():
-            return False
-        self._reports.heard[source] = heard._replace(report=heard.report._replace(offer=[], patch=[]))  # It may go.
-        self._installer.copy(offer, source, is_patch=bool(since))
+        # Use an offer only once: the source may drop that snapshot.
+        self._reports.heard[source] = received._replace(report=report._replace(offer=[], patch=[]))
+        self._installer.copy(offer, source, is_patch=bool(self._patch_base))
         return True

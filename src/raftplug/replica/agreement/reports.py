@@ -1,13 +1,18 @@
 """What members tell each other about their code and their state, in REPORT items.
 
-A member that needs to tell or to know something sends its report as a question, again and again, and gets the other's
-as the answer.  Members whose code has the grant have nothing to tell.
+Raft's messages do not say which code a member runs, or whether its state matches the checksums in the log (the
+*seals*).  The leader needs that to decide whether its code may answer callers before the seal (a *grant*), and to
+choose a successor.  A replica that differs from a seal needs it to find a state to copy.
+
+There is one message, the `Report`.  A member that needs to tell or to know something sends its report as a question,
+and gets the other's report as the answer.  Items may be lost, so it repeats the question until it is answered.  In the
+usual case all members run the granted code, and no report is sent.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftplug import codec
 from raftplug._base.constants import LEADER, LIMIT, REPORT
@@ -24,35 +29,65 @@ from raftplug.replica.snapshots.donor import Donor
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_transfer
 
+# The types of a report's fields: those that every release sends, and those followed by `label`, `since` and `patch`.
+_BASE_TYPES: Final = (
+    int,
+    int,
+    bytes,
+    bool,
+    bool,
+    bool,
+    int,
+    bool,
+    bool,
+    bool,
+    list,
+    int,
+    int,
+    list,
+    int,
+    int,
+    list,
+    list,
+)
+_ALL_TYPES: Final = (*_BASE_TYPES, str, int, list)
+_DIVERGENCE_TYPES: Final = (int, bytes, bytes, str, bool)
+_SUMS_TYPES: Final = (int,) * len(Sums._fields)
+
 
 class Report(NamedTuple):
-    """The body of a REPORT: plain data, in this order.
+    """The body of a REPORT, which describes its sender: plain data, in this order.
 
     Attributes:
         number: counts the reports of the sender's process.
-        answers: the number of the question; 0 if this is one.
-        code, label: the stored name of the sender's code; once received, `code` is its id.  Release 0.4.0 has no label.
-        is_cautious, is_wary, is_unordered, proven: see `Verifier`.  A member that leaves calls itself cautious.
+        answers: the number of the question that this report answers; 0 if it is a question itself.
+        code: the stored id of the sender's code.  `Reports.receive` replaces it by the id that this replica uses.
+        refuses_grants: whether it shows no outcome before its seal, or is stopping.  The leader then revokes the grant.
+        saw_nondeterminism: whether equal code has lately given it another state than the sealed one.
+        is_unordered: whether equal code has given it the items of a result in another order.
+        proven: the last index at which its state was proven right.
         accepts: whether it has the setting `accept_changed_outcomes`.
         may_lead: whether its state is right, as far as it knows, and it neither stops nor holds at an entry.
         is_stranded: whether it differs, and finds no state to copy.
-        divergence: the last five fields of its `Divergence`, or none.
+        divergence: if it differs, the fields of its `Divergence` after `replica`; else empty.
         last: the last index of its log.
         revoked: the end of the newest grant that it knows.
-        shown: the fields of `Verifier.shown`, or none.
+        shown: the `Sums` of the last state that it may have shown to a caller; empty if it cannot tell.
         available: the index of the newest proven state of which it has a snapshot, or can make one.
         wanted: asks the receiver for a snapshot at this index or later; 0 does not.
         offer: the fields of its snapshot, if that is proven.
-        codes: each item of `Reports.codes`, as a list of three.
-        since: with `wanted`, asks for a patch from this index on instead; 0 does not.
-        patch: answers that: `since` and the fields of the patch; `since` alone if there will be none; nothing so far.
+        codes: what it knows of the other members' code, as [member, logical time, code]: see `KnownCode`.
+        label: the stored label of its code.  Release 0.4.0 sends none.
+        since: with `wanted`, asks for only the rows that have changed since this index (a *patch*); 0 does not.
+        patch: answers such a request: `since` and the fields of the patch; `since` alone if there will be no patch;
+            empty while that is undecided.
     """
 
     number: int
     answers: int
     code: bytes
-    is_cautious: bool
-    is_wary: bool
+    refuses_grants: bool
+    saw_nondeterminism: bool
     is_unordered: bool
     proven: int
     accepts: bool
@@ -70,30 +105,53 @@ class Report(NamedTuple):
     since: int = 0
     patch: Sequence[Any] = ()
 
+    def encode(self) -> bytes:
+        """Return the body.  The last two fields are left out unless a patch is asked for or offered."""
+        fields = list(self)
+        if not self.since and not self.patch:
+            del fields[-2:]
+        return codec.encode(fields)
+
     @classmethod
     def decode(cls, body: bytes) -> Report:
-        """Read a body, or raise MalformedMessage.  Further fields are ignored."""
+        """Read a body, or raise MalformedMessage.  Further fields are ignored, so that a later release can add some."""
         fields = codec.decode(body)
-        kinds = [int, int, bytes, bool, bool, bool, int, bool, bool, bool, list, int, int, list, int, int, list, list]
-        kinds += [str, int, list] * (type(fields) is list and len(fields) >= len(cls._fields))
-        if type(fields) is list and _are(fields[: len(kinds)], kinds):
-            report = cls(*fields[: len(kinds)])
-            if len(fields) > len(kinds) and type(label := fields[len(kinds)]) is str:
-                report = report._replace(label=label)
-            for offer in filter(None, (report.offer, report.patch[1:])):
+        if type(fields) is not list:
+            raise MalformedMessage("a malformed report")
+        types = _ALL_TYPES if len(fields) >= len(_ALL_TYPES) else _BASE_TYPES
+        known, further = fields[: len(types)], fields[len(types) :]
+        if not _has_types(known, types):
+            raise MalformedMessage("a malformed report")
+        report = cls(*known)
+        if further and type(further[0]) is str:
+            report = report._replace(label=further[0])
+        report._check_lists()
+        return report
+
+    def _check_lists(self) -> None:
+        """Raise MalformedMessage unless the fields that are lists have the content that their users rely on."""
+        for offer in (self.offer, self.patch[1:]):
+            if offer:
                 snapshot_transfer.from_fields(offer)
-            lists = (report.divergence, [int, bytes, bytes, str, bool]), (report.shown, [int] * len(Sums._fields))
-            if all(not values or _are(values, types) for values, types in lists) and all(map(_is_code, report.codes)):
-                return report
-        raise MalformedMessage("a malformed report")
+        is_valid = (
+            (not self.divergence or _has_types(self.divergence, _DIVERGENCE_TYPES))
+            and (not self.shown or _has_types(self.shown, _SUMS_TYPES))
+            and all(map(_is_known_code, self.codes))
+        )
+        if not is_valid:
+            raise MalformedMessage("a malformed report")
 
 
-def _are(values: list[Any], kinds: list[Any]) -> bool:
-    return [*map(type, values)] == kinds and all(-1 <= each < LIMIT for each in values if type(each) is int)
+def _has_types(values: list[Any], types: tuple[type, ...]) -> bool:
+    """Return whether the values have exactly these types, and each integer is -1 or in the range of an index."""
+    if tuple(map(type, values)) != types:
+        return False
+    return all(-1 <= value < LIMIT for value in values if type(value) is int)
 
 
-def _is_code(item: Any) -> bool:
-    return type(item) is list and _are(item[1:], [int, bytes]) and type(item[0]) in (int, str)
+def _is_known_code(item: Any) -> bool:
+    """Return whether an item of `Report.codes` is valid."""
+    return type(item) is list and _has_types(item[1:], (int, bytes)) and type(item[0]) in (int, str)
 
 
 class Heard(NamedTuple):
@@ -106,16 +164,25 @@ class Heard(NamedTuple):
     at: int
 
 
+class KnownCode(NamedTuple):
+    """The last known code of a member, with a logical time that is at least the commit index at which it reported."""
+
+    time: int
+    code: bytes
+
+
 class Reports:
-    """Only the loop's thread uses it.
+    """Send this replica's reports, answer those of the other members, and remember the latest of each.
+
+    It runs in the loop's thread.
 
     Attributes:
         heard: the last report of each member.
-        number: that of this replica's last one.
+        number: the number of this replica's last report.
         answered: the number of the last question that each member has answered.
         leaving: the process of each witness that has announced its stop, which is all that a witness reports.
-        codes: the last known code of each other member, after a logical time that is at least the commit index at which
-            it reported.  Members pass them on and keep the latest, so two leaders do not yield to each other.
+        codes: the last known code of each other member, also of one that is away.  Members pass these on and keep the
+            latest: with different views, two leaders could each take the other for the majority, and yield for ever.
     """
 
     def __init__(
@@ -130,10 +197,15 @@ class Reports:
         self.heard: dict[Id, Heard] = {}
         self.answered: dict[Id, int] = {}
         self.leaving: dict[Id, int] = {}
-        self.codes: dict[Id, tuple[int, bytes]] = {}
+        self.codes: dict[Id, KnownCode] = {}
         self.number = 0
-        self._context, self._raft, self._verifier = context, context.raft, verifier
-        self._store, self._compaction, self._donor, self._divergences = store, compaction, donor, divergences
+        self._context = context
+        self._raft = context.raft
+        self._verifier = verifier
+        self._store = store
+        self._compaction = compaction
+        self._donor = donor
+        self._divergences = divergences
 
     def others(self) -> list[Id]:
         """Return the other members that have a state machine."""
@@ -141,83 +213,136 @@ class Reports:
         return [id for id in configuration.members() if id != self._raft.id and id not in configuration.witnesses]
 
     def current(self, since: int = 0) -> dict[Id, Report]:
-        """Return their reports that arrived in this term, and not before `since`."""
-        found = ((id, self.heard[id]) for id in self.others() if id in self.heard)
-        return {id: each.report for id, each in found if each.term == self._raft.term and each.at >= since}
+        """Return the other members' reports that arrived in this term, and not before the time `since`."""
+        reports = {}
+        for id in self.others():
+            heard = self.heard.get(id)
+            if heard is not None and heard.term == self._raft.term and heard.at >= since:
+                reports[id] = heard.report
+        return reports
 
     def ask(self, members: Iterable[Id], wanted: int = 0, since: int = 0) -> None:
-        """Send a question."""
+        """Send this replica's report as a question.  `wanted` and `since` are the fields of `Report`."""
         for id in members:
-            self._send(id, 0, wanted, since)
+            self._send(id, wanted=wanted, since=since)
 
     def receive(self, source: Id, nonce: int, directory_id: bytes | None, body: bytes) -> None:
-        """Take a REPORT, and answer it if it is a question.  Raises MalformedMessage."""
-        raft, report, before = self._raft, Report.decode(body), self.heard.get(source)
+        """Remember a report from the process `nonce` of a member, and answer it if it is a question.
+
+        Raises:
+            MalformedMessage: the body is invalid.
+        """
+        raft = self._raft
+        report = Report.decode(body)
+        if source in raft.configuration.witnesses and report.refuses_grants:
+            self._on_witness_leaving(source, nonce, report)
         others = self.others()
-        if source in raft.configuration.witnesses and report.is_cautious:
-            if self._verifier.code.id != STABLE:
-                self.leaving[source] = nonce
-            if self._verifier.code.id == STABLE or self._verifier.is_settled():
-                self._send(source, report.number, 0)
-        if source not in others or (before and before.nonce == nonce and before.report.number >= report.number):
+        if source not in others:
             return
+        before = self.heard.get(source)
+        if before is not None and before.nonce == nonce and before.report.number >= report.number:
+            return  # It was repeated or overtaken on its way.
+
         report = report._replace(code=self._verifier.identity.read(report.code, report.label).id)
-        for id in self.heard.keys() - others:
-            del self.heard[id], self.answered[id]
+        for removed in self.heard.keys() - others:
+            del self.heard[removed]
+            del self.answered[removed]
         self.heard[source] = Heard(report, nonce, directory_id, raft.term, raft.now)
-        self.answered[source] = report.answers if 0 < report.answers <= self.number else self.answered.get(source, 0)
+        self.answered.setdefault(source, 0)
+        if 0 < report.answers <= self.number:  # A higher number answers an earlier process of this replica.
+            self.answered[source] = report.answers
         self._learn_codes(source, report, others)
         if not report.divergence:
             self._divergences.known.pop(source, None)
         elif raft.role == LEADER:
             self._divergences.add(Divergence(source, *report.divergence))
-        patch, proven = [], self._verifier.proven()
-        if report.since > 0:
-            patch = self._donor.ask(source, report.since, report.wanted, proven, self._can_save(proven))
-        elif 0 < report.wanted <= proven:
-            self._compaction.want(report.wanted)
+
+        patch = self._prepare_copy(source, report)
         if not report.answers:
-            self._send(source, report.number, 0, patch=patch)
+            self._send(source, answers=report.number, patch=patch)
+
+    def _on_witness_leaving(self, witness: Id, nonce: int, report: Report) -> None:
+        """Note that a witness stops.  It reads no seals, so the answer is its signal that the grant has ended."""
+        depends_on_code = self._verifier.code.id != STABLE
+        if depends_on_code:
+            self.leaving[witness] = nonce
+        if not depends_on_code or self._verifier.is_settled():
+            self._send(witness, answers=report.number)
+
+    def _prepare_copy(self, asker: Id, report: Report) -> Sequence[Any]:
+        """Have the snapshot or the patch made that a report asks for, if any.  Return the answer's field `patch`."""
+        proven = self._verifier.proven()
+        if report.since > 0:
+            return self._donor.ask(asker, report.since, report.wanted, proven, self._can_save(proven))
+        if 0 < report.wanted <= proven:
+            self._compaction.want(report.wanted)
+        return []
 
     def _learn_codes(self, source: Id, report: Report, others: list[Id]) -> None:
-        time, code = self.codes.get(source, (0, report.code))
-        told = source, max(self._raft.commit, min(time + (code != report.code), LIMIT - 1)), report.code
-        known = sorted([*self._plain_codes(), *report.codes], key=lambda each: each[1:])
-        self.codes = {id: (time, code) for id, time, code in (*known, told) if id in others}
+        """Merge what a report says of the members' code into `codes`, and keep the latest of each."""
+        before = self.codes.get(source, KnownCode(0, report.code))
+        time = before.time
+        if report.code != before.code:
+            time = min(time + 1, LIMIT - 1)  # New code must win over the old one, even if nothing was committed since.
+        hearsay = [(KnownCode(at, code), id) for id, at, code in (*self._plain_codes(), *report.codes) if id in others]
+        hearsay.sort(key=lambda pair: pair[0])
+        self.codes = {id: known for known, id in hearsay}
+        self.codes[source] = KnownCode(max(self._raft.commit, time), report.code)  # Its own word beats any hearsay.
 
     def _plain_codes(self) -> list[Any]:
-        return [[id, *each] for id, each in self.codes.items()]
+        """Return `codes` in the form of `Report.codes`."""
+        return [[id, known.time, known.code] for id, known in self.codes.items()]
 
     def _can_save(self, proven: int) -> bool:
-        return self._verifier.needed is None and self._compaction.can_make(proven)
+        """Return whether this replica can make a new snapshot of its proven state."""
+        return self._verifier.needed_code is None and self._compaction.can_make(proven)
 
-    def _send(self, target: Id, answers: int, wanted: int, since: int = 0, patch: Sequence[Any] = ()) -> None:
-        verifier, standing, own = self._verifier, self._context.standing, self._divergences.own
-        proven, snapshot = verifier.proven(), self._store.current
-        if snapshot is not None and snapshot.index > proven:
-            snapshot = None
+    def _send(
+        self, target: Id, *, answers: int = 0, wanted: int = 0, since: int = 0, patch: Sequence[Any] = ()
+    ) -> None:
+        """Send this replica's report.  The keyword arguments are fields of `Report`."""
+        verifier = self._verifier
+        standing = self._context.standing
+        proven = verifier.proven()
+
+        available = 0
+        offer: list[Any] = []
+        snapshot = self._store.current
+        if snapshot is not None and snapshot.index <= proven:  # A clean stop also saves a state that is not proven.
+            available = snapshot.index
+            offer = [*snapshot_transfer.fields_of(snapshot)]
+        if self._can_save(proven):
+            available = proven
+
+        divergence: list[Any] = []
+        own = self._divergences.own
+        if own is not None:
+            divergence = [own.index, own.digest, own.expected, own.cause, own.is_edit]
+
+        code, label = verifier.code.plain()
         self.number += 1
         report = Report(
             number=self.number,
             answers=answers,
-            code=verifier.code.plain()[0],
-            is_cautious=verifier.is_cautious() or verifier.is_leaving,
-            is_wary=bool(verifier.wary_until),
+            code=code,
+            # A stop is announced in this field, so that a leader of release 0.4.0 revokes the grant too.
+            refuses_grants=verifier.refuses_grants() or verifier.is_leaving,
+            saw_nondeterminism=bool(verifier.distrust_until),
             is_unordered=verifier.is_unordered,
             proven=proven,
             accepts=bool(self._context.settings.accept_changed_outcomes),
             may_lead=standing.may_lead and not (standing.has(Status.STOPPING) or standing.has(Status.HELD)),
             is_stranded=standing.has(Status.DIVERGED),
-            divergence=[] if own is None else [own.index, own.digest, own.expected, own.cause, own.is_edit],
+            divergence=divergence,
             last=self._raft.log.last_index,
             revoked=min(verifier.seals.grant.end, verifier.seals.scanned),
             shown=[*(verifier.shown() or ())],
-            available=proven if self._can_save(proven) else 0 if snapshot is None else snapshot.index,
+            available=available,
             wanted=wanted,
-            offer=[] if snapshot is None else [*snapshot_transfer.fields_of(snapshot)],
+            offer=offer,
             codes=self._plain_codes(),
-            label=verifier.code.plain()[1],
+            label=label,
             since=since,
             patch=[*patch],
         )
-        self._context.send(target, REPORT, codec.encode([*report] if since or patch else [*report[:-2]]))
+        self._context.send(target, REPORT, report.encode())

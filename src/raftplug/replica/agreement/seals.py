@@ -1,4 +1,12 @@
-"""What the committed SEAL entries say.  They are read ahead of the state machine."""
+"""What the committed SEAL entries say: which code has the grant, and which seals the state has yet to match.
+
+A *seal* has the leader's checksums of all outcomes up to an earlier index.  A *grant* lets one code execute the
+following entries, and answer their callers, before they are sealed; no other code may execute them meanwhile.
+
+A seal stands in the log after the entries that it covers, but a replica needs it before it executes them: the seal
+permits that, and says where to stop and compare.  So SEAL entries are read ahead of the state machine, as soon as they
+are committed.  A *position* is the index of a SEAL entry itself.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ NO_CODE: Final = Code(bytes(8), "")
 
 
 class Grant(NamedTuple):
-    """The newest grant: the entries between the positions `start` and `end` are reserved to `code`."""
+    """The newest grant: the unsealed entries between the positions `start` and `end` are reserved to `code`."""
 
     code: Code = NO_CODE
     start: int = 0
@@ -22,56 +30,70 @@ class Grant(NamedTuple):
 
     @property
     def is_open(self) -> bool:
+        """Whether the grant has not been revoked, so that it covers new entries too."""
         return self.end == NEVER
 
     def after(self, position: int, seal: Seal) -> Grant:
-        """Return the grant after an entry."""
+        """Return the grant as it stands after the SEAL entry at `position`."""
         if seal.act is Act.GRANT:
             return Grant(seal.code, position, NEVER)
         if seal.act is Act.REVOKE and self.is_open:
             return self._replace(end=position)
-        return Grant(self.code, position, position) if seal.act in (Act.RELEASE, Act.WAIVE) else self
+        if seal.act in (Act.RELEASE, Act.WAIVE):
+            return Grant(self.code, position, position)  # An empty range: nothing is reserved any more.
+        return self
 
 
 class Seals:
-    """Only the loop's thread uses it.
+    """Read the committed SEAL entries of one replica's log, and keep their sum total.  It runs in the loop's thread.
 
     Args:
         log: the replica's `Log`.
-        read: see `Identity.read`.
+        read: turns the stored id and label of a code into the `Code` by which this replica knows it.
 
     Attributes:
-        scanned: the log was read up to there.
+        scanned: the index up to which the log was read.
         first: the position of the first SEAL entry that was read; 0 if there is none.
-        last: that of the last one that is known, which a snapshot may know before the log does.
-        waived: that of the last WAIVE.
-        code: that in the last one that was read.
-        sealed: the index of the last seal.
-        pending: the seals that this replica has not matched yet.
+        last: the position of the last known SEAL entry, which a snapshot may know before the log does.
+        waived: the position of the last WAIVE entry.
+        sealed: the highest index that a seal covers.
+        grant: the newest committed grant.
+        code: the code in the last SEAL entry that was read.
+        is_unordered: whether the order of items in results has varied with equal code, so that it does not count.
+        pending: the seals that this replica has not matched yet, the oldest first.
     """
 
     def __init__(self, log: Any, read: Callable[[bytes, str], Code] = Code) -> None:
-        self.scanned = self.first = self.last = self.waived = self.sealed = 0
-        self.grant, self.code = Grant(), NO_CODE
+        self.scanned = 0
+        self.first = 0
+        self.last = 0
+        self.waived = 0
+        self.sealed = 0
+        self.grant = Grant()
+        self.code = NO_CODE
         self.is_unordered = False
         self.pending: deque[Seal] = deque()
-        self._log, self._read = log, read
+        self._log = log
+        self._read = read
 
     def between(self, after: int, last: int) -> Iterator[tuple[int, Seal]]:
-        """As `seals_in`, with each code as this replica knows it."""
+        """Yield position and content of the SEAL entries in (after, last], with each code as this replica knows it."""
         for position, seal in seals_in(self._log, after, last):
             yield position, seal._replace(code=self._read(*seal.code.plain()))
 
     def scan(self, last: int, verified: int) -> None:
         """Read on up to the entry `last`, for a state that has matched the seal at the index `verified`."""
         for position, seal in self.between(self.scanned, last):
-            self.first, self.code = self.first or position, seal.code
+            self.first = self.first or position
+            self.code = seal.code
+            # After `rewind`, entries are read a second time.  An old one must not bring back a revoked grant.
             if position > self.last:
-                self.last, self.grant = position, self.grant.after(position, seal)
+                self.last = position
+                self.grant = self.grant.after(position, seal)
                 self.is_unordered |= seal.is_unordered
                 if seal.act is Act.WAIVE:
                     self.waived = position
-                    self.pending.clear()
+                    self.pending.clear()  # An operator has given up those outcomes.
             if seal.act is Act.SEAL and position > self.waived and seal.sums.index > verified:
                 self.pending.append(seal)
                 self.sealed = max(self.sealed, seal.sums.index)
@@ -86,19 +108,22 @@ class Seals:
 
     def plain(self) -> list[Any]:
         """Return what a snapshot keeps."""
-        return [self.last, self.waived, self.is_unordered, *self.grant.code.plain(), *self.grant[1:]]
+        grant = self.grant
+        return [self.last, self.waived, self.is_unordered, *grant.code.plain(), grant.start, grant.end]
 
     def load(self, data: Any) -> None:
         """Take over what `plain` returned, unless more is known.  Raises ValueError if it is something else."""
         match data:
             case [int(last), int(waived), bool(is_unordered), bytes(id), str(label), int(start), int(end)]:
                 if last > self.last:
-                    self.last, self.waived, self.is_unordered = last, waived, is_unordered
+                    self.last = last
+                    self.waived = waived
+                    self.is_unordered = is_unordered
                     self.grant = Grant(self._read(id, label), start, end)
             case _:
                 raise ValueError
 
     def rewind(self, index: int) -> None:
-        """The state was replaced by that at `index`: the later seals are to be matched again."""
+        """Read on from `index` again: a snapshot there has replaced the state, which must match the later seals."""
         self.scanned = index
         self.pending.clear()

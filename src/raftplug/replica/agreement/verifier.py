@@ -1,6 +1,18 @@
-"""Compares a replica's outcomes with the seals, and so decides what it may execute and whether it may show its state.
+"""Checks a replica's outcomes against the log, and so decides what it may execute and whether it may show its state.
+
+Members may run different code, which may give an entry different outcomes.  Two kinds of SEAL entries say which outcome
+counts.  A *seal* has the leader's checksums of all outcomes up to an index.  A *grant* names the one code that may
+execute the following entries, and show their outcomes, before they are sealed.
 
 A state is *proven* if each of its entries matched a seal, or was executed by the code that had an open grant for it.
+Only a proven state may answer callers or go into a snapshot.  `Verifier.update` maintains that:
+
+1. It reads the newly committed SEAL entries into `Seals`.
+2. It compares each seal that the state has reached with this replica's own checksums, the `Trail`.  If they do not
+   match, the replica *differs*: it executes nothing more until it has copied another member's state (healing.py).
+3. It sets `Trail.limit`, the last entry that the state machine may execute now.
+
+The comments cite the rules of docs/internals/agreement.md by name.
 """
 
 from __future__ import annotations
@@ -27,31 +39,37 @@ if TYPE_CHECKING:
     from raftplug.core import Applier, Trail
 
 _logger = logging.getLogger("raftplug")
-_WARY_TIMEOUTS: Final = 600  # Election timeouts without a grant, after equal code has given another state.
+_DISTRUST_TIMEOUTS: Final = 600  # Election timeouts without a grant, after equal code has given another state.
 
 
 class Verifier:
-    """Only the loop's thread uses it.
+    """Compare this replica's outcomes with the committed seals, and limit how far it may apply.
+
+    It runs in the loop's thread.
 
     Args:
-        context: see `Context`.
-        identity: of this replica's state machine.
-        applier: runs it.
-        replay: has the record of outcomes.
-        skips: hold at a marked entry, also if that has no seal.
-        compaction: saves what other code might not reproduce.
-        divergences: gets this replica's.
+        context: what the parts of a replica share.
+        identity: names the code of this replica's state machine.
+        applier: runs that machine.
+        replay: has the record of outcomes, which outlasts a restart.
+        skips: knows the entries that an operator has marked, before which the replica holds.
+        compaction: makes the snapshots of states that other code might not reproduce.
+        divergences: is told when this replica differs.
 
     Attributes:
-        on_proven: called when the state may be shown again.
+        is_proven: whether the state may be shown.
+        on_proven: called after each update that leaves the state proven.
         on_first_seal: called when the state has reached the group's first SEAL entry.
-        needed: the code whose outcomes this replica has failed to reproduce; None unless it differs.
-        executes_in: the term in which this replica, as the leader, may execute entries that have no seal.
-        continues_at: the applied index at which it may do so before the last ones are sealed; else 0.
-        wary_until: when it trusts grants again, after equal code gave it another state; µs, or 0.
-        is_unordered: whether equal code gave it the items of a result in another order.
-        variation: says where equal code gave it other results, but no other state.
-        is_leaving: whether it stops, and asks the leader to grant nothing until it returns.
+        needed_code: the code whose outcomes this replica has failed to reproduce; None unless it differs.
+        executes_in_term: the term in which this replica, as the leader, may execute entries that have no seal.
+            `Sealer` sets it.
+        batch_continues_at: the applied index at which the leader may go on although its last outcomes are not sealed
+            yet; else 0.  `Sealer` sets it.
+        distrust_until: after equal code has given another state, which shows that the machine is not deterministic,
+            the time until which this replica refuses grants; µs, or 0.
+        is_unordered: whether equal code has given it the items of a result in another order.
+        variation: a text that says where equal code has given it other results, but the same state.
+        is_leaving: whether it is stopping cleanly, and asks the leader to grant nothing until it returns.
     """
 
     def __init__(
@@ -65,175 +83,263 @@ class Verifier:
         divergences: Divergences,
     ) -> None:
         log = context.raft.log
-        self.identity, code = identity, identity.code
+        compares_order = identity.code.id != STABLE  # A stable machine promises the same outcomes with any code.
+        self.identity = identity
         self.seals = Seals(log, identity.read)
-        self.trail: Trail = context.core.Trail(code.id != STABLE)
+        self.trail: Trail = context.core.Trail(compares_order)
         self.on_proven: Callable[[], None] = lambda: None
         self.on_first_seal: Callable[[], None] = lambda: None
         self.is_proven = True
-        self.needed: Code | None = None
-        self.executes_in = self.continues_at = self.wary_until = 0
-        self.is_unordered = self.is_leaving = False
+        self.needed_code: Code | None = None
+        self.executes_in_term = 0
+        self.batch_continues_at = 0
+        self.distrust_until = 0
+        self.is_unordered = False
+        self.is_leaving = False
         self.variation: str | None = None
-        self._context, self._raft, self._standing = context, context.raft, context.standing
-        self._applier, self._replay, self._skips = applier, replay, skips
-        self._compaction, self._divergences = compaction, divergences
-        self._inherited = 0, NO_CODE  # The last unsealed entry in the loaded snapshot, and the code that executed it.
-        self._proven = 0  # The last index at which the state was, while it is not.
+        self._context = context
+        self._raft = context.raft
+        self._standing = context.standing
+        self._applier = applier
+        self._replay = replay
+        self._skips = skips
+        self._compaction = compaction
+        self._divergences = divergences
+        # The loaded snapshot may end with unsealed entries: the last of them, and the code that executed it.
+        self._inherited_index = 0
+        self._inherited_code = NO_CODE
+        self._last_proven = 0  # While the state is not proven: the last index at which it was.
         self._own_seal = 0  # The last index that this code has both sealed and, in this process, executed.
-        self._waived = 0
-        self._owed = 0  # At a stop, the entries up to there are executed although their seal is not committed.
-        # An earlier process may have reported what it had shown when such an entry ended the grant.
-        revoking = (at for at, seal in seals_in(log, 0, log.last_index) if seal.act is Act.REVOKE)
-        self._revoked = [(at, log.term_at(at)) for at in revoking]
-        applier.has_orders, applier.used_parts = code.id != STABLE, identity.used
+        self._waived = 0  # The position of the last WAIVE entry that has taken effect here.
+        self._drains_to = 0  # At a stop, the entries up to there are executed although their seal is not committed.
+        # Position and term of each REVOKE entry that was in the log at the start: see `has_grant`.
+        self._stored_revocations = [
+            (position, log.term_at(position))
+            for position, seal in seals_in(log, 0, log.last_index)
+            if seal.act is Act.REVOKE
+        ]
+        applier.has_orders = compares_order
+        applier.used_parts = identity.used
 
     @property
     def code(self) -> Code:
-        """That of this replica's state machine."""
+        """The code of this replica's state machine."""
         return self.identity.code
 
-    # -- the state ---------------------------------------------------------------------------------------------------
+    # -- snapshots and checkpoints -----------------------------------------------------------------------------------
 
     def plain(self) -> list[Any] | None:
         """Return what a snapshot of the present state keeps; None before the group's first SEAL entry."""
         if not self.trail.verified:
             return None
-        return [self.is_proven, *self.author(self.trail.changed).plain(), self.trail.plain(), self.seals.plain()]
+        author = self.author(self.trail.changed)
+        return [self.is_proven, *author.plain(), self.trail.plain(), self.seals.plain()]
 
     def checkpoint(self) -> list[Any] | None:
-        """As `plain`, with what a replay by this code would find out for Keep; None unless Save permits it."""
-        plain = self.plain() if self._standing.may_save else None
-        codes = [[*each.plain()] for each in (self._inherited[1], self.seals.code)]
-        return plain and [*plain, self._own_seal, self._inherited[0], *codes]
+        """Return what a checkpoint of the present state keeps; None if the state may not be saved.
+
+        A start from a checkpoint replays nothing.  So it also keeps what a replay would find out for the rule Keep.
+        """
+        if not self._standing.may_save:
+            return None
+        plain = self.plain()
+        if plain is None:
+            return None
+        inherited_code = [*self._inherited_code.plain()]
+        last_code = [*self.seals.code.plain()]
+        return [*plain, self._own_seal, self._inherited_index, inherited_code, last_code]
 
     def load(self, index: int, data: Any) -> None:
-        """The state was replaced by the snapshot at `index`, which kept `data`.
+        """Start over from the snapshot or checkpoint at `index`, which has replaced the state, and has kept `data`.
 
         Raises:
             MalformedMessage: the data is invalid.
         """
-        trail, record, read = self.trail, self._replay.record, self.identity.read
-        if self.needed is not None:
-            self._replay.forget_outcomes()
+        trail = self.trail
+        if self.needed_code is not None:
+            self._replay.forget_outcomes()  # They are those of the state that differed.
         trail.begin(0)
-        trail.last, self.is_proven, self._own_seal, self._proven = index, True, 0, 0
+        trail.last = index
+        self.is_proven = True
+        self._own_seal = 0
+        self._last_proven = 0
         if data is not None:
             try:
-                is_proven, id, label, checksums, seals, *replayed = data
-                trail.load(index, checksums)
-                self.seals.load(seals)
-                self.is_proven, self._inherited = is_proven is True, (trail.changed, read(id + b"", label + ""))
-                if replayed:
-                    self._own_seal, inherited, author, last = replayed
-                    self._inherited, self.seals.code = (inherited, read(*author)), read(*last)
+                self._restore(index, data)
             except (TypeError, ValueError, OverflowError):
                 raise MalformedMessage("a snapshot whose checksums of outcomes cannot be read") from None
         self.seals.rewind(index)
         self._waived = 0
-        if self._applier.on_disk > index:
-            trail.unknown = self._applier.on_disk
-        if min(self._applier.on_disk, record.diverged) >= max(1, index):
-            self.differ(record.diverged, record.diverged, self.code)
+
+        # A machine with its own disk may be ahead of the snapshot.  It does not execute those entries again, so their
+        # outcomes are unknown, and a difference that was found among them still holds.
+        on_disk = self._applier.on_disk
+        if on_disk > index:
+            trail.unknown = on_disk
+        diverged = self._replay.record.diverged
+        if min(on_disk, diverged) >= max(1, index):
+            self.differ(diverged, diverged, self.code)
         else:
-            self._absolve()
+            self._clear_difference()
+
+    def _restore(self, index: int, data: Any) -> None:
+        """Take over what `plain` or `checkpoint` has returned."""
+        is_proven, id, label, checksums, seals, *of_checkpoint = data
+        self.trail.load(index, checksums)
+        self.seals.load(seals)
+        if not isinstance(id, bytes) or not isinstance(label, str):
+            raise TypeError
+        self._inherited_code = self.identity.read(id, label)
+        self._inherited_index = self.trail.changed
+        self.is_proven = is_proven is True
+        if of_checkpoint:
+            self._own_seal, self._inherited_index, inherited_code, last_code = of_checkpoint
+            self._inherited_code = self.identity.read(*inherited_code)
+            self.seals.code = self.identity.read(*last_code)
 
     def secure(self, index: int) -> None:
-        """After a start from the checkpoint at `index`: make a snapshot, unless this code can replay up to there."""
-        since = self._raft.snapshot_index
-        authors = [self.author(self.trail.changed), *(seal.code for _, seal in self.seals.between(since, index))]
-        is_foreign = any(code.id != self.code.id for code in authors)
-        if is_foreign and index > since and self._context.settings.snapshot_entries:
+        """After a start from the checkpoint at `index`, ask for a snapshot if other code has contributed to the state.
+
+        Should the checkpoint be lost, this code could not rebuild that state from the last snapshot and the log.
+        """
+        snapshot_index = self._raft.snapshot_index
+        authors = [self.author(self.trail.changed)]
+        authors += [seal.code for _, seal in self.seals.between(snapshot_index, index)]
+        has_other_author = any(code.id != self.code.id for code in authors)
+        if has_other_author and index > snapshot_index and self._context.settings.snapshot_entries:
             self._compaction.want(index)
+
+    # -- questions about the state -----------------------------------------------------------------------------------
 
     def author(self, index: int) -> Code:
         """Return the code that executed an unsealed entry of the state."""
-        return self._inherited[1] if index <= self._inherited[0] else self.code
+        return self._inherited_code if index <= self._inherited_index else self.code
 
     def proven(self) -> int:
         """Return the last index at which the state was proven, as far as is known now."""
-        return self.trail.last if self.is_proven else max(self._proven, self.trail.verified)
+        if self.is_proven:
+            return self.trail.last
+        return max(self._last_proven, self.trail.verified)
 
     def shown(self) -> Sums | None:
-        """Return the sums of the last state that this member may ever have shown; None if it cannot tell."""
-        record, trail = self._replay.record, self.trail
+        """Return the checksums of the last state that this member may ever have shown; None if it cannot tell."""
+        record = self._replay.record
         if not record.is_complete:
-            return None
-        recorded = Sums(*CLAIM.unpack(record.claim)[:4]) if record.claim else Sums()
-        is_later = self.is_proven and trail.changed > recorded.index
-        return Sums(*trail.sums_at(trail.changed)) if is_later else recorded
+            return None  # Rule Complete: a crash may have lost the record of entries that callers have seen.
+        recorded = Sums()
+        if record.claim:
+            *sums, _proof = CLAIM.unpack(record.claim)
+            recorded = Sums(*sums)
+        if self.is_proven and self.trail.changed > recorded.index:
+            return Sums(*self.trail.sums_at(self.trail.changed))
+        return recorded
 
-    def is_cautious(self) -> bool:
-        """Whether this replica shows no outcome before it is sealed, whatever is granted."""
-        return bool(self._context.settings.strict_outcomes or self.wary_until or self._replay.record.is_failing)
+    def refuses_grants(self) -> bool:
+        """Return whether this replica shows no outcome before it is sealed, whatever is granted.
+
+        The operator may have asked for that.  Or the machine has proved not to be deterministic, so that a successor
+        with equal code is no guarantee.  Or the record of outcomes cannot be written, so that `shown` would miss some.
+        """
+        return bool(self._context.settings.strict_outcomes or self.distrust_until or self._replay.record.is_failing)
+
+    def has_grant(self) -> bool:
+        """Return whether this replica's code has an open grant, and may use it."""
+        grant = self.seals.grant
+        if not grant.is_open or grant.code.id != self.code.id or self.refuses_grants():
+            return False
+        if not self.identity.is_covered(grant.code):
+            return False
+        # After a restart, a stored revocation is not known to be committed.  But the earlier process may have known,
+        # and reported how far it had shown its state.  To keep that true, heed the entry unless it was overwritten.
+        for position, term in self._stored_revocations:
+            if position > grant.start and self._raft.log.term_at(position) == term:
+                return False
+        return True
 
     def is_settled(self) -> bool:
-        """Whether the log has no open grant, and this code is not needed for an unsealed entry under the last one."""
-        grant, trail = self.seals.newest_grant(), self.trail
+        """Return whether the log has no open grant, and no unsealed entry under the last one needs this replica."""
+        grant = self.seals.newest_grant()
         if grant is None:
             return True
-        if grant.is_open or grant != self.seals.grant:
+        is_committed = grant == self.seals.grant
+        if grant.is_open or not is_committed:
             return False
-        if grant.code.id != self.code.id or self.needed is not None or self._standing.has(Status.HELD):
-            return True
+        if grant.code.id != self.code.id or self.needed_code is not None or self._standing.has(Status.HELD):
+            return True  # This replica could not execute the reserved entries anyway.
+        trail = self.trail
         return trail.last >= grant.end and trail.verified >= min(trail.changed, grant.end)
 
-    def drain(self) -> None:
-        """Drain: execute all that this code has sealed in the log.  The leader may have committed and shown it."""
-        stored = self.seals.between(self.seals.scanned, self._raft.log.last_index)
-        self._owed = max((seal.sums.index for _, seal in stored if seal.code.id == self.code.id), default=0)
-        self.update()
-
     def next_change(self) -> int:
-        """Return the first entry that is not applied and needs a seal, or the first that is not committed."""
-        log, last, may_change = self._raft.log, self._raft.applicable(), self._context.core.may_change
+        """Return the first entry that is not applied and needs a seal, or else the first that is not committed."""
+        log = self._raft.log
+        last = self._raft.applicable()
         for index in range(max(self.trail.last, log.base_index) + 1, last + 1):
             kind = log.kind_at(index)
-            if may_change(kind, log.payload_at(index) if kind == SEAL else b""):
+            payload = log.payload_at(index) if kind == SEAL else b""
+            if self._context.core.may_change(kind, payload):
                 return index
         return max(last, self.trail.last) + 1
 
     def is_reserved(self, index: int) -> bool:
-        """Whether an unsealed entry is left to other code: a caller may know the outcome that it had there."""
+        """Return whether an unsealed entry is left to other code: a caller may know the outcome that it had there."""
         grant = self.seals.grant
-        is_foreign = grant.code.id != self.code.id and grant.start < index < grant.end
-        return is_foreign and self._applier.on_disk < index <= self._raft.applicable()
+        is_under_other_grant = grant.code.id != self.code.id and grant.start < index < grant.end
+        return is_under_other_grant and self._applier.on_disk < index <= self._raft.applicable()
 
-    # -- the rules ---------------------------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------------------------
 
     def doubt(self, first: int) -> None:
-        """The entries from `first` on were executed without a grant: the state waits for their seal."""
+        """Record that the entries from `first` on were executed without a grant, so the state waits for their seal."""
         if self.is_proven:
-            self.is_proven, self._proven = False, first - 1
+            self.is_proven = False
+            self._last_proven = first - 1
 
     def check_use(self) -> None:
-        """After a job: a grant does not cover outcomes that depend on a part of the code which it does not name."""
+        """Rule Name: after a job, stop relying on the grant if the job used a part of the code that it does not name.
+
+        Other members may have another version of that part, although their code counts as equal so far.
+        """
         if not self.identity.is_covered(self.seals.grant.code):
             self.trail.is_granted = False
 
+    def drain(self) -> None:
+        """Rule Drain: before a stop, execute all that this code has sealed in the log, committed or not.
+
+        The leader may have committed such a seal and answered its callers, and this code may not come back.
+        """
+        stored = self.seals.between(self.seals.scanned, self._raft.log.last_index)
+        self._drains_to = max((seal.sums.index for _, seal in stored if seal.code.id == self.code.id), default=0)
+        self.update()
+
     def update(self) -> None:
-        """Read the committed SEAL entries, compare the state with them, and set the status and the limit."""
-        raft, trail, seals, standing = self._raft, self.trail, self.seals, self._standing
+        """Read the committed SEAL entries, compare the state with them, and set the replica's status and its limit."""
+        raft = self._raft
+        trail = self.trail
+        seals = self.seals
         was_granted = trail.is_granted
         if trail.last >= raft.log.base_index:  # Else a snapshot is about to replace the state.
             seals.scan(raft.applicable(), trail.verified)
             trail.proof = min(seals.last, seals.scanned)
             if not trail.verified and 0 < seals.first <= trail.last:
-                self._begin()
+                self._begin_trail()
             if trail.verified:
                 self._verify()
             trail.limit = self._limit()
-        is_unproven = not self.is_proven and self.needed is None
-        waits = trail.limit <= trail.last < raft.applicable() and not self._skips.holds_at(trail.last + 1)
-        standing.change(Status.VERIFYING, is_unproven and bool(seals.pending))
-        standing.change(Status.UNSEALED, is_unproven and not seals.pending)
-        standing.change(Status.WAITING, waits)
+
+        awaits_proof = not self.is_proven and self.needed_code is None
+        is_at_limit = trail.limit <= trail.last < raft.applicable()
+        self._standing.change(Status.VERIFYING, awaits_proof and bool(seals.pending))
+        self._standing.change(Status.UNSEALED, awaits_proof and not seals.pending)
+        self._standing.change(Status.WAITING, is_at_limit and not self._skips.holds_at(trail.last + 1))
         if not (was_granted and trail.is_granted):
-            self._context.touch()
+            self._context.touch()  # The driver's fast path skips the agreement, so it needs an unbroken grant.
         if self.is_proven:
             self.on_proven()
 
-    def _begin(self) -> None:
+    # -- comparing with the seals ------------------------------------------------------------------------------------
+
+    def _begin_trail(self) -> None:
+        """Start to collect checksums: the state has reached the group's first SEAL entry."""
         self.trail.begin(self.seals.first)
         self.trail.unknown = self._applier.on_disk
         self._applier.set_sealed(True)
@@ -243,117 +349,173 @@ class Verifier:
         self.on_first_seal()
 
     def _verify(self) -> None:
-        trail, seals = self.trail, self.seals
+        """Compare the state with each seal that it has reached, and note whether it is proven now."""
+        trail = self.trail
+        seals = self.seals
         if seals.waived > max(self._waived, trail.verified):
+            # An operator has given up the earlier outcomes.  No difference from them counts; the next seal decides.
             self._waived = seals.waived
             self._replay.forget_outcomes(seals.waived)
-            self._absolve()
+            self._clear_difference()
             self.doubt(trail.verified + 1)
-        while seals.pending and seals.pending[0].sums.index <= trail.last and self.needed is None:
+        while seals.pending and seals.pending[0].sums.index <= trail.last and self.needed_code is None:
             seal = seals.pending[0]
             if seal.sums.index <= trail.verified or self._matches(seal):
                 seals.pending.popleft()
-        if self.needed is None and max(trail.changed, seals.waived) <= trail.verified:
+        if self.needed_code is None and max(trail.changed, seals.waived) <= trail.verified:
             self.is_proven = True
 
     def _matches(self, seal: Seal) -> bool:
-        """Match: go on from the seal, or differ."""
-        trail, sealed = self.trail, seal.sums
-        own, first = Sums(*trail.sums_at(sealed.index)), trail.verified + 1
+        """Rule Match: go on from a seal and return True, or record that this replica differs from it."""
+        trail = self.trail
+        sealed = seal.sums
+        own = Sums(*trail.sums_at(sealed.index))
+        first = trail.verified + 1
         authors = {self.author(first).id, self.author(sealed.index).id}
-        results, orders, digest = (a != b and min(a, b) >= 0 for a, b in zip(own[1:], sealed[1:], strict=True))
-        orders = orders and STABLE not in authors
+        is_equal_code = authors == {seal.code.id}
+        other_results = _are_unequal(own.results, sealed.results)
+        other_order = _are_unequal(own.orders, sealed.orders) and STABLE not in authors
+        other_digest = _are_unequal(own.digest, sealed.digest)
+
         if self._context.settings.strict_outcomes:
-            differs = results or orders
-        elif authors == {seal.code.id}:  # Equal code may vary in its results, as long as the states are equal.
-            is_state = self._applier.abilities.tracks and self._context.settings.digest_entries > 0
-            differs = results and (is_state or first <= self.seals.waived)
+            differs = other_results or other_order
+        elif is_equal_code:
+            # Equal code may vary in its results, as long as the states are equal.  For a `Replicated` class, however,
+            # this checksum is that of the state's changes.
+            results_are_state = self._applier.abilities.tracks and self._context.settings.digest_entries > 0
+            differs = other_results and (results_are_state or first <= self.seals.waived)
         else:
-            differs = results or (orders and not self.seals.is_unordered)
-        # A former leader may be past the index, with no digest of its state there.
-        is_unchecked = own.digest < 0 <= sealed.digest and not self.is_proven and trail.unknown < sealed.index
-        if differs or digest or (is_unchecked and bool(trail.digests) and authors != {seal.code.id}):
-            if authors == {seal.code.id}:
-                self._replay.forget_outcomes()
+            # An edit may change only the order of a result.  That counts, unless the order varies without an edit too.
+            differs = other_results or (other_order and not self.seals.is_unordered)
+
+        # A former leader may have run past the sealed index, and so have no digest there.  If other code made the seal,
+        # equal results do not show that the states are equal.
+        lacks_digest = own.digest < 0 <= sealed.digest and bool(trail.digests) and trail.unknown < sealed.index
+        is_uncheckable = lacks_digest and not self.is_proven and not is_equal_code
+
+        if differs or other_digest or is_uncheckable:
+            if is_equal_code:
+                self._replay.forget_outcomes()  # This code made the record, and has proved not to repeat itself.
+            # A seal covers a range of entries.  The record of outcomes may narrow that down to one.
             entry = self._replay.first_difference(first, trail.results[: sealed.index + 1 - first])
-            self.differ(entry or first, entry or sealed.index, seal.code, own, sealed)
+            self.differ(entry or first, entry or sealed.index, seal.code, _digest_of(own), _digest_of(sealed))
             return False
-        if results and self.variation is None:
+
+        if other_results and self.variation is None:
             self.variation = f"equal code gave other results in {entries_named(first, sealed.index)}"
             text = "group %s: %s, so the state machine is not deterministic; see the setting strict_outcomes"
             _logger.warning(text, self._context.group, self.variation)
-        if orders and not results and not self.is_unordered:
+        if other_order and not other_results and not self.is_unordered:
             self.is_unordered = True
             self._context.touch()
-        if seal.code.id == self.code.id and sealed.index > self._inherited[0]:
+        if seal.code.id == self.code.id and sealed.index > self._inherited_index:
             self._own_seal = sealed.index
-        trail.accept(*sealed[:3])
+        trail.accept(sealed.index, sealed.results, sealed.orders)
         return True
 
-    def differ(self, first: int, last: int, code: Code, *sums: Sums) -> None:
-        """An entry from `first` to `last` has had another outcome here than with `code`: the state must be replaced."""
-        context, trail = self._context, self.trail
-        # The loaded state may end with unsealed entries that earlier code executed.
-        author = self.author(last if self.author(first).id == code.id else first)
-        is_edited = code.id != author.id
-        self.needed, self._proven, self.is_proven = code, 0 if self.is_proven else self._proven, False
-        trail.limit, trail.is_granted = 0, False
-        if not is_edited:
-            self.wary_until = self._raft.now + _WARY_TIMEOUTS * 1000 * context.settings.election_timeout_ms
+    def differ(self, first: int, last: int, code: Code, found: bytes = b"", expected: bytes = b"") -> None:
+        """Record that an entry from `first` to `last` had another outcome here than with `code`, and stop applying.
+
+        `found` and `expected` are the two checksums, for the operator, if they are known.
+        """
+        trail = self.trail
+        # The loaded state may end with unsealed entries that earlier code executed, so the range may have two authors.
+        author = self.author(first)
+        if author.id == code.id:
+            author = self.author(last)
+        is_edit = author.id != code.id
+
+        self.needed_code = code
+        if self.is_proven:
+            self._last_proven = 0  # Only a grant vouched for the entries after the last seal, and it was wrong.
+        self.is_proven = False
+        trail.limit = 0
+        trail.is_granted = False
+        if not is_edit:
+            election_us = 1000 * self._context.settings.election_timeout_ms
+            self.distrust_until = self._raft.now + _DISTRUST_TIMEOUTS * election_us
         self._compaction.abandon_after(self.proven())
         if self._applier.abilities.on_disk:  # Its state is not replayed, so a restart would not find this again.
             self._replay.record.set_diverged(max(trail.last, self._applier.on_disk))
-        elif not is_edited:  # A restart would show the state under its grant, until it learns of the seal.
+        elif not is_edit:  # A restart would show the state under its grant, until it learns of the seal.
             self._replay.record.set_diverged(trail.proof)
-        other = f"than with {code.label}" if is_edited else "than it had before, with equal code"
+
+        other = f"than with {code.label}" if is_edit else "than it had before, with equal code"
         entry = f"entry {last}" if first == last else f"an entry from {first} to {last}"
         cause = f"{entry} has another outcome with {author.label} {other}"
-        found, expected = [pack("<3I", *(max(0, value) for value in each[1:])) for each in sums] or (b"", b"")
-        self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edited))
+        self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edit))
         self._standing.change(Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state"))
-        context.touch()
+        self._context.touch()
 
-    def _absolve(self) -> None:
-        self.needed = None
+    def _clear_difference(self) -> None:
+        """Record that this replica no longer differs."""
+        self.needed_code = None
         self._divergences.known.pop(self._raft.id, None)
         self._replay.record.set_diverged(0)
         for status in (Status.OUTVOTED, Status.DIVERGED, Status.HEALING):
             self._standing.change(status, False)
 
+    # -- the limit ---------------------------------------------------------------------------------------------------
+
     def _limit(self) -> int:
-        """Return the last entry that may be executed, and set `Trail.is_granted`."""
-        raft, trail, seals, grant = self._raft, self.trail, self.seals, self.seals.grant
-        if self.needed is not None:
+        """Rule Reserve: return the last entry that may be executed, and set `Trail.is_granted`."""
+        trail = self.trail
+        seals = self.seals
+        if self.needed_code is not None:
             return 0
         if not trail.verified:
+            # The group has no seals so far.  Stop at its first SEAL entry, where the checksums begin.
             trail.is_granted = True
             return seals.first or NEVER
         change = self.next_change()
-        trail.is_granted = self.is_proven and change > grant.start and self.has_grant()
-        following = seals.pending[0].code if seals.pending else grant.code if self.is_reserved(change) else seals.code
-        is_foreign = following.id != self.code.id
-        if is_foreign and self.is_proven and self._own_seal == trail.verified:
-            self._compaction.keep(trail.changed)  # Keep: the code that can go on from here may not get here.
+        trail.is_granted = self.is_proven and change > seals.grant.start and self.has_grant()
+        self._save_before_other_code(change)
         if seals.pending:
-            return seals.pending[0].sums.index
+            return seals.pending[0].sums.index  # Any code may try what is sealed, and stops there to compare.
         if self._compaction.is_keeping():  # The next entry may be the reason why this code was replaced.
             trail.is_granted = False
             return change - 1
         if trail.is_granted:
             return NEVER
-        if change <= self._owed:
-            return self._owed
-        may_go_on = trail.changed == trail.verified or trail.changed < seals.waived or trail.last == self.continues_at
-        if raft.role != LEADER or self.executes_in != raft.term or not may_go_on or self.is_reserved(change):
-            return change - 1
-        is_before = grant.code.id != self.code.id and change < grant.end and grant.start < grant.end
-        return max(grant.start, self._applier.on_disk) if is_before else NEVER
+        if change <= self._drains_to:
+            return self._drains_to
+        return self._limit_without_grant(change)
 
-    def has_grant(self) -> bool:
-        """Whether this replica's code has an open grant, and may use it."""
-        grant, log = self.seals.grant, self._raft.log
-        if not grant.is_open or grant.code.id != self.code.id or self.is_cautious():
-            return False
-        if not self.identity.is_covered(grant.code):
-            return False
-        return not any(at > grant.start and log.term_at(at) == term for at, term in self._revoked)
+    def _save_before_other_code(self, change: int) -> None:
+        """Rule Keep: ask for a snapshot of what this code has reproduced, if other code decides the entry `change`.
+
+        The code that can go on from this state may be unable to reach it.
+        """
+        seals = self.seals
+        if seals.pending:
+            next_author = seals.pending[0].code
+        elif self.is_reserved(change):
+            next_author = seals.grant.code
+        else:
+            next_author = seals.code
+        if next_author.id != self.code.id and self.is_proven and self._own_seal == self.trail.verified:
+            self._compaction.keep(self.trail.changed)
+
+    def _limit_without_grant(self, change: int) -> int:
+        """Return the limit if the entry `change` has neither seal nor grant.  Only the leader may then decide it."""
+        trail = self.trail
+        if self._raft.role != LEADER or self.executes_in_term != self._raft.term or self.is_reserved(change):
+            return change - 1
+        # One batch for each seal: the leader waits until its last outcomes are sealed, unless the batch goes on.
+        awaits_seal = trail.changed != trail.verified and trail.changed >= self.seals.waived
+        if awaits_seal and trail.last != self.batch_continues_at:
+            return change - 1
+        grant = self.seals.grant
+        if grant.code.id != self.code.id and change < grant.end and grant.start < grant.end:
+            return max(grant.start, self._applier.on_disk)  # Stop before the entries that are reserved to other code.
+        return NEVER
+
+
+def _are_unequal(own: int, sealed: int) -> bool:
+    """Return whether two checksums are both known, and not equal."""
+    return own != sealed and own >= 0 and sealed >= 0
+
+
+def _digest_of(sums: Sums) -> bytes:
+    """Return the three checksums as one digest for the operator; an unknown one is shown as 0."""
+    return pack("<3I", max(0, sums.results), max(0, sums.orders), max(0, sums.digest))
