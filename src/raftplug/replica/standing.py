@@ -1,4 +1,12 @@
-"""The present status of one replica, and its permissions in a form that is quick to read: see `_base.statuses`."""
+"""The present status of one replica, and what that permits it to do.
+
+Many conditions restrict a replica: it replays its log, its state differs from the leader's, its disk is full, it is a
+witness.  Several may hold at once, and each is found by another part of the replica.  So that no part need know the
+others' conditions, each sets its `Status` here, and asks for a permission such as `may_apply`.  A replica may do only
+what all its statuses permit; `_base/statuses.py` has that table.
+
+Permissions are read for every request and change rarely, so they are kept as flags.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,11 +23,11 @@ Refusal = Callable[[], RaftplugError]
 @cython.final
 @cython.cclass
 class Standing:
-    """The parts of a replica `change` it, and ask it what they may do.  The loop's thread calls all of it.
+    """Keep the statuses of one replica, and the permissions that follow from them.  It is used in the loop's thread.
 
     Attributes:
-        statuses: all that hold; the first is the replica's status.
-        is_witness: whether this member keeps no state machine; None while it is JOINING.
+        statuses: all that hold, the gravest first.  That one is shown to the operator.
+        is_witness: whether this member keeps no state machine; None while it is JOINING, and does not know yet.
     """
 
     statuses: tuple[Status, ...] = cython.declare(tuple, visibility="readonly")
@@ -31,25 +39,26 @@ class Standing:
     may_answer: bool = cython.declare(cython.bint, visibility="readonly")
     may_apply: bool = cython.declare(cython.bint, visibility="readonly")
     may_save: bool = cython.declare(cython.bint, visibility="readonly")
-    _refusals: dict[Any, Any]
+    _refusals: dict[Any, Any]  # The `Refusal` that was last given for each status.
 
     def __init__(self) -> None:
         self._refusals = {}
-        self._take(FIRST_STATUSES)
+        self._set_statuses(FIRST_STATUSES)
 
     def has(self, status: Status) -> bool:
-        """Whether a status holds, be it the gravest or not."""
+        """Return whether a status holds, be it the gravest or not."""
         return status in self.statuses
 
     def change(self, status: Status, holds: bool, refusal: Any = None) -> None:
-        """A status begins or ceases to hold; a `Refusal` explains it to callers."""
+        """Set whether a status holds.  `refusal` is a `Refusal` that explains it to callers."""
         if refusal is not None:
             self._refusals[status] = refusal
         if holds != (status in self.statuses):
-            self._take(statuses_after(self.statuses, status, holds))
+            self._set_statuses(statuses_after(self.statuses, status, holds))
 
-    def _take(self, statuses: tuple[Status, ...]) -> None:
-        self.statuses, permitted = statuses, permissions_of(statuses)
+    def _set_statuses(self, statuses: tuple[Status, ...]) -> None:
+        self.statuses = statuses
+        permitted = permissions_of(statuses)
         self.is_witness = None if Status.JOINING in statuses else Status.WITNESS in statuses
         self.may_vote = May.VOTE in permitted
         self.may_lead = May.LEAD in permitted
@@ -61,11 +70,11 @@ class Standing:
 
     @cython.ccall
     def takes_read(self, consistency: Any) -> cython.bint:
-        """Whether to take a read: a stale one needs no more than a state that may be shown."""
+        """Return whether to accept a read.  A stale one needs no more than a state that may be shown."""
         return self.may_read or (self.may_answer and consistency == STALE)
 
     def refusal(self) -> RaftplugError:
-        """The answer to a caller that is refused, or whose read has waited in vain."""
+        """Return the error for a refused caller, or for a read that has waited in vain: that of the gravest status."""
         for status in self.statuses:
             if status in self._refusals:
                 refusal: RaftplugError = self._refusals[status]()

@@ -333,8 +333,8 @@ MUTANTS = (
         "a batch executes duplicates again",
         APPLY,
         "Applier._take",
-        "self._execute_run()\n                    known = sessions.admit(session, sequence, below, time_us)",
-        "return self._join(transition, None)",
+        "self._flush_batch()\n                known = sessions.admit(session, sequence, below, time_us)",
+        "return self._submit(transition, None)",
     ),
     Mutant(
         "what a machine has on its disk applied again",
@@ -603,8 +603,8 @@ MUTANTS = (
     Mutant(
         "who came back with the right state stays named",
         DIVERGENCE,
-        "Vote._absolve",
-        "if replica not in self._known or self._known[replica].index >= index:",
+        "Vote._clear_divergence",
+        "if replica not in self._diverged or self._diverged[replica].index >= index:",
         "if True:",
         tests=(
             "tests/replica/apply/test_apply.py::test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more",
@@ -614,8 +614,8 @@ MUTANTS = (
         "who was named wrongly is not told so",
         DIVERGENCE,
         "Vote._judge",
-        "if self._absolve(replica, index) and replica != raft.id and digest is not None:",
-        "if self._absolve(replica, index) and False:",
+        "if was_cleared and replica != raft.id and digest is not None:",
+        "if False:",
         tests=(
             "tests/replica/apply/test_apply.py::test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again[python]",
         ),
@@ -623,7 +623,7 @@ MUTANTS = (
     Mutant(
         "who was given the right state serves nothing for ever",
         "replica/agreement/verifier.py",
-        "Verifier._absolve",
+        "Verifier._clear_difference",
         "self._standing.change(status, False)",
         "pass",
         tests=(
@@ -633,7 +633,7 @@ MUTANTS = (
     Mutant(
         "who was given the right state stays named on its own node",
         "replica/agreement/verifier.py",
-        "Verifier._absolve",
+        "Verifier._clear_difference",
         "self._divergences.known.pop(self._raft.id, None)",
         "pass",
         tests=(
@@ -683,7 +683,7 @@ MUTANTS = (
     Mutant(
         "a failed transition is kept as executed",
         APPLY,
-        "Applier._keep",
+        "Applier._record_result",
         "result[0], result[1]",
         "OK, result[1]",
         tests=("tests/replica/apply/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
@@ -721,7 +721,7 @@ MUTANTS = (
     Mutant(
         "a machine on disk is told one entry too many",
         APPLY,
-        "Applier.apply",
+        "Applier._end_run",
         "self._set_applied_index(self.applied)",
         "self._set_applied_index(self.applied + 1)",
         tests=(
@@ -741,8 +741,8 @@ MUTANTS = (
     Mutant(
         "a batch goes beyond the index of a digest",
         APPLY,
-        "Applier.apply",
-        "end = min(end, done + self._digest_entries - self.applied % self._digest_entries)",
+        "Applier._begin_run",
+        "end = min(end, start + interval - self.applied % interval)",
         "pass",
         tests=("tests/replica/apply/test_apply.py::test_digests_are_taken_at_the_same_indexes_however_entries_come",),
     ),
@@ -840,7 +840,7 @@ MUTANTS = (
         "replica/apply/transition_states.py",
         "TransitionStates.note",
         "self.notes.append((index, kind, term, payload, state))",
-        "self._applier.tell(index, kind, term, payload, state)",
+        "self._applier.listener.tell_of_entry(index, kind, term, payload, state)",
         tests=("tests/node/test_callbacks.py::test_a_state_machine_that_sleeps_costs_no_leadership",),
     ),
     Mutant(

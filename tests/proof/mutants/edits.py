@@ -29,8 +29,8 @@ MUTANTS = tuple(
         (
             "exception: it counts like the result None",
             "replica/apply/applier.py",
-            "Applier._note",
-            "self._raised.append(at)",
+            "Applier._add_to_checksum",
+            "self._raised.append(position)",
             "pass",
             "edits",
         ),

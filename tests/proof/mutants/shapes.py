@@ -8,10 +8,10 @@ MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
     for name, *fields in (
         ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_shape", "False"),
-        ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged[0])', "True"),
-        ("none is implied", APPLIER, "Applier._apply_one", "self._needs_shape and", "False and"),
+        ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged_by)', "True"),
+        ("none is implied", APPLIER, "Applier._apply_one", "self._calls_need_schema and", "False and"),
         ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
-        ("no snapshot follows the first", APPLIER, "Applier._reshape", "self.first_shape = index", "pass"),
+        ("no snapshot follows the first", APPLIER, "Applier._change_schema", "self.first_shape = index", "pass"),
         ("whole states are not compared", SHAPER, "Shaper.reshape", '"shape" not in old', "False"),
         ("timers count from zero", SHAPER, "Shaper._start", "time_us + timers", "timers"),
         ("provisional attributes are stored", SHAPER, "Shaper._show", "|= {*names}", "|= set()"),

@@ -27,7 +27,7 @@ MUTANTS = (
     Mutant(
         "a replica ticks by its own clock",
         APPLIER,
-        "Applier._note_tick",
+        "Applier._read_tick",
         "Tick.decode(payload)",
         "Tick.decode(payload)._replace(time_us=self._clock())",
         faults=("clock_drift",),
@@ -51,9 +51,9 @@ MUTANTS = (
     Mutant(
         "the topics of an earlier batch are lost",
         APPLIER,
-        "Applier._execute_run",
-        "context, first = self._context, self._first",
-        "context, first = self._context, self._first\n                context.take_touched()",
+        "Applier._flush_batch",
+        "context = self._context",
+        "context = self._context\n            context.take_touched()",
         faults=("node_burst", "wall_jump"),
     ),
     Mutant(

@@ -1,25 +1,31 @@
 """The applier: runs a state machine on committed entries, in the order of the log, each once.
 
-It knows no log, no rules and no network: its owner, the driver, hands it entries and gets what became of them.  So its
-work may be done in the event loop or in another thread, as long as it is done by one at a time.
+It knows no log, no Raft and no network: its owner hands it entries, and gets the *outcome* of each, a code and a value.
+So its work may be done in the event loop or in another thread, as long as it is done by one at a time.
+
+One call of `apply` is a *job*.  A job consists of *runs*, between which the clock is read.  By the kind of an entry:
+
+* A transition goes to the machine.  If the machine takes batches, the transitions of a run are queued, and go to it in
+  one call.  The queue is flushed before any entry that must see their effects, or that changes how they are applied.
+* A session's transition first passes the table of sessions.  A client that repeats a request gets the recorded result,
+  and the machine does not see it twice.  That table is a part of the replicated state.
+* A TICK advances the logged time, which fires timers.  It may also raise the machine's version, or bring the *schema*
+  of a `Replicated` class: its attributes and their defaults, which the stored format calls its shape.
+
+For each entry the applier also computes a checksum of its outcome.  The leader logs these (a *seal*), and the other
+replicas compare theirs: see `raftplug.replica.agreement`.
 """
 
 import logging
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
-from hashlib import blake2b
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 from zlib import crc32
 
-import msgpack
-
-from raftplug import codec
 from raftplug._base.constants import (
     CONFIGURATION,
     FAILED,
-    HIGHEST,
     NEVER,
     NOOP,
     OK,
@@ -37,156 +43,167 @@ from raftplug._base.protocol import FENCES, SUPPORTED, Protocol, StateLimits
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import MigrationFailed, attached
 from raftplug._machine.apply_context import ApplyContext, Tick, Topic, shape_in
-from raftplug._machine.state_machine import Abilities, Snapshot, TransitionState, abilities
-from raftplug._util.foreign import described, is_interrupt, log_raised, short, text_of, type_name
+from raftplug._machine.state_machine import Abilities, TransitionState, abilities
+from raftplug._util.foreign import is_interrupt, log_raised, short, text_of, type_name
 from raftplug.core import _cy as cython
-from raftplug.errors import (
-    InvalidTransition,
-    MachineFailed,
-    MalformedMessage,
-    RaftplugError,
-    TransitionFailed,
-    WrongDirectory,
-)
-from raftplug.storage.interface import PLAIN, STREAM, WITNESS
+from raftplug.errors import InvalidTransition, MachineFailed, MalformedMessage, TransitionFailed
+from raftplug.replica.apply.guard import MachineGuard
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots, OwnSnapshot
+from raftplug.storage.interface import WITNESS
 
 if not cython.compiled:
     from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
     from raftplug.replica.apply.checksums import checksum_of
+    from raftplug.replica.apply.digester import Digester
     from raftplug.replica.apply.pace import Pace
     from raftplug.replica.apply.results import Encoded, Results
+    from raftplug.replica.apply.run_length import RunLength
+    from raftplug.replica.apply.state_listener import StateListener
     from raftplug.replica.apply.trail import may_change
     from raftplug.storage.snapshot_format import Reader
 
 _logger = logging.getLogger("raftplug")
-_RUN_ENTRIES: Final = 1_024
-_STRETCH_ENTRIES: Final = 64
-_FEWEST_EXPECTED: Final = 4  # So many requests for keyed objects are worth reading their rows together.
-_EXPECTED_READS: Final = 16
-_LONG_RUN_US: Final = 50_000
-_DIGEST_BYTES: Final = 16
-_MACHINE_DIGEST_BYTES: Final = 64
-_DIGEST_SHARE: Final = 30  # Digests that no seal waits for take one part in so many of the time …
-_DIGEST_CREDIT_US: Final = 2_000_000  # … averaged over this.
+_MIN_PREFETCH: Final = 4  # So many requests for keyed objects are worth reading their rows together.
+_READS_PER_PREFETCH: Final = 16
+_RUNS_DECODED_AHEAD: Final = 16
 _NOT_MIGRATED: Final = 12  # Part of the checksum of a tick whose version did not take effect.
 
 Outcome = tuple[int, Any]
-"""The outcome of one entry: OK, FAILED or, for a session's entry, why it was not executed; and the machine's return
-value, or TransitionFailed if it raised, or for a session's entry the value of the reply."""
+"""The outcome of one entry: a code and a value.
 
-_OTHER_MACHINE: Final = (
-    "the stored data is unchanged; start this node with the state machine that made the snapshot, or correct this one"
-)
-_UNDECIDED: Final[Outcome] = (UNKNOWN, None)  # It is in the run.
+The code is OK, FAILED or, for a session's entry, the reason why it was not executed.  The value is what the machine
+returned, or TransitionFailed if it raised; for a session's entry it is the value of the reply."""
+
+_IN_BATCH: Final[Outcome] = (UNKNOWN, None)  # Stands in for the outcome of a transition until its batch is executed.
 _DONE: Final[Outcome] = (OK, None)
 
 Query = Callable[[Any], Any]
-"""A read: looks at the state machine, changes nothing, and returns what it found."""
+"""A read: a function that gets the state machine, changes nothing, and returns what it found."""
 
 
 @cython.final
 @cython.cclass
 @cython.infer_types(True)
 class Applier:
-    """A state machine with its table of sessions, as of the entry `applied`.
+    """Keep a state machine and its table of sessions at the entry `applied`, and advance both through the log.
 
     Args:
         group: the group's name, for messages to people.
         machine: the state machine.
         settings: the limits.
         clock: monotonic time in µs.
-        noop_transition: transition that the machine gets for a leader's no-op; None: it gets none.
         core: the namespace of one of the two cores.
         results: makes a result of what the machine returns or raises.
+        noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
         pace: measures what the machine does.
 
     Attributes:
-        applied: index of the last entry that the state holds.
-        digests: (index, digest) of the state there, until the owner takes them out.
-        told: (transition's id, state) that the machine received, likewise.
-        problem: the machine's fault, for `status`; None while none is known.
-        deadline: index of an entry, and the logged time at which something expires in the state there, µs; NEVER if
-            nothing does.
-        alarm: the wall clock at which a timer of a `Replicated` class expires there, µs; NEVER if none is ahead.
-        checksums: of the outcome of each entry that `apply` took last.
-        orders: with `has_orders`, the CRC-32 of each of those results that is a list or a dict, or a tracked machine's.
-        changed: index of the last entry since the last load that needs a seal.
-        digest: the CRC-32 of the machine's digest after `apply`; -1 if none was taken.
-        is_sealed: whether the group seals its outcomes; then `digests` has CRC-32s, by the value of `changed`.
-        used_parts: see `Identity.used`.  A job that adds one is sealed before it is shown, so it needs a digest.
-        is_checked: whether the next job's outcomes are compared with a seal, or sealed, before they are shown.
+        applied: the index of the last entry that the state holds.
+        loaded: the index of the snapshot that was loaded last.
+        on_disk: the last entry that a machine with a disk of its own had at the start.  It gets only later ones.
+        changed: the last entry since the last load whose outcome depends on the code, so that it needs a seal.
+        deadline: the index of an entry, and the logged time at which something expires in the state there, µs; NEVER
+            if nothing does.
+        alarm: the wall-clock time at which a timer of a `Replicated` class expires, µs; NEVER if none is ahead.
+        ticks: how many ticks were applied since the start.
         failed_migration: why the machine's version has not taken effect; None unless its migration raised.
-        loaded: index of the snapshot that was loaded last.
-        skipped: index of an entry that fails without a call of the machine; it must be the only one of its job.
-        code, author: the ids of this replica's code, and of that which decides the next job's outcomes; the second is
-            empty if any code may.  Only the author's shape takes effect, at the latest before its first call.
-        shape: of a `Replicated` class, for `Tick.with_shape`; None if the machine has none.
+        size: the number of entries in the next run.
+        has_fixed_cost: whether each run may have a cost that does not depend on its length, such as a commit.
+        listener: tells the machine the states of transitions.
+
+        checksums: the checksum of each outcome of the last job.
+        orders: with `has_orders`, a CRC-32 of each result of the last job that shows the order of its items.
+        digest: the CRC-32 of the machine's digest after the last job; -1 if none was taken.
+        digests: index and digest of the states that all replicas compare, until the owner takes them out.
+        is_sealed: whether the group seals its outcomes.  Then `digests` has CRC-32s, by the value of `changed`.
+
+        is_checked: whether the next job's outcomes are sealed, or compared with a seal, before they are shown.
+        used_parts: the optional parts of its code that the machine has used.  A job that adds one is sealed before it
+            is shown, so it needs a digest.
+        skipped: the index of an entry that fails without a call of the machine.  It must be the only one of its job.
+        code: the id of this replica's code.
+        author: the id of the code that decides the next job's outcomes; empty if any code may.
+
+        shape: the schema of this code's `Replicated` class, which the leader logs in a tick; None for other machines.
         lacks_shape: whether the state needs that entry.
-        first_shape: index of the group's first one, until the owner resets it.
+        first_shape: the index at which the state got its first schema, until the owner resets it.
     """
 
     machine: Any = cython.declare(object, visibility="readonly")
     abilities: Abilities = cython.declare(object, visibility="readonly")
     sessions: Sessions = cython.declare(object, visibility="readonly")
+    pace: Pace = cython.declare(Pace, visibility="readonly")
+    listener: StateListener = cython.declare(StateListener, visibility="readonly")
+    budget_us: int = cython.declare(cython.longlong, visibility="readonly")
     applied: int = cython.declare(cython.longlong, visibility="readonly")
-    digests: list[tuple[int, Any]] = cython.declare(list, visibility="readonly")
-    told: list[tuple[Any, TransitionState]] = cython.declare(list, visibility="readonly")
-    problem: str | None = cython.declare(object, visibility="readonly")
+    loaded: int = cython.declare(cython.longlong, visibility="readonly")
+    on_disk: int = cython.declare(cython.longlong, visibility="readonly")
+    changed: int = cython.declare(cython.longlong, visibility="readonly")
     deadline: tuple[int, int] = cython.declare(object, visibility="readonly")
     alarm: int = cython.declare(cython.longlong, visibility="readonly")
     ticks: int = cython.declare(cython.longlong, visibility="readonly")
-    on_disk: int = cython.declare(cython.longlong, visibility="readonly")
-    pace: Pace = cython.declare(Pace, visibility="readonly")
-    budget_us: int = cython.declare(cython.longlong, visibility="readonly")
-    size: int = cython.declare(cython.longlong, visibility="readonly")
-    most_at_once: int = cython.declare(cython.longlong, visibility="readonly")
-    has_fixed_cost: bool = cython.declare(cython.bint, visibility="readonly")
-    checksums: "array[int]" = cython.declare(object, visibility="readonly")
-    loaded: int = cython.declare(cython.longlong, visibility="readonly")
-    skipped: int = cython.declare(cython.longlong, visibility="public")
-    orders: "array[int]" = cython.declare(object, visibility="readonly")
-    changed: int = cython.declare(cython.longlong, visibility="readonly")
-    digest: int = cython.declare(cython.longlong, visibility="readonly")
-    has_orders: bool = cython.declare(cython.bint, visibility="public")
-    is_sealed: bool = cython.declare(cython.bint, visibility="readonly")
-    used_parts: Any = cython.declare(object, visibility="public")
-    is_checked: bool = cython.declare(cython.bint, visibility="public")
     failed_migration: str | None = cython.declare(object, visibility="readonly")
+    size: int = cython.declare(cython.longlong, visibility="readonly")
+    has_fixed_cost: bool = cython.declare(cython.bint, visibility="readonly")
+
+    # What a job leaves for the comparison of replicas.
+    checksums: "array[int]" = cython.declare(object, visibility="readonly")
+    orders: "array[int]" = cython.declare(object, visibility="readonly")
+    digest: int = cython.declare(cython.longlong, visibility="readonly")
+    digests: list[tuple[int, Any]] = cython.declare(list, visibility="readonly")
+    is_sealed: bool = cython.declare(cython.bint, visibility="readonly")
+
+    # What the owner sets before a job.
+    has_orders: bool = cython.declare(cython.bint, visibility="public")
+    is_checked: bool = cython.declare(cython.bint, visibility="public")
+    used_parts: Any = cython.declare(object, visibility="public")
+    skipped: int = cython.declare(cython.longlong, visibility="public")
     code: bytes = cython.declare(object, visibility="public")
     author: bytes = cython.declare(object, visibility="public")
+
+    # The schema of a `Replicated` class.
     shape: bytes | None = cython.declare(object, visibility="readonly")
     lacks_shape: bool = cython.declare(cython.bint, visibility="readonly")
     first_shape: int = cython.declare(cython.longlong, visibility="public")
-    _largest_shape: int
-    _needs_shape: cython.bint  # Whether this code's calls would miss something of it.
-    _digest_at: cython.longlong  # When the next optional digest may be taken.
-    _zero: Any
-    _author: str
-    _take_effects: Any
-    _raised: list[int]
+    _max_schema_bytes: int
+    _calls_need_schema: cython.bint  # Whether this code's calls would miss an attribute in the state.
+
+    _group: Name
+    _clock: Callable[[], int]
+    _results: Results
+    _guard: MachineGuard
+    _snapshots: MachineSnapshots
+    _digester: Digester
+    _run_length: RunLength
+    _context: ApplyContext
+    _execute: Callable[..., None]
+    _noop_transition: Any
+    _zero_checksum: Any
+    _take_effects: (
+        Any  # Returns the checksum of what a machine that tracks its changes has changed since the last call.
+    )
+
+    # Copies of `abilities`, which compiled code reads faster.
     _tracks: cython.bint
     _has_time: cython.bint
     _is_keyed: cython.bint
-    _transition: Any
+    _batches: cython.bint
+
+    # The present job.  A *position* counts its entries from 0.
+    _first: cython.longlong  # The index of its first entry.
+    _outcomes: list[Outcome]  # Those so far, so the length is the position of the present entry.
+    _raised: list[int]  # The positions at which the machine raised.
+    _wanted: cython.bint  # Whether a caller in this process waits for the results.
+    _outside: BaseException | None  # The exception that is being handled around the job, if any.
+    _transition: Any  # The machine's method that applies one transition.
+    _encoders: tuple[Callable[..., Encoded], Callable[..., Encoded]]  # For a session: of a value, and of an exception.
+
+    # The present run, whose indexes are in [first, end).  The first is 0 between jobs.
     _run_first: cython.longlong
     _run_end: cython.longlong
-    _batch: tuple[int, int] | None
-    _fixed_us: cython.longlong
-    _batched: cython.longlong
-    _group: Name
-    _clock: Callable[[], int]
-    _batches: cython.bint
-    _execute: Callable[..., None]
-    _noop_transition: Any
-    _digest_entries: cython.longlong
-    _outcomes: list[Outcome]
-    _run: list[tuple[int, Any, tuple[int, int] | None]]
-    _first: cython.longlong
-    _context: ApplyContext
-    _outside: BaseException | None
-    _results: Results
-    _encoders: tuple[Callable[..., Encoded], Callable[..., Encoded]]
-    _wanted: cython.bint
+    _queued: list[tuple[int, Any, tuple[int, int] | None]]  # For the next batch: position, transition and request.
+    _batch: tuple[int, int] | None  # The first and the last index of the batch that the machine is executing.
+    _batched: cython.longlong  # How many transitions the batches of this run had.
 
     def __init__(
         self,
@@ -202,70 +219,85 @@ class Applier:
     ) -> None:
         self.abilities = abilities(machine)
         self.machine = attached(machine)
-        self._results = results
         self.sessions = core.Sessions()
-        self.applied = 0
-        self.digests = []
-        self.told = []
-        self.problem = None
-        self.deadline, self.alarm = (0, NEVER), NEVER
-        self.ticks = 0
-        """How many ticks are among the entries that were applied since the start."""
-        self.on_disk = 0
-        """Index of the last entry that a machine with a disk of its own had at the start: it is given none up to it."""
+        self._tracks = self.abilities.tracks
+        self._has_time = self.abilities.has_time
+        self._is_keyed = self.abilities.is_keyed
+        self._batches = self.abilities.batches
+        self.budget_us = settings.apply_budget_us
+        self.has_fixed_cost = self._batches or self.abilities.on_disk
+
         self._group = group
         self._clock = clock
-        self.pace = pace or Pace(clock, NEVER)
-        self._execute, self._batches = core.execute, self.abilities.batches
+        self._results = results
+        self._execute = core.execute
         self._noop_transition = noop_transition
-        self.budget_us = settings.apply_budget_us
-        self._digest_entries = settings.digest_entries if self.abilities.has_digest else 0
-        # Entries between two looks at the clock, at once if the machine takes batches: as many as a turn has time for.
-        self.size = 16 if self._batches else 1
-        self.has_fixed_cost = self._batches or self.abilities.on_disk
-        """Whether each run may have a cost that does not depend on its length, such as a commit."""
-        self.most_at_once = _RUN_ENTRIES if self.has_fixed_cost else _STRETCH_ENTRIES
-        self._fixed_us = 0  # That cost: the shortest run since the last one with a single transition.
-        self._batched = 0  # Transitions in the batches of this run.
-        self._outcomes = []  # Of the entries that are being applied.
-        self._run = []  # Where the outcome goes, transition, session's.
-        self._first = 0  # The index of the first of them.
         self._context = ApplyContext()
-        self._outside = None  # The exception that is handled around the job.
-        # They make the result that is kept, from a value and from an exception.
-        self._encoders = results.encoded, results.encoded_exception
-        self._wanted = True  # Whether a caller waits for the results of this job.
-        self.checksums, self.orders, self._zero = array("I"), array("I"), array("I", [0])
-        self.loaded = self.skipped = self.changed = self._digest_at = 0
-        self.digest, self.failed_migration, self._author = -1, None, ""
-        self.has_orders = self.is_checked = False
+        self._guard = MachineGuard(group, self.machine)
+        self._snapshots = MachineSnapshots(group, self.machine, self.abilities, self._guard)
+        digest_interval = settings.digest_entries if self.abilities.has_digest else 0
+        self._digester = Digester(group, self.machine, digest_interval, clock, results)
+        self._run_length = RunLength(self.budget_us, self._batches, self.has_fixed_cost)
+        self.listener = StateListener(group, self.machine, self.abilities, noop_transition)
+        self.pace = pace or Pace(clock, NEVER)
+
+        self.applied = self.loaded = self.on_disk = self.changed = 0
+        self.deadline = (0, NEVER)
+        self.alarm = NEVER
+        self.ticks = 0
+        self.failed_migration = None
+        self.size = self._run_length.entries
+
+        self.checksums = array("I")
+        self.orders = array("I")
+        self._zero_checksum = array("I", [0])
+        self.digest = -1
+        self.digests = self._digester.taken
+
+        self.has_orders = False
+        self.is_checked = False
         self.used_parts = ()
-        self._raised = []  # The positions of the job's entries on which the machine raised.
-        self._tracks, self._has_time = self.abilities.tracks, self.abilities.has_time
-        self._is_keyed = self.abilities.is_keyed
-        self._transition = None  # The machine's method, during a job.
-        self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
-        self._batch = None  # The first and the last index of the batch that the machine has.
-        self.code, self.author, self.first_shape = bytes(8), b"", 0
+        self.skipped = 0
+        self.code = bytes(8)
+        self.author = b""
+
         self.shape = None
-        self._largest_shape = settings.max_transition_bytes
-        self.lacks_shape = self._needs_shape = False
+        self.lacks_shape = False
+        self.first_shape = 0
+        self._max_schema_bytes = settings.max_transition_bytes
+        self._calls_need_schema = False
+
+        self._first = 0
+        self._outcomes = []
+        self._raised = []
+        self._wanted = True
+        self._outside = None
+        self._transition = None
+        self._encoders = results.encoded, results.encoded_exception
+        self._run_first = self._run_end = 0
+        self._queued = []
+        self._batch = None
+        self._batched = 0
         self.set_sealed(False)
 
+    @property
+    def problem(self) -> str | None:
+        """Why the machine gives no digests, for `status`; None unless it has failed to."""
+        return self._digester.problem
+
     def set_sealed(self, is_sealed: bool) -> None:
-        """Say whether the next entry follows the group's first SEAL entry.  Earlier ones keep their old checksums."""
+        """Say whether the next entry follows the group's first SEAL entry.
+
+        Earlier entries keep the kind of checksum that they had, since a replay compares it with the recorded one.
+        """
         self.is_sealed = is_sealed
         if self._tracks:
             self._take_effects = self.machine.effects_for(is_sealed, self.sessions.protocol.version)
-            self._take_effects()  # Those of a load belong to no entry.
-            self.shape = self.machine.own_shape(self._largest_shape)  # It depends on the protocol.
-            self._compare_shapes()
+            self._take_effects()  # Discard those of a load, which belong to no entry.
+            self.shape = self.machine.own_shape(self._max_schema_bytes)  # It depends on the protocol version.
+            self._compare_schemas()
 
-    def _compare_shapes(self) -> None:
-        self.lacks_shape = self.machine.lacks_shape()
-        self._needs_shape = self.lacks_shape and self.machine.has_shape() and self.machine.lacks_shape(False)
-
-    # ---------------------------------------------------------------- entries
+    # ------------------------------------------------------------------- jobs
 
     @cython.ccall
     def apply(
@@ -277,34 +309,33 @@ class Applier:
         wanted: cython.bint = True,
         decoded: Any = None,
     ) -> list[Outcome]:
-        """Apply the entries from index `first` on, one run of them at least, until the clock says `until`.
+        """Apply entries, one run at least, until the clock says `until`.  Return the outcomes of those applied.
 
         Args:
-            first: the index after `applied`.
+            first: the index of the first entry, which follows `applied`.
             entries: kind, term and payload of each.
-            until: microseconds; what is left is not touched.
-            tell: whether the machine, or an observer, wants to know of each.
+            until: the time after which no run begins, µs.
+            tell: whether the machine, or a hook, wants to know when each transition is applied.
             wanted: whether a caller in this process waits for the result of an entry that belongs to no session.
-            decoded: stands for the payloads, if `takes_decoded` and not `tell`: see `execute`.
+            decoded: the transitions, decoded in advance, in place of the payloads.  Only if `takes_decoded` allows
+                that, and not with `tell`.
 
         Raises:
             BaseException: the replica must stop, see `results`; MachineFailed where `apply_batch` failed.
         """
-        outcomes = self._outcomes = []
-        self._first, self._wanted = first, wanted
+        count = len(entries)
+        self._begin_job(first, count, wanted)
+        outcomes = self._outcomes
+        apply_one = self._apply_one
+
+        # Python makes an exception that is being handled around this job the context of each that the machine raises.
+        # `results` must know it, or it would take it for a cause of the machine's exception.
         results = self._results
         outside = self._outside = results.handled()
-        abilities = self.abilities
-        machine = self._apply_one
-        self._transition = self.machine.apply_at if self._has_time else self.machine.apply_transition
-        self._batch = None
-        del self._raised[:]
-        self.checksums, self.digest = self._zero * len(entries), -1
-        if self.has_orders:
-            self.orders = self._zero * len(entries)
         kept = failed = None
         if outside is None:  # The usual case.
-            kept, failed = results.local if wanted else None, results.failure
+            kept = results.local if wanted else None
+            failed = results.failure
             self._encoders = results.encoded, results.encoded_exception
         else:
             kept = partial(results.local, outside=outside) if wanted else None
@@ -313,321 +344,213 @@ class Applier:
                 partial(results.encoded, outside=outside),
                 partial(results.encoded_exception, outside=outside),
             )
+
         began: cython.longlong = self._clock()
         done: cython.longlong = 0
         end: cython.longlong
-        count = len(entries)
         while done < count and (not done or began < until):
-            end = min(done + self.size, count)
-            if self._digest_entries:  # Taken at the same indexes everywhere: no run reaches beyond one.
-                end = min(end, done + self._digest_entries - self.applied % self._digest_entries)
-            self._run_first, self._run_end = first + done, first + end
-            if self._is_keyed and end - done >= _FEWEST_EXPECTED:
-                self.machine.expect(map(_transition_in, entries[done:end]))
+            end = self._begin_run(entries, done)
             if self._batches or first + done <= self.on_disk or first == self.skipped:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
-            else:  # The shortest way, for what there is most of.
-                self._execute(first, entries, done, end, machine, decode, kept, failed, self._take, outcomes, decoded)
-            if self._run:
-                self._execute_run()
-            self.applied = first + end - 1
-            self._find_change(entries, done, end)
-            if abilities.on_disk and self.applied > self.on_disk:
-                self._set_applied_index(self.applied)
-            if tell:
-                for index, (kind, term, payload) in enumerate(entries[done:end], first + done):
-                    self.tell(index, kind, term, payload, TransitionState.Applied)
-            if self._digest_entries and self.applied % self._digest_entries == 0:
-                self._take_digest(self.applied)
-            now = self.pace.did(end - done)
-            self._adapt(now - began, end - done)
-            began, done = now, end
-        if abilities.has_deadlines:
-            self._look_at_deadlines()
-        if self._digest_entries and self.is_sealed and self.changed >= first:
+            else:  # The fast path: a tight loop over plain transitions, which leaves other entries to `_take`.
+                self._execute(first, entries, done, end, apply_one, decode, kept, failed, self._take, outcomes, decoded)
+            self._end_run(entries, done, end, tell)
+            now: cython.longlong = self.pace.did(end - done)
+            self._adapt_run_length(now - began, end - done)
+            began = now
+            done = end
+
+        self._update_deadline()
+        if self._digester.interval and self.is_sealed and self.changed >= first:
             self._end_with_digest(began)
-        self._run_first, self._outcomes = 0, []
+        self._run_first = 0
+        self._outcomes = []
         self._end_checksums(outcomes)
         return outcomes
 
     @cython.cfunc
-    def _find_change(self, entries: list[tuple[int, int, bytes]], low: cython.longlong, at: cython.longlong) -> None:
-        """Set `changed` after the entries at the positions in [low, at)."""
-        while at > low:
-            at -= 1
-            kind, _, payload = entries[at]
+    def _begin_job(self, first: cython.longlong, count: cython.longlong, wanted: cython.bint) -> None:
+        """Reset what belongs to one job, for `count` entries from the index `first` on."""
+        self._first = first
+        self._wanted = wanted
+        self._outcomes = []
+        self._transition = self.machine.apply_at if self._has_time else self.machine.apply_transition
+        self._batch = None
+        del self._raised[:]
+        self.digest = -1
+        self.checksums = self._zero_checksum * count
+        if self.has_orders:
+            self.orders = self._zero_checksum * count
+
+    @cython.cfunc
+    def _begin_run(self, entries: list[tuple[int, int, bytes]], start: cython.longlong) -> cython.longlong:
+        """Begin a run at the position `start`, and return the position after its last entry."""
+        end: cython.longlong = min(start + self.size, len(entries))
+        interval: cython.longlong = self._digester.interval
+        if interval:  # All replicas must take their digests at the same indexes, so no run reaches beyond one.
+            end = min(end, start + interval - self.applied % interval)
+        self._run_first = self._first + start
+        self._run_end = self._first + end
+        if self._is_keyed and end - start >= _MIN_PREFETCH:
+            self.machine.expect(map(_transition_in, entries[start:end]))
+        return end
+
+    @cython.cfunc
+    def _end_run(
+        self, entries: list[tuple[int, int, bytes]], start: cython.longlong, end: cython.longlong, tell: cython.bint
+    ) -> None:
+        """Complete the run of the entries at the positions in [start, end)."""
+        if self._queued:
+            self._flush_batch()
+        self.applied = self._first + end - 1
+        self._find_last_change(entries, start, end)
+        if self.has_fixed_cost and self.abilities.on_disk and self.applied > self.on_disk:
+            self._set_applied_index(self.applied)
+        if tell:
+            for index, (kind, term, payload) in enumerate(entries[start:end], self._first + start):
+                self.listener.tell_of_entry(index, kind, term, payload, TransitionState.Applied)
+        interval: cython.longlong = self._digester.interval
+        if interval and self.applied % interval == 0:
+            self._take_digest(self.applied)
+
+    @cython.cfunc
+    def _find_last_change(
+        self, entries: list[tuple[int, int, bytes]], start: cython.longlong, end: cython.longlong
+    ) -> None:
+        """Move `changed` to the last entry that needs a seal, if there is one at the positions in [start, end)."""
+        position: cython.longlong = end
+        while position > start:
+            position -= 1
+            kind, _, payload = entries[position]
             if may_change(kind, payload):
-                self.changed = self._first + at
+                self.changed = self._first + position
                 return
 
     @cython.cfunc
-    def _end_checksums(self, outcomes: list[Outcome]) -> None:
-        checksums = self.checksums
-        while self._raised:
-            at = self._raised.pop()
-            failed = outcomes[at][1]
-            checksums[at] ^= self._results.checksum_of_error(failed[0] if type(failed) is list else failed.kind)
-        if len(checksums) > len(outcomes):
-            del checksums[len(outcomes) :], self.orders[len(outcomes) :]
-
-    @cython.cfunc
-    def _note(self, at: cython.longlong, value: Any, has_raised: cython.bint) -> None:
-        """Add a call of the machine to the checksum of the entry at position `at`."""
-        checksums = self.checksums
-        if has_raised:
-            self._raised.append(at)
-        elif value is not None:
-            is_apart: cython.bint = self._tracks and self.is_sealed  # Then `checksums` stands for the state alone.
-            if not is_apart:
-                checksums[at] ^= checksum_of(value)
-            if self.has_orders and (is_apart or isinstance(value, (list, dict, tuple))):
-                try:
-                    self.orders[at] = crc32(encode(value))
-                except InvalidTransition:  # Its caller gets that error.
-                    pass
-        if self._tracks:
-            checksums[at] = (31 * checksums[at] + self._take_effects()) & 0xFFFFFFFF
+    def _adapt_run_length(self, took_us: cython.longlong, count: cython.longlong) -> None:
+        """Set `size` after a run of `count` entries."""
+        transitions: cython.longlong = self._batched if self._batches else count
+        self._batched = 0
+        self._run_length.adapt(took_us, count, transitions)
+        self.size = self._run_length.entries
 
     def running(self) -> tuple[int, int] | None:
-        """The first and the last index of the entries that the machine is applying, or stopped at.  Any thread."""
-        first, end, batch, index = self._run_first, self._run_end, self._batch, self._first + len(self._outcomes)
+        """Return the first and the last index of the entries that the machine is applying, or has stopped at.
+
+        Any thread may call it, so it reads each attribute once.
+        """
+        first = self._run_first
+        end = self._run_end
+        batch = self._batch
+        index = self._first + len(self._outcomes)
         if not first:
             return None
-        return batch or ((index, index) if first <= index < end else (first, end - 1))
-
-    @cython.cfunc
-    def _adapt(self, took_us: cython.longlong, count: cython.longlong) -> None:
-        """A run of `count` entries took so long, µs: the next one may be longer, or must be shorter."""
-        budget_us: cython.longlong = self.budget_us
-        if self.has_fixed_cost:
-            transitions, self._batched = self._batched if self._batches else count, 0
-            if transitions == 1 or (transitions and took_us < self._fixed_us):
-                self._fixed_us = took_us
-            if count >= self.size:  # A shorter run saves none of the fixed cost, so only the rest counts.
-                took_us -= self._fixed_us
-                budget_us = max(budget_us, min(4 * self._fixed_us, _LONG_RUN_US), self._fixed_us // 2)
-            elif took_us > budget_us:
-                return  # A short run may take as long as a full one.
-        if took_us > budget_us:
-            self.size = max(1, self.size // 2)
-        elif self.size < self.most_at_once and took_us < budget_us // 4:
-            self.size = min(self.most_at_once, 2 * self.size)
+        if batch is not None:
+            return batch
+        if first <= index < end:
+            return index, index
+        return first, end - 1  # The work at the end of a run, such as a commit, belongs to all its entries.
 
     @cython.ccall
     def takes_decoded(self, count: cython.longlong) -> cython.bint:
-        """Whether to decode the next `count` entries in advance: the job needs no payloads, and has time for most."""
-        return not self._batches and self.applied >= self.on_disk and count <= 16 * self.size
+        """Return whether to decode the next `count` entries in advance.
+
+        The job must not need their payloads, and should have time for most of them, or the decoding is wasted.
+        """
+        return not self._batches and self.applied >= self.on_disk and count <= _RUNS_DECODED_AHEAD * self.size
 
     def pass_over(self, index: int) -> None:
-        """Count the entries up to `index` as applied: a witness has no state."""
+        """Count the entries up to `index` as applied, on a replica that has no state, such as a witness."""
         self.applied = index
 
-    def _take(self, index: cython.longlong, kind: cython.longlong, payload: bytes) -> Outcome:
-        """Decide on an entry: a transition for the machine may join the run, every other entry is done here.
+    @cython.ccall
+    def take_touched(self) -> dict[Topic, None]:
+        """Return the topics that transitions have touched since the last call.  Waiting queries listen for them."""
+        return self._context.take_touched()
 
-        One that cannot be decoded fails, on every replica; no caller waits for it.
+    def tell_all(self, notes: Sequence[tuple[int, int, int, bytes, TransitionState]]) -> None:
+        """Pass the states of transitions that `TransitionStates` has collected to the machine, in their order."""
+        for index, kind, term, payload, state in notes:
+            self.listener.tell_of_entry(index, kind, term, payload, state)
+
+    # ---------------------------------------------------------------- entries
+
+    def _take(self, index: cython.longlong, kind: cython.longlong, payload: bytes) -> Outcome:
+        """Apply one entry of any kind, or queue it for the batch.
+
+        An entry that cannot be decoded fails, on every replica.  To stop instead would stop all of them, at each start.
         """
-        able, sessions = self.abilities, self.sessions
+        sessions = self.sessions
         try:
             if index <= self.on_disk:
                 return self._take_again(index, kind, payload)
             if index == self.skipped:
                 return self._take_skipped(index, kind, payload)
-            if kind == SESSION_TRANSITION and not able.batches:
+            if kind != SESSION_TRANSITION:
+                return self._take_other(index, kind, payload)
+            if not self._batches:
                 return sessions.execute(payload, self._apply_one, self._has_time, decode, *self._encoders)
-            if kind == SESSION_TRANSITION:
-                time_us, session, sequence, below, transition = decode_transition(payload)
+            time_us, session, sequence, below, transition = decode_transition(payload)
+            known = sessions.admit(session, sequence, below, time_us)
+            if known is UNDER_WAY:
+                # It repeats a request that is still queued.  Execute that, so that its result answers this one too.
+                self._flush_batch()
                 known = sessions.admit(session, sequence, below, time_us)
-                if known is UNDER_WAY:  # A repetition within the run.
-                    self._execute_run()
-                    known = sessions.admit(session, sequence, below, time_us)
-                return self._join(transition, (session, sequence)) if known is None else sessions.reply(session, known)
-            return self._take_other(index, kind, payload)
+            if known is not None:
+                return sessions.reply(session, known)
+            return self._submit(transition, (session, sequence))
         except MalformedMessage as error:
             return FAILED, ["MalformedEntry", str(error)]
 
     @cython.cfunc
     def _take_other(self, index: int, kind: cython.longlong, payload: bytes) -> Outcome:
+        """Apply an entry that is not a session's transition."""
         if kind == TRANSITION:
-            return self._join(payload, None)
+            return self._submit(payload, None)
         if kind == SESSION_OPEN:
-            self._execute_run()  # It may end a session that is in the run.
+            self._flush_batch()  # To make room, it may end a session that has a queued transition.
             return OK, self.sessions.open(index, *decode_open(payload), decode_bounds(payload))
         if kind == SESSION_CLOSE:
-            self._execute_run()
+            self._flush_batch()
             self.sessions.close(int.from_bytes(payload, "little"))
-        if kind == TICK:
+        elif kind == TICK:
             self._take_tick(index, payload)
-        if kind == CONFIGURATION and payload in FENCES:
-            self._execute_run()  # By the rules before.
+        elif kind == CONFIGURATION and payload in FENCES:
+            # A fence raises the protocol version.  The entries before it keep the earlier rules.
+            self._flush_batch()
             self.sessions.protocol = self.sessions.protocol.after(Protocol(FENCES[payload]))
             self.set_sealed(self.is_sealed)
-        if kind == SEAL and self._digest_entries and self.is_sealed and may_change(kind, payload):
-            self._execute_run()
+        elif kind == SEAL and self._digester.interval and self.is_sealed and may_change(kind, payload):
+            # A COMPARE or WAIVE entry: no seal covers the entries before it, so the states themselves are compared.
+            self._flush_batch()
             self.changed = index
             self._take_digest(index)
-        if kind == NOOP and self._votes_often():  # After each election.
-            self._take_digest(index)
-        if kind == NOOP and self._noop_transition is not None:
-            return self._join(encode(self._noop_transition), None)
+        elif kind == NOOP:
+            if self._votes_often():  # After each election.
+                self._take_digest(index)
+            if self._noop_transition is not None:
+                return self._submit(encode(self._noop_transition), None)
         return _DONE
 
-    @cython.cfunc
-    def _take_tick(self, index: int, payload: bytes) -> None:
-        """Logged time passes: the machine expires what is due, before it applies what follows."""
-        self._execute_run()  # With the time before.
-        context, able = self._context, self.abilities
-        version, epoch, second = context.version, context.epoch, context.time_us // 10**6
-        self._note_tick(payload)
-        if self._tracks and (logged := shape_in(payload)) is not None and self.author in (b"", logged[0]):
-            self._reshape(index, logged[1])
-        if context.version > version and "upgraded" in able.hears_of:
-            if self._needs_shape and self.author in (b"", self.code):
-                self._reshape(index, b"")
-            self._upgrade(index, version)
-            if self._tracks:
-                self._compare_shapes()
-        if context.epoch > epoch and "restored" in able.hears_of:
-            self._call("restored", index)
-        if able.has_deadlines and self._next_deadline() <= context.time_us:
-            if self._needs_shape and self.author == self.code:
-                self._reshape(index, b"")
-            self._call("tick", index)
-        # While there are writes, such replicas are compared every second: a majority is still right when one is edited.
-        if self._votes_often() and (context.version, context.time_us // 10**6) != (version, second):
-            self._take_digest(index)
-
-    @cython.cfunc
-    def _votes_often(self) -> cython.bint:
-        return self._tracks and self._digest_entries > 0 and not self.is_sealed
-
-    def _reshape(self, index: int, shape: bytes) -> None:
-        """Give the machine the shape in an entry; if that is empty, its own."""
-        had_shape, self._context.index = self.machine.has_shape(), index
-        with self._guarded("reshape"):
-            self.machine.reshape(shape, self._context)
-        self.checksums[index - self._first] ^= self._take_effects()  # In any order with `_keep_version`.
-        self._compare_shapes()
-        if self.machine.has_shape() and not had_shape:
-            self.first_shape = index
-
-    def _upgrade(self, index: int, before: int) -> None:
-        """Call `upgraded`.  A failed migration stops a member of release 0.3.0, so beside one it stops all."""
-        try:
-            self._call("upgraded", index)
-            self.failed_migration = None
-        except MachineFailed as error:
-            if not (self.is_sealed and type(error.__cause__) is MigrationFailed):
-                raise
-            if self.failed_migration is None:
-                log_raised(_logger, error.__cause__, "group %s: the migration failed and changed nothing", self._group)
-            self.failed_migration = text_of(error.__cause__)
-            self._keep_version(before)
-
-    def _keep_version(self, version: int) -> None:
-        """Undo the increase of the version by the present tick."""
-        self.sessions.tick = self.sessions.tick._replace(version=version)
-        self._context.set_tick(self.sessions.tick)
-        self.checksums[len(self._outcomes)] ^= _NOT_MIGRATED
-
-    def _call(self, method: str, index: int) -> None:
-        self._context.index, self._context.client = index, 0
-        with self._guarded(method):
-            self._note(index - self._first, getattr(self.machine, method)(self._context), False)
-
-    @cython.cfunc
-    def _note_tick(self, payload: bytes) -> None:
-        """Take over the content of a TICK entry, without a call of the machine."""
-        entry = Protocol.in_tick(payload)
-        if entry is not None:
-            self.sessions.protocol = self.sessions.protocol.after(entry)
-            self.sessions.state_limits = StateLimits.in_tick(payload) or self.sessions.state_limits
-            self._set_protocol(self.sessions.protocol, self.sessions.state_limits)
-            return
-        self.ticks += 1
-        tick = self.sessions.take_tick(Tick.decode(payload))
-        if self.is_checked and self._tracks and tick.version > self.abilities.version:
-            self._keep_version(self._context.version)  # The seal shows whether the migration has failed elsewhere.
-        elif self._has_time:
-            self._set_tick(tick)
-
-    def _set_protocol(self, protocol: Protocol, limits: StateLimits) -> None:
-        if protocol.version > SUPPORTED:
-            raise MachineFailed(
-                f"group {self._group} uses protocol version {protocol.version}, and this release is too old for it "
-                f"(version {SUPPORTED}): upgrade raftplug, and start this node again"
-            )
-        self._context.epoch = protocol.epoch
-        self._context.max_state_bytes, self._context.history_bytes = limits
-
-    def _set_tick(self, tick: Tick) -> None:
-        if tick.version > self.abilities.version:
-            shown, name = self.abilities.shown_version, type_name(self.machine)
-            raise MachineFailed(
-                f"group {self._group}: it applies at version {shown(tick.version)}, and {name} here has "
-                f"version {shown(self.abilities.version)}: install the plugin's new version, and start this node again"
-            )
-        self._context.set_tick(tick)
-
-    def _next_deadline(self) -> int:
-        try:  # Not `_guarded`, which costs more than most calls of `due`.
-            due = self.machine.due()
-            alarm = self.machine.alarm() if self._tracks else None
-        except BaseException as raised:
-            self._fail("due", raised)
-        if alarm is not None and alarm <= self._context.wall_us:
-            alarm, due = None, self._context.time_us
-        self.alarm = NEVER if alarm is None else alarm
-        if due is None:
-            return NEVER
-        if type(due) is not int:
-            text = f"due of {type_name(self.machine)} returned {short(due)}: it must return microseconds or None"
-            raise MachineFailed(f"group {self._group}: {text}")
-        return due
-
-    @cython.cfunc
-    def _look_at_deadlines(self) -> None:
-        if self.abilities.has_deadlines:
-            self.deadline = self.applied, self._next_deadline()
-
-    @cython.ccall
-    def take_touched(self) -> dict[Topic, None]:
-        """The topics that transitions have touched since the last call."""
-        return self._context.take_touched()
-
-    def _apply_one(self, transition: Any, client: int = 0) -> Any:
-        """Apply the transition of the entry whose outcome comes next."""
-        at: cython.longlong = len(self._outcomes)
-        if self._needs_shape and self.author == self.code:  # The entry is older than this code's shape entry.
-            self._reshape(self._first + at, b"")
-        try:
-            if self._has_time:
-                context = self._context
-                context.index, context.client = self._first + at, client
-                value = self._transition(transition, context)
-            else:
-                value = self._transition(transition)
-        except Exception:
-            self._note(at, None, True)
-            raise
-        self._note(at, value, False)
-        return value
-
     def _take_skipped(self, index: int, kind: int, payload: bytes) -> Outcome:
-        """An entry that the group has decided to skip: it fails, and the machine does not see it."""
-        once = None
+        """Fail an entry that the group has decided to skip, without a call of the machine."""
+        request = None
         self.checksums[0] = self._results.SKIPPED
         if kind == SESSION_TRANSITION:
             time_us, session, sequence, below, _ = decode_transition(payload)
-            known, once = self.sessions.admit(session, sequence, below, time_us), (session, sequence)
+            known = self.sessions.admit(session, sequence, below, time_us)
             if known is not None:
                 return self.sessions.reply(session, known)
+            request = (session, sequence)
         text = f"entry {index} was not executed: an operator had it skipped"
-        return self._settle_failed(once, TransitionFailed("EntrySkipped", text))
+        return self._outcome_of_failure(request, TransitionFailed("EntrySkipped", text))
 
     def _take_again(self, index: int, kind: int, payload: bytes) -> Outcome:
-        """An entry that the machine has on its disk: of what came of it only that it was executed is known."""
+        """Replay an entry that the machine already has on its own disk, for the sessions and the logged time only.
+
+        The result is lost.  A request is still recorded as executed, or its repetition would be executed again.
+        """
         if kind == SESSION_TRANSITION:
             time_us, session, sequence, below, _ = decode_transition(payload)
             known = self.sessions.admit(session, sequence, below, time_us)
@@ -637,108 +560,373 @@ class Applier:
         if kind in (SESSION_OPEN, SESSION_CLOSE, CONFIGURATION):
             return self._take_other(index, kind, payload)
         if kind == TICK:
-            self._note_tick(payload)
+            self._read_tick(payload)
         return _DONE
 
-    def _join(self, encoded: bytes, once: tuple[int, int] | None) -> Outcome:
+    # ------------------------------------------------------------ transitions
+
+    def _submit(self, encoded: bytes, request: tuple[int, int] | None) -> Outcome:
+        """Execute a transition, or queue it if the machine takes batches.
+
+        `request` is its session and its sequence number; None if it belongs to no session.
+        """
         try:
             transition = decode(encoded)
         except MalformedMessage as raised:
-            self._execute_run()  # Results are recorded in the order of the log.
-            return self._settle_failed(once, self._results.failure(raised, self._outside))
-        if self.abilities.batches:
-            self._run.append((len(self._outcomes), transition, once))
-            return _UNDECIDED
+            self._flush_batch()  # Results are recorded in the order of the log.
+            return self._outcome_of_failure(request, self._results.failure(raised, self._outside))
+        if self._batches:
+            self._queued.append((len(self._outcomes), transition, request))
+            return _IN_BATCH
         try:
             value = self._apply_one(transition)
         except Exception as raised:
-            return self._settle_failed(once, self._results.failure(raised, self._outside))
-        return self._settle(once, value)
+            return self._outcome_of_failure(request, self._results.failure(raised, self._outside))
+        return self._outcome_of_value(request, value)
 
-    def _execute_run(self) -> None:
-        run, self._run = self._run, []
-        if run:
-            self._batched += len(run)
-            if self.abilities.has_time:
-                context, first = self._context, self._first
-                context.indexes = [first + at for at, _, _ in run]
-                context.clients = [once[0] if once else 0 for _, _, once in run]
-                context.index, context.client = context.indexes[-1], 0
-            self._batch = self._first + run[0][0], self._first + run[-1][0]
-            results = self._apply_batch([transition for _, transition, _ in run])
-            for (at, _, once), result in zip(run, results, strict=True):
-                has_raised = issubclass(type(result), BaseException)
-                self._note(at, result, has_raised)
-                if has_raised:
-                    self._outcomes[at] = self._settle_failed(once, self._results.failure(result, self._outside))
-                else:
-                    self._outcomes[at] = self._settle(once, result)
-            self._batch = None
+    def _apply_one(self, transition: Any, client: int = 0) -> Any:
+        """Call the machine with the transition of the present entry, and add what it does to the entry's checksum."""
+        position: cython.longlong = len(self._outcomes)
+        # Rule Imply: this code decides an entry that was logged before its schema, and would miss its own attributes.
+        if self._calls_need_schema and self.author == self.code:
+            self._change_schema(self._first + position, b"")
+        try:
+            if self._has_time:
+                context = self._context
+                context.index = self._first + position
+                context.client = client
+                value = self._transition(transition, context)
+            else:
+                value = self._transition(transition)
+        except Exception:
+            self._add_to_checksum(position, None, True)
+            raise
+        self._add_to_checksum(position, value, False)
+        return value
+
+    def _flush_batch(self) -> None:
+        """Execute the queued transitions in one call of the machine, and fill in their outcomes."""
+        queued = self._queued
+        if not queued:
+            return
+        self._queued = []
+        self._batched += len(queued)
+        first: cython.longlong = self._first
+        if self._has_time:
+            context = self._context
+            context.indexes = [first + position for position, _, _ in queued]
+            context.clients = [request[0] if request else 0 for _, _, request in queued]
+            context.index = context.indexes[-1]
+            context.client = 0
+        first_position, _, _ = queued[0]
+        last_position, _, _ = queued[-1]
+        self._batch = first + first_position, first + last_position
+        results = self._apply_batch([transition for _, transition, _ in queued])
+        for (position, _, request), result in zip(queued, results, strict=True):
+            has_raised = issubclass(type(result), BaseException)
+            self._add_to_checksum(position, result, has_raised)
+            if has_raised:
+                failed = self._results.failure(result, self._outside)
+                self._outcomes[position] = self._outcome_of_failure(request, failed)
+            else:
+                self._outcomes[position] = self._outcome_of_value(request, result)
+        self._batch = None
 
     def _apply_batch(self, transitions: list[Any]) -> list[Any]:
-        """Batch boundaries differ between replicas, so an exception from apply_batch cannot become a result."""
-        count, name = len(transitions), type_name(self.machine)
-        method = "apply_batch_at" if self.abilities.has_time else "apply_batch"
+        """Call the machine with a batch, and return a value or an exception for each transition.
+
+        Batch boundaries differ between replicas, so an exception of the call as a whole cannot become a result.
+        """
+        method = "apply_batch_at" if self._has_time else "apply_batch"
         try:
-            if self.abilities.has_time:
+            if self._has_time:
                 results = self.machine.apply_batch_at(transitions, self._context)
             else:
                 results = self.machine.apply_batch(transitions)
         except Exception as raised:
             if self._results.stops(raised, self._outside):
                 raise
-            raise MachineFailed(
-                f"group {self._group}: {method} of {name} raised {type_name(raised)}: {text_of(raised)}; how "
+            raise self._guard.error(
+                f"{method} of {type_name(self.machine)} raised {type_name(raised)}: {text_of(raised)}; how "
                 "much of the batch was applied is unknown: it must return a transition's exception as its result"
             ) from raised
-        if type(results) is not list or len(results) != count:
+        if type(results) is not list or len(results) != len(transitions):
             found = f"{len(results)} results" if type(results) is list else type_name(results)
-            raise MachineFailed(
-                f"group {self._group}: {method} of {name} returned {found} for {count} transitions: it must return "
-                "a list of as many results"
+            raise self._guard.error(
+                f"{method} of {type_name(self.machine)} returned {found} for {len(transitions)} transitions: it must "
+                "return a list of as many results"
             )
         return results
 
-    def _settle(self, once: tuple[int, int] | None, value: Any) -> Outcome:
-        """An entry was executed and gave `value`."""
-        if once is None:
-            return self._results.local(value, self._outside) if self._wanted else _DONE
-        return self._keep(once, self._results.encoded(value, self._outside))
+    def _outcome_of_value(self, request: tuple[int, int] | None, value: Any) -> Outcome:
+        """Return the outcome of a transition for which the machine has returned `value`."""
+        if request is not None:
+            return self._record_result(request, self._results.encoded(value, self._outside))
+        if self._wanted:
+            return self._results.local(value, self._outside)
+        return _DONE
 
-    def _settle_failed(self, once: tuple[int, int] | None, failed: TransitionFailed) -> Outcome:
-        """An entry was executed, and the machine raised."""
-        return (FAILED, failed) if once is None else self._keep(once, self._results.encoded_failure(failed))
+    def _outcome_of_failure(self, request: tuple[int, int] | None, failed: TransitionFailed) -> Outcome:
+        """Return the outcome of a transition that has failed."""
+        if request is not None:
+            return self._record_result(request, self._results.encoded_failure(failed))
+        return FAILED, failed
 
-    def _keep(self, once: tuple[int, int], result: Encoded) -> Outcome:
-        """The result of a session's entry is kept, so that it is never executed again."""
-        self.sessions.record(once[0], once[1], result[0], result[1])
+    def _record_result(self, request: tuple[int, int], result: Encoded) -> Outcome:
+        """Record the result of a session's request, so that a repetition gets it too.  Return the reply."""
+        session, sequence = request
+        code, data = result[0], result[1]
+        self.sessions.record(session, sequence, code, data)
         return as_reply(result)
+
+    # ------------------------------------------------------ checksums, digests
+
+    @cython.cfunc
+    def _add_to_checksum(self, position: cython.longlong, value: Any, has_raised: cython.bint) -> None:
+        """Add a call of the machine, which has returned `value` or has raised, to the checksum of an entry."""
+        checksums = self.checksums
+        if has_raised:
+            self._raised.append(position)  # `_end_checksums` adds the kind of error, once the outcome has it.
+        elif value is not None:
+            # For a machine that tracks its changes, `checksums` stands for the state alone, and `orders` has all
+            # results.  So a result that varies between replicas can be told from a state that differs.
+            is_kept_apart: cython.bint = self._tracks and self.is_sealed
+            if not is_kept_apart:
+                checksums[position] ^= checksum_of(value)
+            if self.has_orders and (is_kept_apart or isinstance(value, (list, dict, tuple))):
+                try:
+                    self.orders[position] = crc32(encode(value))
+                except InvalidTransition:  # The result is no plain data.  Its caller gets that error.
+                    pass
+        if self._tracks:
+            checksums[position] = (31 * checksums[position] + self._take_effects()) & 0xFFFFFFFF
+
+    @cython.cfunc
+    def _end_checksums(self, outcomes: list[Outcome]) -> None:
+        """Add the kinds of the job's errors to their checksums, and drop those of entries that were not applied."""
+        checksums = self.checksums
+        while self._raised:
+            position = self._raised.pop()
+            _, failed = outcomes[position]
+            kind = failed[0] if type(failed) is list else failed.kind  # A session's reply is [kind, message, ...].
+            checksums[position] ^= self._results.checksum_of_error(kind)
+        if len(checksums) > len(outcomes):
+            del checksums[len(outcomes) :]
+            del self.orders[len(outcomes) :]
+
+    @cython.cfunc
+    def _end_with_digest(self, now: cython.longlong) -> None:
+        """Set `digest` after a job, if a seal needs it, or if it is useful and there is time."""
+        is_needed: cython.bint = self.is_checked or bool(self.used_parts)
+        # After a crash, other code may have to reproduce this state, and results alone would not show that it has.
+        is_useful: cython.bint = self.has_orders and not self._tracks
+        if is_needed or (is_useful and self._digester.has_time(now)):
+            digest = self._machine_digest()
+            if digest is not None:
+                self.digest = crc32(digest)
+            if not self.is_checked:
+                self._digester.charge(now)
+
+    @cython.cfunc
+    def _machine_digest(self) -> Any:
+        """Return the machine's digest of the state at `applied`, or None."""
+        if self.applied < self.on_disk:
+            return None  # The machine's state is a later one.
+        return self._digester.ask_machine()
+
+    def _take_digest(self, index: int) -> None:
+        """Add the digest of the state at `index` to `digests`."""
+        digest = self._machine_digest()
+        if digest is None:
+            return
+        if self.is_sealed:
+            self._digester.add_for_seal(self.changed, digest)
+            return
+        # The sessions' results are left out where they may differ without harm.  Of what a machine has on its disk, not
+        # every replica knows the results: see `_take_again`.  And an edit of a class may reword its errors.
+        with_results = not (self.abilities.on_disk or self._tracks)
+        self._digester.add_for_vote(index, digest, self.sessions.snapshot(with_results=with_results))
+
+    @cython.cfunc
+    def _votes_often(self) -> cython.bint:
+        """Return whether to take additional digests, because a `Replicated` class runs in a group without seals.
+
+        The vote on digests needs a majority with the right state.  So it must find the first edited replica before the
+        rollout reaches the next one.
+        """
+        return self._tracks and self._digester.interval > 0 and not self.is_sealed
+
+    # ------------------------------------------- ticks: time, version, schema
+
+    @cython.cfunc
+    def _take_tick(self, index: int, payload: bytes) -> None:
+        """Apply a TICK entry: take its schema, upgrade the machine, and let it expire what is due."""
+        self._flush_batch()  # The queued transitions see the time before the tick.
+        context = self._context
+        able = self.abilities
+        version_before = context.version
+        epoch_before = context.epoch
+        second_before = context.time_us // 10**6
+        self._read_tick(payload)
+
+        logged = shape_in(payload) if self._tracks else None
+        if logged is not None:
+            # Rule Author: a schema counts only if its code decides this entry.  So a node with edited code that is
+            # elected, and hands over at once, leaves nothing in the state.
+            logged_by, schema = logged
+            if self.author in (b"", logged_by):
+                self._change_schema(index, schema)
+        if context.version > version_before and "upgraded" in able.hears_of:
+            if self._calls_need_schema and self.author in (b"", self.code):
+                self._change_schema(index, b"")
+            self._upgrade(index, version_before)
+            if self._tracks:
+                self._compare_schemas()
+        if context.epoch > epoch_before and "restored" in able.hears_of:
+            self._notify_machine("restored", index)
+        if able.has_deadlines and self._next_deadline() <= context.time_us:
+            if self._calls_need_schema and self.author == self.code:
+                self._change_schema(index, b"")
+            self._notify_machine("tick", index)
+        if self._votes_often() and (context.version != version_before or context.time_us // 10**6 != second_before):
+            self._take_digest(index)
+
+    @cython.cfunc
+    def _read_tick(self, payload: bytes) -> None:
+        """Take over the content of a TICK entry, without a call of the machine."""
+        protocol = Protocol.in_tick(payload)
+        if protocol is not None:  # Such an entry has the group's protocol version and limits, instead of a time.
+            self.sessions.protocol = self.sessions.protocol.after(protocol)
+            self.sessions.state_limits = StateLimits.in_tick(payload) or self.sessions.state_limits
+            self._set_protocol(self.sessions.protocol, self.sessions.state_limits)
+            return
+        self.ticks += 1
+        tick = self.sessions.take_tick(Tick.decode(payload))
+        if self.is_checked and self._tracks and tick.version > self.abilities.version:
+            # This code lacks the new version.  It need not stop for that: the migration may have failed on the leader
+            # and changed nothing, and the seal will show whether it has.
+            self._keep_version(self._context.version)
+        elif self._has_time:
+            self._set_tick(tick)
+
+    def _set_protocol(self, protocol: Protocol, limits: StateLimits) -> None:
+        """Apply later entries by this protocol version and these limits, or stop if this release lacks the version."""
+        if protocol.version > SUPPORTED:
+            raise MachineFailed(
+                f"group {self._group} uses protocol version {protocol.version}, and this release is too old for it "
+                f"(version {SUPPORTED}): upgrade raftplug, and start this node again"
+            )
+        self._context.epoch = protocol.epoch
+        self._context.max_state_bytes, self._context.history_bytes = limits
+
+    def _set_tick(self, tick: Tick) -> None:
+        """Apply later entries at this time and machine version, or stop if this machine lacks the version."""
+        if tick.version > self.abilities.version:
+            shown = self.abilities.shown_version
+            raise self._guard.error(
+                f"it applies at version {shown(tick.version)}, and {type_name(self.machine)} here has "
+                f"version {shown(self.abilities.version)}: install the plugin's new version, and start this node again"
+            )
+        self._context.set_tick(tick)
+
+    def _upgrade(self, index: int, version_before: int) -> None:
+        """Call the machine's `upgraded`.  If its migration fails, and has changed nothing, stay at the old version.
+
+        Without seals a member may run release 0.3.0, which stops at a failed migration.  Then this replica stops too.
+        """
+        try:
+            self._notify_machine("upgraded", index)
+            self.failed_migration = None
+        except MachineFailed as error:
+            if not (self.is_sealed and type(error.__cause__) is MigrationFailed):
+                raise
+            if self.failed_migration is None:
+                log_raised(_logger, error.__cause__, "group %s: the migration failed and changed nothing", self._group)
+            self.failed_migration = text_of(error.__cause__)
+            self._keep_version(version_before)
+
+    def _keep_version(self, version: int) -> None:
+        """Undo the present tick's increase of the version, and make its checksum say so."""
+        self.sessions.tick = self.sessions.tick._replace(version=version)
+        self._context.set_tick(self.sessions.tick)
+        self.checksums[len(self._outcomes)] ^= _NOT_MIGRATED
+
+    def _change_schema(self, index: int, schema: bytes) -> None:
+        """Give the state a logged schema, as a part of the entry `index`.  An empty one stands for this code's own."""
+        had_schema = self.machine.has_shape()
+        self._context.index = index
+        with self._guard.calling("reshape"):
+            self.machine.reshape(schema, self._context)
+        # XOR, because replicas differ in whether this comes before or after `_keep_version`.
+        self.checksums[index - self._first] ^= self._take_effects()
+        self._compare_schemas()
+        if self.machine.has_shape() and not had_schema:
+            self.first_shape = index
+
+    def _compare_schemas(self) -> None:
+        """Note how the state's schema relates to this code's."""
+        self.lacks_shape = self.machine.lacks_shape()
+        self._calls_need_schema = self.lacks_shape and self.machine.has_shape() and self.machine.lacks_shape(False)
+
+    def _notify_machine(self, method: str, index: int) -> None:
+        """Call the machine's `tick`, `upgraded` or `restored` for an entry, and add what it does to the checksum."""
+        self._context.index = index
+        self._context.client = 0
+        try:  # Not `MachineGuard.calling`, which costs more than most ticks.
+            value = getattr(self.machine, method)(self._context)
+            self._add_to_checksum(index - self._first, value, False)
+        except BaseException as raised:
+            self._guard.fail(method, raised)
+
+    def _next_deadline(self) -> int:
+        """Return the logged time at which the machine next needs a tick, µs, and set `alarm`."""
+        try:  # Not `MachineGuard.calling`, which costs more than most calls of `due`.
+            due = self.machine.due()
+            alarm = self.machine.alarm() if self._tracks else None
+        except BaseException as raised:
+            self._guard.fail("due", raised)
+        if alarm is not None and alarm <= self._context.wall_us:
+            # The logged wall clock has passed it already, so it is due now.
+            alarm = None
+            due = self._context.time_us
+        self.alarm = NEVER if alarm is None else alarm
+        if due is None:
+            return NEVER
+        if type(due) is not int:
+            text = f"due of {type_name(self.machine)} returned {short(due)}: it must return microseconds or None"
+            raise self._guard.error(text)
+        return due
+
+    @cython.cfunc
+    def _update_deadline(self) -> None:
+        if self.abilities.has_deadlines:
+            self.deadline = self.applied, self._next_deadline()
 
     # ------------------------------------------------------------------ reads
 
     def look(
-        self, looks: Sequence[Query], until: int, queries: Sequence[bytes] = ()
+        self, reads: Sequence[Query], until: int, queries: Sequence[bytes] = ()
     ) -> list[tuple[Any, BaseException | None]]:
-        """Answer reads, one at least, until the clock says `until`: the value or the exception of each.
+        """Answer reads, one at least, until the clock says `until`.  Return the value or the exception of each.
 
-        `queries` has the encoded query of each, as far as it is known.
+        `queries` has the encoded query of each read, as far as it is known, so that keyed objects can be prefetched.
         """
-        found: list[tuple[Any, BaseException | None]] = []
-        for look in looks:
-            at: cython.longlong = len(found)
+        answers: list[tuple[Any, BaseException | None]] = []
+        for read in reads:
+            position: cython.longlong = len(answers)
             try:
-                if self._is_keyed and not at % _EXPECTED_READS and len(queries) >= at + _FEWEST_EXPECTED:
-                    self.machine.expect(map(_decoded_or_none, queries[at : at + _EXPECTED_READS]))
-                found.append((look(self.machine), None))
+                if self._is_keyed and not position % _READS_PER_PREFETCH and len(queries) >= position + _MIN_PREFETCH:
+                    self.machine.expect(map(_decoded_or_none, queries[position : position + _READS_PER_PREFETCH]))
+                answers.append((read(self.machine), None))
             except BaseException as raised:  # A read changes nothing: whatever it raises is its answer.
                 if is_interrupt(raised):
                     raise
-                found.append((None, raised))
+                answers.append((None, raised))
             if self.pace.did() >= until:
                 break
-        return found
+        return answers
 
-    # -------------------------------------------------------------- snapshots
+    # ---------------------------------------------------- starts and snapshots
 
     def start(self, last: int) -> None:
         """Ask a machine with a disk of its own how far it is.  `last` is the end of the log.
@@ -747,244 +935,99 @@ class Applier:
             WrongDirectory: it is ahead of the log: one of the two is of another node, or older.
             MachineFailed: it returned no index.
         """
-        if not self.abilities.on_disk:
-            return
-        name = type_name(self.machine)
-        with self._guarded("applied_index"):
-            found = self.machine.applied_index()
-        if type(found) is not int or found < 0:
-            raise MachineFailed(
-                f"group {self._group}: applied_index of {name} returned {short(found)}, which is not an index"
-            )
-        if found > last:
-            raise WrongDirectory(
-                f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: "
-                "one of the two is older than the other, or another node's"
-            )
-        self.on_disk = found
-        self._look_at_deadlines()
+        if self.abilities.on_disk:
+            self.on_disk = self._snapshots.read_applied_index(last)
+            self._update_deadline()
+
+    def initial_snapshot(self) -> OwnSnapshot | None:
+        """Start from the snapshot that the machine keeps by itself, and return it; None if it has none.
+
+        Raises:
+            MachineFailed: the machine raised, or returned something that is no snapshot.
+        """
+        own = self._snapshots.restore_own()
+        if own is not None:
+            self.applied = own.last_index
+            self._update_deadline()
+        return own
 
     def rewind(self, sessions: Any) -> None:
-        """The machine was emptied: forget all entries, and what a job that failed left.  `sessions` is a new table."""
-        self.sessions, self._context, self.deadline = sessions, ApplyContext(), (0, NEVER)
+        """Forget all entries, and what a failed job left, since the machine was emptied.  `sessions` is a new table."""
+        self.sessions = sessions
+        self._context = ApplyContext()
+        self.deadline = (0, NEVER)
         self.alarm = NEVER
-        self.applied = self.loaded = self.on_disk = self.changed = self._run_first = self._batched = 0
-        self._outcomes, self._run, self._batch = [], [], None
+        self.applied = self.loaded = self.on_disk = self.changed = 0
+        self._outcomes = []
+        self._run_first = 0
+        self._queued = []
+        self._batch = None
+        self._batched = 0
         del self.digests[:]
         self.set_sealed(False)
 
     def is_ahead(self) -> bool:
-        """Whether the machine has, on its disk, entries that were not taken again yet: its state is not that here."""
+        """Return whether the machine has entries after `applied` on its own disk, so that no snapshot can be made."""
         return self.applied < self.on_disk
 
     def capture(self, index: int, term: int) -> tuple[int, Iterator[bytes]]:
-        """The state as it is now, for a snapshot: of what kind it is, and its bytes, to be made later.
+        """Capture the machine's state for a snapshot.  Return its kind, and its bytes, which are produced lazily.
 
         Raises:
             Exception: whatever the machine raises.
         """
-        if self.abilities.streams and (stream := self.machine.stream_snapshot(index, term)) is not None:
-            return STREAM, iter(stream)
-        snapshot = self.machine.create_snapshot(index, term)
-        if (snapshot.last_included_index, snapshot.last_included_term) != (index, term):
-            raise ValueError("create_snapshot must keep the index and the term that it was given")
-        return PLAIN, codec.encode_in_parts(snapshot.data)
-
-    def initial_snapshot(self) -> tuple[int, int, bytes] | None:
-        """Index, term and encoded data of the snapshot that the machine keeps by itself, if it has one, and takes it.
-
-        Raises:
-            MachineFailed: it raised, or what it returned is none.
-        """
-        if not (self.abilities.initial_snapshot and self.abilities.takes_plain):
-            return None
-        with self._guarded("get_snapshot"):
-            own = self.machine.get_snapshot()
-            if own is None:
-                return None
-            index, term = own.last_included_index, own.last_included_term
-            if type(index) is not int or type(term) is not int or not 0 < index <= HIGHEST or not 0 <= term <= HIGHEST:
-                raise ValueError(f"index {short(index)} and term {short(term)} do not identify a snapshot")
-            data = codec.encode(own.data, codec.SNAPSHOT_DEPTH)
-        with self._guarded("set_snapshot"):
-            self.machine.set_snapshot(own)
-        self.applied = index
-        self._look_at_deadlines()
-        return index, term, data
+        return self._snapshots.capture(index, term)
 
     def load(self, reader: Reader) -> None:
-        """Replace machine and sessions by those of a snapshot.
+        """Replace the machine's state and the sessions by those of a snapshot.
 
         Raises:
             MachineFailed: the machine raised, or takes no such snapshot.
-            MalformedMessage: it is damaged, or holds no state.
+            MalformedMessage: the snapshot is damaged, or holds no state.
         """
-        index, term = reader.snapshot.index, reader.snapshot.term
+        index = reader.snapshot.index
         if reader.kind == WITNESS:
             raise MalformedMessage("a witness's snapshot, which holds no state")
+        # These refuse a snapshot of a later version, before the machine is touched.
         self._set_protocol(reader.sessions.protocol, reader.sessions.state_limits)
-        if self.abilities.has_time:
+        if self._has_time:
             self._set_tick(reader.sessions.tick)
-        self._author = f", made by {reader.author}" if reader.author else ""
-        if index <= self.on_disk:
-            pass  # The machine has all of it.
-        elif reader.kind == STREAM:
-            if not self.abilities.streams:
-                raise MalformedMessage("a streamed snapshot, but the state machine has no load_snapshot")
-            damage: list[RaftplugError] = []
-            try:
-                with self._guarded("load_snapshot", index):
-                    self.machine.load_snapshot(index, term, _noticing(reader.stream(), damage))
-            except MachineFailed:
-                if damage:  # The machine's input is damaged: that is no fault of the machine.
-                    raise damage[0] from None
-                raise
-        elif self.abilities.takes_plain:
-            snapshot = Snapshot(index, term, reader.data())
-            with self._guarded("set_snapshot", index):
-                self.machine.set_snapshot(snapshot)
-        else:
-            name = type_name(self.machine)
-            text = f"{name} has no set_snapshot, and the snapshot at {index} needs it: {_OTHER_MACHINE}"
-            raise MachineFailed(f"group {self._group}: {text}")
-        if self.abilities.on_disk and index > self.on_disk:
-            self._set_applied_index(index)
+        if index > self.on_disk:  # Else the machine has all of it on its own disk.
+            self._snapshots.restore(reader)
+            if self.abilities.on_disk:
+                self._set_applied_index(index)
         self.sessions = reader.sessions
         self.set_sealed(reader.agreement is not None)
         self.applied = index
-        self.loaded, self.changed = index, 0
+        self.loaded = index
+        self.changed = 0
         if self.sessions.tick.version >= self.abilities.version:
             self.failed_migration = None
-        self._look_at_deadlines()
+        self._update_deadline()
 
     def _set_applied_index(self, index: int) -> None:
-        with self._guarded("set_applied_index"):
+        """Have a machine with a disk of its own store how far it is, so that a restart repeats no entry."""
+        try:
             self.machine.set_applied_index(index)
-
-    @contextmanager
-    def _guarded(self, method: str, at: int | None = None) -> Iterator[None]:
-        """Any exception of a machine's method here stops the replica: MachineFailed says which, and what to do.
-
-        Args:
-            method: its name.
-            at: index of the snapshot that it was given, if it was given one.
-        """
-        try:
-            yield
         except BaseException as raised:
-            self._fail(method, raised, at)
-
-    def _fail(self, method: str, raised: BaseException, at: int | None = None) -> NoReturn:
-        if is_interrupt(raised):
-            raise raised
-        verb = "failed:" if at is not None and issubclass(type(raised), RaftplugError) else "raised"
-        what = f"{method} of {type_name(self.machine)} {verb} {described(raised)}"
-        advice = "correct the machine, and start this node again"
-        if at is not None:
-            what, advice = f"{what}, for the snapshot at {at}{self._author}", _OTHER_MACHINE
-        raise MachineFailed(f"group {self._group}: {what}: {advice}") from raised
-
-    # ---------------------------------------------------------------- digests
-
-    @cython.cfunc
-    def _end_with_digest(self, now: cython.longlong) -> None:
-        """Set `digest`, if a seal needs it or other code may have to reproduce this state, and there is time."""
-        if self.is_checked or self.used_parts or (self.has_orders and not self._tracks and now >= self._digest_at):
-            digest = self._machine_digest()
-            if digest is not None:
-                self.digest = crc32(digest)
-            if not self.is_checked:
-                self._digest_at = max(self._digest_at, now - _DIGEST_CREDIT_US) + _DIGEST_SHARE * (self._clock() - now)
-
-    @cython.cfunc
-    def _machine_digest(self) -> Any:
-        """The machine's digest, or None; a machine that fails to give one is not asked again."""
-        if self.applied < self.on_disk:
-            return None
-        try:
-            digest = self.machine.digest()
-            if type(digest) is not bytes or len(digest) > _MACHINE_DIGEST_BYTES:
-                raise ValueError(f"digest must return at most {_MACHINE_DIGEST_BYTES} bytes")
-        except Exception as raised:
-            if self._results.is_exhausted(raised):
-                raise
-            self._digest_entries = 0
-            self.problem = f"the state machine has no digest: {type_name(raised)}: {text_of(raised)}"
-            _logger.error("group %s: %s", self._group, self.problem)
-            return None
-        return digest
-
-    def _take_digest(self, index: int) -> None:
-        """Add to `digests`; for the vote, one of machine and sessions."""
-        digest = self._machine_digest()
-        if digest is None:
-            return
-        if self.is_sealed:
-            self.digests.append((self.changed, crc32(digest)))
-            return
-        # Of what a machine has on its disk, not every replica knows the results: see `_take_again`.
-        # A tracked machine's digest covers its changes, and an edit may reword its errors.
-        with_results = not (self.abilities.on_disk or self._tracks)
-        state = msgpack.packb([digest, self.sessions.snapshot(with_results=with_results)])
-        self.digests.append((index, blake2b(state, digest_size=_DIGEST_BYTES).digest()))
-
-    # -------------------------------------------------------------- observers
-
-    def tell(self, index: int, kind: int, term: int, payload: bytes, state: TransitionState) -> None:
-        """Pass the state of the transition in an entry, if there is one, to the machine."""
-        if kind == NOOP and self._noop_transition is not None:
-            transition = self._noop_transition
-        elif kind in (TRANSITION, SESSION_TRANSITION):
-            try:
-                transition = decode(payload if kind == TRANSITION else decode_transition(payload)[4])
-            except MalformedMessage:
-                return
-        else:
-            return
-        self.tell_of(transition, (term, index), state)
-
-    def tell_all(self, notes: Sequence[tuple[int, int, int, bytes, TransitionState]]) -> None:
-        """Pass several states to the machine, in their order."""
-        for note in notes:
-            self.tell(*note)
-
-    def tell_of(self, transition: Any, default: Any, state: TransitionState) -> None:
-        """Pass the state of a transition, whose id is `default` unless the machine has another one for it.
-
-        An exception of the machine is only logged.
-        """
-        try:
-            identity = self.machine.get_id(transition) if self.abilities.has_ids else None
-            identity = default if identity is None else identity
-            if self.abilities.observes_states:
-                self.machine.register_transition_state(identity, state)
-        except BaseException as raised:
-            if is_interrupt(raised):
-                raise
-            log_raised(_logger, raised, "group %s: register_transition_state, or get_id, raised", self._group)
-            return
-        self.told.append((identity, state))
+            self._guard.fail("set_applied_index", raised)
 
 
 def _transition_in(entry: tuple[int, int, bytes]) -> Any:
-    """The transition in an entry, or None."""
+    """Return the transition in an entry; None if it has none."""
     kind, _, payload = entry
     try:
         if kind == SESSION_TRANSITION:
-            return decode(decode_transition(payload)[4])
+            _, _, _, _, encoded = decode_transition(payload)
+            return decode(encoded)
         return decode(payload) if kind == TRANSITION else None
     except MalformedMessage:
         return None
 
 
 def _decoded_or_none(query: bytes) -> Any:
-    return _transition_in((TRANSITION, 0, query))
-
-
-def _noticing(pieces: Iterator[bytes], damage: list[RaftplugError]) -> Iterator[bytes]:
-    """Pass on pieces, and notice why there are no more of them: the machine may raise something else for it."""
+    """Return a decoded query; None if it is malformed."""
     try:
-        yield from pieces
-    except RaftplugError as error:
-        damage.append(error)
-        raise
+        return decode(query)
+    except MalformedMessage:
+        return None

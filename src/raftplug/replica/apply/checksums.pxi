@@ -1,4 +1,8 @@
-"""The checksum of a transition's result: a part of `_core.pyx`, and the counterpart of `checksums.py`."""
+"""The 32-bit checksum of a transition's result, by which replicas notice that they have computed different results.
+
+This is a part of `_core.pyx`.  It must return exactly what `checksums.py` does, which explains the computation: members
+of one group may run different cores, and the checksums are stored.
+"""
 
 from cpython.long cimport PyLong_AsUnsignedLongLongMask
 from cpython.unicode cimport PyUnicode_DATA
@@ -22,7 +26,7 @@ cdef inline u32 checksum_of_bytes(bytes data, u32 tag) noexcept:
 
 
 cdef long long nested_checksum(object value, int depth) except -2:
-    """The checksum, or TOO_DEEP."""
+    """Return the checksum, or TOO_DEEP if the value has more than `depth` levels."""
     cdef unsigned long long total, mixed
     cdef long long first, second
     kind = type(value)
@@ -44,6 +48,7 @@ cdef long long nested_checksum(object value, int depth) except -2:
         return OF_OTHER
     if depth == 0:
         return TOO_DEEP
+    # A sum, so that the order of the items does not count.
     if kind is list:
         total = OF_LIST
         for item in <list>value:
@@ -55,7 +60,8 @@ cdef long long nested_checksum(object value, int depth) except -2:
     else:
         total = OF_DICT
         for key, item in (<dict>value).items():
-            first, second = nested_checksum(key, depth - 1), nested_checksum(item, depth - 1)
+            first = nested_checksum(key, depth - 1)
+            second = nested_checksum(item, depth - 1)
             if first == TOO_DEEP or second == TOO_DEEP:
                 return TOO_DEEP
             mixed = scattered((<unsigned long long>first << 32 | <unsigned long long>second) + 1)

@@ -1,5 +1,8 @@
 """The 32-bit checksum of a transition's result.  `checksums.pxi` computes the same one in the compiled core.
 
+Replicas compare these checksums, and so does a replay after a restart, to notice that edited code gives an entry
+another result.  They are stored and logged, so the computation must never change.
+
 It ignores the order of the items in lists and dicts: a state machine that iterates over a set gets another order in
 each process, and its replay must not be taken for that of edited code.
 """
@@ -13,7 +16,8 @@ from zlib import crc32
 from raftplug.codec import DEPTH
 
 _MASK: Final = (1 << 32) - 1
-_ODD: Final = 0x9E3779B97F4A7C15
+_ODD: Final = 0x9E3779B97F4A7C15  # Multiplying by it scatters the bits (Fibonacci hashing).
+# Each type has its own seed, so that 1, True and "1" have different checksums.
 _FALSE, _TRUE, _INT, _FLOAT, _STR, _BYTES, _LIST, _DICT, _OTHER, _RAISED = range(1, 11)
 _DOUBLE: Final = Struct("<d")
 SKIPPED: Final = 11
@@ -38,6 +42,7 @@ def checksum_of_error(kind: str) -> int:
 
 
 def _checksum(value: Any, depth: int) -> int:
+    """Return the checksum of a value, or raise `_TooDeep` if it has more than `depth` levels."""
     kind = type(value)
     if kind is str:
         return crc32(value.encode("utf-8", "surrogatepass"), _STR)
@@ -56,6 +61,7 @@ def _checksum(value: Any, depth: int) -> int:
     if not depth:
         raise _TooDeep
     depth -= 1
+    # A sum does not depend on the order.  Each item is squared first, or [1, 4] and [2, 3] could have the same sum.
     if kind is list:
         total = _LIST
         for item in value:

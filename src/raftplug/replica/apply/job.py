@@ -1,4 +1,10 @@
-"""The job of a state machine: one at a time, in the thread of the event loop or in a thread of its own."""
+"""Runs the jobs of a state machine, one at a time, in the thread of the event loop or in a thread of its own.
+
+A *job* is any work that calls the machine: applying entries, answering reads, capturing or loading a snapshot.
+Machines are not thread-safe, so jobs never overlap.  They normally run in the event loop, which saves a switch of
+threads.  But a slow job would delay the loop's heartbeats, and cause elections.  So `Pace` measures the jobs, and a
+slow machine moves to a thread of its own until it is fast again.  A job's result is always handled in the loop.
+"""
 
 import logging
 from collections.abc import Callable
@@ -26,19 +32,18 @@ _logger = logging.getLogger("raftplug")
 @cython.cclass
 @cython.infer_types(True)
 class MachineJob:
-    """The present job of the state machine.  The loop's thread calls all of it.
+    """Run one job of the state machine at a time, and pass its result or its error back to the loop's thread.
 
     Args:
-        context: see `Context`.
-        applier: the state machine.
-        states: of transitions; the hooks are called with them after a job.
+        context: what the parts of a replica share.
+        applier: has the state machine.
+        states: calls the hooks with the states of transitions, after a job.
         name_entry: adds the entry at which a job stopped to its error.
-        stop: see `Failure.stop`.
+        stop: stops this replica with an error.
 
     Attributes:
         pace: measures the jobs.
         since: when the present job began, µs; None while there is none.
-        stop: as given.
     """
 
     since: int | None = cython.declare(object, visibility="readonly")
@@ -58,7 +63,7 @@ class MachineJob:
     _then: Callable[[Any], None] | None
     _result: Any
     _clock: Callable[[], int]
-    _asked_at: cython.longlong
+    _asked_at: cython.longlong  # When the job was handed to the machine's own thread; 0 in the loop.
     _name_entry: Callable[[BaseException], None]
 
     def __init__(
@@ -69,7 +74,8 @@ class MachineJob:
         name_entry: Callable[[BaseException], None],
         stop: Callable[[BaseException], None],
     ) -> None:
-        self._name_entry, self.stop = name_entry, stop
+        self._name_entry = name_entry
+        self.stop = stop
         self.since = None
         self._group = context.group
         self._raft = context.raft
@@ -83,7 +89,8 @@ class MachineJob:
         self._job = None
         self._then = None
         self._result = None
-        self._clock, self._asked_at = context.environment.clock, 0
+        self._clock = context.environment.clock
+        self._asked_at = 0
         self._standing = context.standing
 
     @cython.ccall
@@ -93,22 +100,27 @@ class MachineJob:
         Raises:
             BaseException: the node must stop, if the executor runs the job within this call: see `failure`.
         """
-
-        self._job, self._then = job, then
+        self._job = job
+        self._then = then
         self.since = self._raft.now
         self._asked_at = self._clock() if self.pace.on_thread else 0
         self._executor(self._run, self._end)
 
     def _run(self) -> None:
+        """Do the job and measure it, in the executor's thread."""
         assert self._job is not None
         self.pace.begin(self._asked_at)
         self._result = self._job()
         self.pace.end()
 
     def _end(self, error: BaseException | None) -> None:
-        then, result = self._then, self._result
+        """Handle the end of the job, in the loop's thread.  `error` is what it raised, if anything."""
+        then = self._then
+        result = self._result
         self._job = self._then = self._result = self.since = None
-        if then is None or (not self._standing.may_write and self._standing.has(Status.CLOSED)):
+        # A job in another thread may outlast the node, whose storage is closed by then.  The flag is the quick test.
+        is_closed: cython.bint = not self._standing.may_write and self._standing.has(Status.CLOSED)
+        if then is None or is_closed:
             return
         if error is not None:
             error = self._results.stopping(self._group, self._applier.machine, error)
@@ -120,12 +132,13 @@ class MachineJob:
         except MachineFailed as changed:  # The outcomes differ from the recorded ones.
             self.stop(changed)
             return
-        if self._applier.told:
+        if self._applier.listener.told:
             self._states.tell_observers()
         if self._own_thread is not None and self.pace.judge():
             self._change_thread(self._own_thread)
 
     def _change_thread(self, own_thread: Callable[[str], Executor]) -> None:
+        """Run the next jobs where `Pace` now wants them, and tell the operator."""
         if not self.pace.on_thread:
             self._executor = self._loop_executor
             _logger.info("group %s: the state machine is fast again; moving it back to the event loop", self._group)
@@ -139,7 +152,7 @@ class MachineJob:
             _logger.error(text, self._group, took_ms, error)
             return
         if self.pace.is_pinned:
-            return
+            return  # It was not moved for being slow.
         text = "group %s: a state machine call took %d ms; moving it to its own thread"
         _logger.warning(text, self._group, took_ms)
         self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=took_ms)

@@ -1,10 +1,13 @@
-"""A state machine's return value or exception is a result, the same on every replica, or the replica stops.
+"""Turns what a state machine returns or raises into a result for the caller, or into the reason to stop the replica.
 
-An exception is a transition's result where every replica raises it alike.  MemoryError, RecursionError, an OSError
-with an errno, SQLite's storage errors and `LocalFailure` come from this process, its stack or its disk: another replica
-may have executed the transition, so this one stops.  So does everything that is no `Exception`: SystemExit,
-KeyboardInterrupt, GeneratorExit, asyncio's CancelledError.  An exception that was raised while one of these was
-handled, or because of it, or that groups one of them, is no better.
+An exception is a transition's result if every replica raises it alike.  Some come from this process, its stack or its
+disk: MemoryError, RecursionError, an OSError with an errno, SQLite's storage errors and `LocalFailure`.  Another
+replica may have executed the transition, so this one would diverge if it went on, and it stops.  The same holds for
+everything that is no `Exception` (SystemExit, KeyboardInterrupt, GeneratorExit, asyncio's CancelledError), and for an
+exception that was raised while one of these was handled, or because of it, or that groups one of them.
+
+Several functions take `outside`: the exception, if any, that raftplug's own caller was handling when the job began.
+Python makes it the context of every exception that the machine raises, but it is no cause of them, and is ignored.
 """
 
 from __future__ import annotations
@@ -37,24 +40,24 @@ from raftplug.errors import (
 from raftplug.replica.apply.checksums import SKIPPED, checksum_of_error
 from raftplug.wire.remote_caller import decode_reply as decode_reply
 
-_SHORT: Final = 1_000_000  # Characters of a text that can be delivered whatever they are.
+_SHORT_TEXT: Final = 1_000_000  # A text of at most so many characters is never too large to be delivered.
 
 Encoded = tuple[Any, ...]
 """A result as it is kept and sent: OK and plain data; FAILED and [kind, message]; or UNDELIVERABLE and its size.
 
-The place of a bug follows as a third element, which is not kept."""
+A failure may have a third element, the place of the bug in the source.  It is sent, but not kept in the session."""
 
 
 def handled() -> BaseException | None:
-    """The exception that raftplug's caller handles now: Python makes it the context of each one that is raised."""
+    """Return the exception that raftplug's caller is handling now: the argument `outside` of the other functions."""
     return sys.exc_info()[1]
 
 
 def failure(raised: BaseException, outside: BaseException | None = None) -> TransitionFailed:
-    """The result of a transition on which the machine raised.
+    """Return the result of a transition on which the machine raised.
 
     Raises:
-        BaseException: it is none, or the making of its text is none: the replica must stop.
+        BaseException: the replica must stop, because of `raised` or of an exception in formatting it.
     """
     if stops(raised, outside):
         raise raised
@@ -63,12 +66,12 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
 
 
 def query_failure(raised: BaseException) -> QueryFailed:
-    """The answer to a read on which the machine raised."""
+    """Return the answer to a read on which the machine raised."""
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
 
 
 def stopping(group: str, machine: object, error: BaseException) -> BaseException:
-    """Why a replica stops, when what its machine did ended with `error`; with a note of what to do."""
+    """Return the error with which a replica stops after its machine's job raised `error`, with advice on what to do."""
     if (is_a(error, RaftplugError) and not is_a(error, LocalFailure)) or is_interrupt(error):
         return error
     if is_a(error, RecursionError) or is_exhausted(error):
@@ -79,27 +82,27 @@ def stopping(group: str, machine: object, error: BaseException) -> BaseException
                 "machine's recursion, and start this node again"
             )
         is_storage = is_a(error, LocalFailure) and not is_a(error, MissingDependency)
-        what = "the storage of {} failed" if is_storage else "{} raised it"
+        name = type_name(machine)
+        what = f"the storage of {name} failed" if is_storage else f"{name} raised it"
         error.add_note(
-            f"group {group}: {what.format(type_name(machine))} here, and perhaps not on the other replicas, so this "
-            f"one stops: {advice}"
+            f"group {group}: {what} here, and perhaps not on the other replicas, so this one stops: {advice}"
         )
         return error
-    made = MachineFailed(
+    failed = MachineFailed(
         f"group {group}: {type_name(machine)} raised {described(error)}: that is not a result, as other replicas may "
         "have continued, so this one stops: correct the machine, and start this node again"
     )
-    made.__cause__ = error
-    return made
+    failed.__cause__ = error
+    return failed
 
 
 def encoded(value: Any, outside: BaseException | None = None) -> Encoded:
-    """The return value of a transition, as it is kept and sent."""
+    """Return the `Encoded` form of a transition's return value.  A value that is no plain data becomes a failure."""
     try:
         data = encode(value)
     except InvalidTransition as unencodable:
         if stops(unencodable, outside):
-            raise  # It is the stack here that does not suffice.
+            raise  # This process has run out of stack; another may be able to encode it.
         return encoded_failure(TransitionFailed("InvalidTransition", f"the result: {unencodable}"))
     if len(data) > LARGEST_RESULT:
         return UNDELIVERABLE, b"%d" % len(data)
@@ -107,25 +110,26 @@ def encoded(value: Any, outside: BaseException | None = None) -> Encoded:
 
 
 def encoded_failure(failed: TransitionFailed) -> Encoded:
-    """The exception of a transition, as it is kept and sent."""
+    """Return the `Encoded` form of a transition's failure."""
     data = encode(result_of(failed))
     return (FAILED, data) if failed.place is None else (FAILED, data, failed.place)
 
 
 def encoded_exception(raised: BaseException, outside: BaseException | None = None) -> Encoded:
-    """The same, from what the machine raised.  Raises as `failure`."""
+    """Return the `Encoded` form of an exception of the machine, or raise it if the replica must stop."""
     return encoded_failure(failure(raised, outside))
 
 
 def local(value: Any, outside: BaseException | None = None) -> tuple[int, Any]:
-    """The return value of a transition for a caller in this process: the same as for a caller elsewhere.
+    """Return OK and a transition's value for a caller in this process, or FAILED and the error.
 
-    Returns: OK and the result, a copy of what the machine may go on to change; or FAILED and the error.
+    The value is encoded and decoded, so that the caller gets the same as one elsewhere would, and gets a copy of what
+    the machine may go on to change.  Small immutable values need neither.
     """
     kind = type(value)
     if value is None or kind is bool or kind is float or (kind is int and -(1 << 63) <= value < 1 << 64):
         return OK, value
-    if kind is str and len(value) <= _SHORT and value.isascii():
+    if kind is str and len(value) <= _SHORT_TEXT and value.isascii():
         return OK, value
     code, data = encoded(value, outside)
     if code == OK:
@@ -136,7 +140,7 @@ def local(value: Any, outside: BaseException | None = None) -> tuple[int, Any]:
 
 
 def undeliverable(reply: bytes) -> bytes:
-    """The reply in place of one that is too large for the transport."""
+    """Return the reply to send in place of one that is too large for the transport."""
     nonce, counter, _, _ = decode_reply(reply)
     data: bytes = msgpack.packb([nonce, counter, UNDELIVERABLE, b"%d" % len(reply)])
     return data
@@ -155,7 +159,10 @@ class Deferred(NamedTuple):
 
 
 def ask(machine: Any, query: bytes, make: Callable[[bytes, Wait | None], Any] = lambda answer, wait: answer) -> Any:
-    """`make` of a machine's encoded answer to an encoded query, and of its `Wait`; or a `Deferred` of that.
+    """Ask a machine an encoded query, and return `make(encoded answer, wait)`.
+
+    `wait` is the machine's `Wait`, if the query waits for a change, and else None.  If the machine returns a future,
+    the result is a `Deferred`, which calls `make` later.
 
     Raises:
         BaseException: whatever the machine raises.
@@ -171,7 +178,12 @@ def ask(machine: Any, query: bytes, make: Callable[[bytes, Wait | None], Any] = 
 
 
 def call_query(machine: Any, query: bytes) -> Any:
-    """The answer itself, a `Wait` or a future.  Raises as `ask`."""
+    """Call the machine's `query`, and return the answer, a `Wait` or a future.
+
+    Raises:
+        BaseException: whatever the machine raises.
+        NotOverridden: it answers no queries.
+    """
     method = getattr(machine, "query", None)
     if method is None:
         raise NotOverridden(f"{type_name(machine)} answers no queries: write query, or read with a function")
@@ -179,7 +191,10 @@ def call_query(machine: Any, query: bytes) -> Any:
 
 
 class Results:
-    """This module as an argument of the compiled classes.  They cannot import it, since it imports the core."""
+    """Offer this module's functions to the compiled classes, and count one replica's failed transitions.
+
+    Those classes cannot import this module, since it imports the core.  They get this object as an argument.
+    """
 
     SKIPPED: Final = SKIPPED
     Deferred: Final = Deferred
@@ -199,11 +214,11 @@ class Results:
     """How many transitions of this replica have failed."""
 
     def failure(self, raised: BaseException, outside: BaseException | None = None) -> TransitionFailed:
-        """The function of this name, which also counts."""
+        """Count a failed transition, and return its result, or raise the exception if the replica must stop."""
         self.failures += 1
         return failure(raised, outside)
 
     def encoded_exception(self, raised: BaseException, outside: BaseException | None = None) -> Any:
-        """Likewise."""
+        """Count a failed transition, and return its `Encoded` result, or raise the exception if it is none."""
         self.failures += 1
         return encoded_exception(raised, outside)

@@ -1,4 +1,13 @@
-"""The checksums of the outcomes since the last seal that a replica's state has matched.  Its snapshots keep them."""
+"""The *trail*: the checksums of a replica's outcomes since the last seal that its state has matched.
+
+A *seal* is a log entry with the leader's checksums of all outcomes up to an earlier index.  To compare with a seal, or
+to make one, a replica needs its own checksums up to that index, and it cannot know in advance which index that will
+be.  So it keeps one checksum for each entry, and drops them when a seal has matched.  Snapshots keep the trail too, so
+that a restart finds the same difference again.
+
+There are two series.  `results` ignores the order of the items in a result, and *orders* shows it: an order that varies
+between processes must not be taken for an edit of the code.  A seal has a running CRC-32 of each series.
+"""
 
 from array import array
 from typing import Any
@@ -10,7 +19,7 @@ from raftplug.core import _cy as cython
 
 @cython.ccall
 def may_change(kind: cython.longlong, payload: bytes) -> cython.bint:
-    """Whether an entry's outcome depends on the state machine's code, so that it needs a seal."""
+    """Return whether an entry's outcome depends on the state machine's code, so that it needs a seal."""
     if kind == SEAL:
         return len(payload) > 0 and payload[0] >= FIRST_CHANGING_ACT
     return kind in (TRANSITION, SESSION_TRANSITION, TICK)
@@ -20,22 +29,26 @@ def may_change(kind: cython.longlong, payload: bytes) -> cython.bint:
 @cython.cclass
 @cython.infer_types(True)
 class Trail:
-    """Only the loop's thread uses it.  `Execution` appends to it, and reads what the other parts set for it.
+    """Keep the checksums since the last matched seal, and the limits that the agreement sets for the next job.
+
+    `Execution` appends to it after each job.  The limits are here because compiled code reads them for each job.  It is
+    used in the loop's thread.
 
     Args:
         has_orders: whether the order of the items in results is compared.
 
     Attributes:
-        verified: the index of that seal, or the position of the group's first SEAL entry; 0 before that.
-        last: index of the last applied entry.
-        changed: that of the last one that needs a seal.
-        unknown: the outcomes up to there are unknown: a machine had those entries on its own disk.
-        digests: of the state, by the value that `changed` had.
-        compared: the key of the last one that every replica takes.
+        verified: the index of the last matched seal, or of the group's first SEAL entry; 0 before that entry.
+        last: the index of the last applied entry.
+        changed: the index of the last applied entry that needs a seal.
+        unknown: the outcomes up to this index are unknown, because a machine had those entries on its own disk.
+        results: the checksum of each entry after `verified`.
+        digests: the known digests of the state, by the value that `changed` had.
+        compared: the key of the last digest that every replica takes.
         limit: the last entry that may be executed now.
-        is_granted: whether the outcomes of the next entries may be shown without a seal.
-        proof: the log up to there is committed, and has the SEAL entries that justify the state.
-        alarm: the leader wants to know when `changed` reaches it.
+        is_granted: whether the outcomes of the next entries may be shown before they are sealed.
+        proof: the log up to this index is committed, and has the SEAL entries that justify the state.
+        alarm: the leader's `Sealer` is notified when `changed` reaches this index.
     """
 
     verified: int = cython.declare(cython.longlong, visibility="readonly")
@@ -51,82 +64,128 @@ class Trail:
     results: "array[int]" = cython.declare(object, visibility="readonly")
     _orders: Any
     _has_orders: cython.bint
-    _seeds: Any  # The two sums at `verified` …
-    _results_sum: Any  # … and at `changed`.
+    # The two running sums at `verified`, and at `changed`.
+    _results_seed: Any
+    _orders_seed: Any
+    _results_sum: Any
     _orders_sum: Any
 
     def __init__(self, has_orders: bool) -> None:
         self._has_orders = has_orders
-        self.limit = self.alarm = NEVER
+        self.limit = NEVER
+        self.alarm = NEVER
         self.is_granted = True
         self.proof = 0
         self.begin(0)
 
     def begin(self, index: int) -> None:
-        """Begin anew after the entry `index`."""
+        """Drop all checksums, and begin anew after the entry `index`."""
         self.verified = self.last = self.changed = index
-        self.unknown = self.compared = 0
-        self.results, self._orders, self.digests = array("I"), array("I"), {}
-        self._results_sum, self._orders_sum = self._seeds = 0, 0
+        self.unknown = 0
+        self.compared = 0
+        self.results = array("I")
+        self._orders = array("I")
+        self.digests = {}
+        self._results_seed = self._orders_seed = 0
+        self._results_sum = self._orders_sum = 0
 
     @cython.ccall
     def append(self, results: Any, orders: Any, changed: cython.longlong, digest: cython.longlong) -> None:
-        """Add the checksums of the next entries, and the digest after them, unless that is -1."""
-        before = self.last
+        """Add the checksums of a job's entries.
+
+        Args:
+            results, orders: one checksum for each entry.
+            changed: the index of the last applied entry that needs a seal, which may be of an earlier job.
+            digest: of the state after the job; -1 if none was taken.
+        """
+        last_before = self.last
         self.last += len(results)
         self.results += results
         if self._has_orders:
             self._orders += orders
-        if changed <= before:
+        if changed <= last_before:
             return
-        if self.changed != before or changed != self.last:
-            low, high = self.changed - self.verified, changed - self.verified
-            results, orders = self.results[low:high], self._orders[low:high]
-        self.changed, self._results_sum = changed, crc32(results, self._results_sum)
+        # The running sums go on from the old `changed` to the new one.  Usually those are just this job's entries.
+        if self.changed != last_before or changed != self.last:
+            low = self.changed - self.verified
+            high = changed - self.verified
+            results = self.results[low:high]
+            orders = self._orders[low:high]
+        self.changed = changed
+        self._results_sum = crc32(results, self._results_sum)
         if self._has_orders:
             self._orders_sum = crc32(orders, self._orders_sum)
         if digest >= 0:
             self.digests[changed] = digest
 
     @cython.cfunc
-    def _known(self, index: Any, results: Any, orders: Any) -> Any:
+    def _as_sums(self, index: Any, results: Any, orders: Any) -> Any:
+        """Return the fields of `Sums` for two running sums at `index`, with -1 for each value that is unknown."""
         if self.unknown > self.verified:
             results = orders = -1
-        return index, results, orders if self._has_orders else -1, self.digests.get(index, -1)
+        if not self._has_orders:
+            orders = -1
+        return index, results, orders, self.digests.get(index, -1)
 
     @cython.ccall
     def claim(self) -> bytes:
-        """Return the `Sums` of the state, and `proof`, for the record of outcomes."""
-        index, results, orders, digest = self._known(self.changed, self._results_sum, self._orders_sum)
+        """Return the `Sums` of the present state, and `proof`, packed for the record of outcomes."""
+        index, results, orders, digest = self._as_sums(self.changed, self._results_sum, self._orders_sum)
         return CLAIM.pack(index, results, orders, digest, self.proof)
 
     def sums_at(self, index: int) -> Any:
         """Return the fields of the `Sums` at an index from `verified` to `last`."""
-        results, orders = self._summed(index)
-        return self._known(index, results, orders)
+        results, orders = self._running_sums(index)
+        return self._as_sums(index, results, orders)
 
-    def _summed(self, index: int) -> tuple[int, int]:
+    def _running_sums(self, index: int) -> tuple[int, int]:
         count = index - self.verified
-        return crc32(self.results[:count], self._seeds[0]), crc32(self._orders[:count], self._seeds[1])
+        return crc32(self.results[:count], self._results_seed), crc32(self._orders[:count], self._orders_seed)
 
     def accept(self, index: int, results: int, orders: int) -> None:
-        """Go on from the sums of a seal, so that a difference which is tolerated counts once."""
-        del self.results[: index - self.verified], self._orders[: index - self.verified]
-        self.verified, self.changed, self._seeds = index, max(index, self.changed), (max(0, results), max(0, orders))
+        """Drop the checksums up to a seal that has matched, and go on from the seal's running sums.
+
+        With this replica's own sums, a difference that was tolerated once would show again in every later seal.
+        """
+        count = index - self.verified
+        del self.results[:count]
+        del self._orders[:count]
+        self.verified = index
+        self.changed = max(index, self.changed)
+        self._results_seed = max(0, results)
+        self._orders_seed = max(0, orders)
         self.digests = {at: digest for at, digest in self.digests.items() if at > index}
-        self._results_sum, self._orders_sum = self._summed(self.changed)
+        self._results_sum, self._orders_sum = self._running_sums(self.changed)
 
     def plain(self) -> list[Any]:
         """Return what a snapshot keeps."""
-        checksums = [self.results.tobytes(), self._orders.tobytes(), [*map(list, self.digests.items())]]
-        return [self.verified, self.changed, self.unknown, *self._seeds, *checksums]
+        return [
+            self.verified,
+            self.changed,
+            self.unknown,
+            self._results_seed,
+            self._orders_seed,
+            self.results.tobytes(),
+            self._orders.tobytes(),
+            [[at, digest] for at, digest in self.digests.items()],
+        ]
 
     def load(self, index: int, data: Any) -> None:
-        """Take over what `plain` returned at `index`.  Raises ValueError, TypeError or OverflowError if it is not."""
+        """Take over what `plain` returned for the state at `index`.
+
+        Raises:
+            ValueError, TypeError, OverflowError: `data` is something else.
+        """
         verified, self.changed, self.unknown, results_seed, orders_seed, results, orders, digests = data
-        self.verified, self.last, self.digests = verified, index, {int(at): int(each) for at, each in digests}
+        self.verified = verified
+        self.last = index
+        self.digests = {int(at): int(digest) for at, digest in digests}
         self.results = array("I", results)
-        self._orders = array("I", orders or bytes(len(results)) if self._has_orders else b"")
+        if not self._has_orders:
+            orders = b""
+        elif not orders:
+            orders = bytes(len(results))  # The code that made the snapshot kept none.  Both series need one length.
+        self._orders = array("I", orders)
         if not 0 < verified <= self.changed <= index or len(self.results) != index - verified:
             raise ValueError
         self.accept(verified, results_seed, orders_seed)

@@ -1,4 +1,10 @@
-"""The states of each transition (queued, committed, applied, abandoned), for the state machine and the hooks."""
+"""Collects the states of each transition (queued, committed, abandoned), for the state machine and the hooks.
+
+A machine with `register_transition_state`, or a plugin with the hook `raftplug_transition_state`, follows each
+transition on its way through the log.  These events happen in the loop's turn, where the machine must not be called:
+it may be busy in its own thread, or take long.  So they are noted here, and a job passes them on later.  `Applier`
+reports the state *applied* by itself.  Nothing is noted while nobody listens.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,16 +23,19 @@ if not cython.compiled:
 @cython.cclass
 @cython.infer_types(True)
 class TransitionStates:
-    """Collects the states of transitions, for a job, since a state machine may take long to take them.
+    """Note the states of transitions until a job tells the machine, and then call the hooks.
+
+    It runs in the loop's thread.
 
     Args:
-        context: see `Context`.
-        applier: the state machine.
+        context: what the parts of a replica share.
+        applier: has the state machine.
 
     Attributes:
-        notes: index, kind, term, payload and state, for the next job.
+        notes: index, kind, term and payload of an entry, and its new state, for the next job.
         committed: index of the last entry that was noted as committed, or need not be.
-        truncated: by index, the entries that were there, while another leader's entry is not committed in their place.
+        truncated: kind, term and payload of the entries removed from each index, until one is committed there.
+        is_watched: returns whether a hook listens.
     """
 
     notes: list[tuple[int, int, int, bytes, TransitionState]] = cython.declare(list, visibility="readonly")
@@ -42,14 +51,15 @@ class TransitionStates:
         self.notes = []
         self.truncated = {}
         self._raft = context.raft
-        self._applier, self._observes = applier, applier.abilities.observes_states
+        self._applier = applier
+        self._observes = applier.abilities.observes_states
         self.is_watched = context.environment.is_watched
         self._on_event = context.on_event
         self.committed = 0
 
     @cython.ccall
     def are_wanted(self) -> cython.bint:
-        """Whether the state machine, or an observer, wants to know the states."""
+        """Return whether the state machine, or a hook, wants to know the states."""
         return self._observes or self.is_watched()
 
     def note(self, index: int, kind: int, term: int, payload: bytes, state: TransitionState) -> None:
@@ -58,7 +68,8 @@ class TransitionStates:
 
     def take_notes(self) -> list[Any]:
         """Remove the notes, and return them."""
-        notes, self.notes = self.notes, []
+        notes = self.notes
+        self.notes = []
         return notes
 
     def note_queued(self, index: int, transition: bytes) -> None:
@@ -80,7 +91,7 @@ class TransitionStates:
         self.committed = self._raft.commit
 
     def note_truncated(self, entries: Sequence[tuple[int, int, int, bytes]]) -> None:
-        """Remember truncated entries: they may return until others are committed in their place."""
+        """Remember truncated entries.  They are not abandoned yet: a later leader may still commit them."""
         if self.are_wanted():
             for index, kind, term, payload in entries:
                 self.truncated.setdefault(index, []).append((kind, term, payload))
@@ -93,19 +104,21 @@ class TransitionStates:
                 self.note(index, kind, term, payload, abandoned)
 
     def forget(self, index: int) -> None:
-        """Forget truncated entries up to `index`: a snapshot covers them."""
-        for truncated in [truncated for truncated in self.truncated if truncated <= index]:
-            del self.truncated[truncated]
+        """Forget truncated entries up to `index`: a snapshot covers them, and does not tell their fate."""
+        for covered in [at for at in self.truncated if at <= index]:
+            del self.truncated[covered]
 
     def refuse(self, transition: Any) -> None:
         """Pass on at once that a transition was not appended, since this replica does not lead."""
-        self._applier.tell_of(transition, None, TransitionState.Abandoned(TransitionAbandonedReason.NotLeader))
+        abandoned = TransitionState.Abandoned(TransitionAbandonedReason.NotLeader)
+        self._applier.listener.tell_of_transition(transition, None, abandoned)
         self.tell_observers()
 
     def tell_observers(self) -> None:
         """Call the hooks with the states that the state machine has received."""
-        if self._applier.told:
-            told = self._applier.told.copy()
-            self._applier.told.clear()
-            for identity, state in told:
-                self._on_event("raftplug_transition_state", transition_id=identity, state=state)
+        pending = self._applier.listener.told
+        if pending:
+            told = pending.copy()
+            pending.clear()
+            for transition_id, state in told:
+                self._on_event("raftplug_transition_state", transition_id=transition_id, state=state)

@@ -1,0 +1,145 @@
+"""Gets a state machine's state out for a snapshot, and puts it back.
+
+A machine can keep its state in several ways, and this module hides which of them it uses:
+
+* *Plain*: `create_snapshot` and `set_snapshot` pass the whole state as plain data.
+* *Streamed*: `stream_snapshot` and `load_snapshot` pass bytes in pieces, so the state need not fit in memory twice.
+* A machine may also keep a snapshot by itself, and return it from `get_snapshot` at the start.
+* A machine with a disk of its own stores the index of its last entry: `applied_index` and `set_applied_index`.
+
+All of it is rare, so unlike `Applier`, its only user, it is not compiled.
+"""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftplug import codec
+from raftplug._base.constants import HIGHEST
+from raftplug._base.ids import Name
+from raftplug._machine.state_machine import Abilities, Snapshot
+from raftplug._util.foreign import short, type_name
+from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, WrongDirectory
+from raftplug.replica.apply.guard import SNAPSHOT_ADVICE, MachineGuard
+from raftplug.storage.interface import PLAIN, STREAM
+
+if TYPE_CHECKING:
+    from raftplug.storage.snapshot_format import Reader
+
+
+class OwnSnapshot(NamedTuple):
+    """A snapshot that a machine has kept by itself: index and term of its last entry, and its encoded data."""
+
+    last_index: int
+    last_term: int
+    data: bytes
+
+
+class MachineSnapshots:
+    """Call the snapshot methods of one state machine, and check what they return.  It runs in the machine's jobs."""
+
+    def __init__(self, group: Name, machine: Any, abilities: Abilities, guard: MachineGuard) -> None:
+        self._group = group
+        self._machine = machine
+        self._abilities = abilities
+        self._guard = guard
+
+    def capture(self, index: int, term: int) -> tuple[int, Iterator[bytes]]:
+        """Capture the present state.  Return its kind, STREAM or PLAIN, and its bytes, which are produced lazily.
+
+        Raises:
+            Exception: whatever the machine raises.
+        """
+        if self._abilities.streams:
+            stream = self._machine.stream_snapshot(index, term)
+            if stream is not None:
+                return STREAM, iter(stream)
+        snapshot = self._machine.create_snapshot(index, term)
+        if (snapshot.last_included_index, snapshot.last_included_term) != (index, term):
+            raise ValueError("create_snapshot must keep the index and the term that it was given")
+        return PLAIN, codec.encode_in_parts(snapshot.data)
+
+    def restore(self, reader: "Reader") -> None:
+        """Replace the machine's state by that of a snapshot.
+
+        Raises:
+            MachineFailed: the machine raised, or takes no such snapshot.
+            MalformedMessage: the snapshot is damaged.
+        """
+        index = reader.snapshot.index
+        description = f"the snapshot at {index}"
+        if reader.author:
+            description += f", made by {reader.author}"
+        if reader.kind == STREAM:
+            self._restore_stream(reader, description)
+        elif self._abilities.takes_plain:
+            snapshot = Snapshot(index, reader.snapshot.term, reader.data())
+            with self._guard.calling("set_snapshot", description):
+                self._machine.set_snapshot(snapshot)
+        else:
+            name = type_name(self._machine)
+            text = f"{name} has no set_snapshot, and the snapshot at {index} needs it: {SNAPSHOT_ADVICE}"
+            raise self._guard.error(text)
+
+    def _restore_stream(self, reader: "Reader", description: str) -> None:
+        if not self._abilities.streams:
+            raise MalformedMessage("a streamed snapshot, but the state machine has no load_snapshot")
+        damage: list[RaftplugError] = []
+        try:
+            with self._guard.calling("load_snapshot", description):
+                pieces = _noting_damage(reader.stream(), damage)
+                self._machine.load_snapshot(reader.snapshot.index, reader.snapshot.term, pieces)
+        except MachineFailed:
+            if damage:  # The machine's input is damaged: that is no fault of the machine.
+                raise damage[0] from None
+            raise
+
+    def restore_own(self) -> OwnSnapshot | None:
+        """Restore the snapshot that the machine keeps by itself, and return it; None if it has none.
+
+        Raises:
+            MachineFailed: the machine raised, or returned something that is no snapshot.
+        """
+        if not (self._abilities.initial_snapshot and self._abilities.takes_plain):
+            return None
+        with self._guard.calling("get_snapshot"):
+            own = self._machine.get_snapshot()
+            if own is None:
+                return None
+            index = own.last_included_index
+            term = own.last_included_term
+            is_index = type(index) is int and 0 < index <= HIGHEST
+            is_term = type(term) is int and 0 <= term <= HIGHEST
+            if not (is_index and is_term):
+                raise ValueError(f"index {short(index)} and term {short(term)} do not identify a snapshot")
+            data = codec.encode(own.data, codec.SNAPSHOT_DEPTH)
+        with self._guard.calling("set_snapshot"):
+            self._machine.set_snapshot(own)
+        return OwnSnapshot(index, term, data)
+
+    def read_applied_index(self, last: int) -> int:
+        """Return the last entry that a machine with a disk of its own has applied.  `last` is the end of the log.
+
+        Raises:
+            WrongDirectory: the machine is ahead of the log.  It would ignore the new entries up to its index.
+            MachineFailed: it returned no index.
+        """
+        name = type_name(self._machine)
+        with self._guard.calling("applied_index"):
+            found = self._machine.applied_index()
+        if type(found) is not int or found < 0:
+            raise self._guard.error(f"applied_index of {name} returned {short(found)}, which is not an index")
+        if found > last:
+            raise WrongDirectory(
+                f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: "
+                "one of the two is older than the other, or another node's"
+            )
+        return found
+
+
+def _noting_damage(pieces: Iterator[bytes], damage: list[RaftplugError]) -> Iterator[bytes]:
+    """Yield the pieces, and add an error in reading them to `damage`: the machine may raise another in its place."""
+    try:
+        yield from pieces
+    except RaftplugError as error:
+        damage.append(error)
+        raise

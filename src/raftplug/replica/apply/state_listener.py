@@ -1,0 +1,83 @@
+"""Tells a state machine how far each transition has got: queued, committed, applied or abandoned.
+
+A machine asks for that by implementing `register_transition_state`, and may name its transitions with `get_id`.  The
+hook `raftplug_transition_state` gets the same news afterwards, in the loop's thread: see `TransitionStates`.
+"""
+
+import logging
+from typing import Any
+
+from raftplug._base.constants import NOOP, SESSION_TRANSITION, TRANSITION
+from raftplug._base.ids import Name
+from raftplug._machine.state_machine import Abilities, TransitionState
+from raftplug._util.foreign import is_interrupt, log_raised
+from raftplug.core import _cy as cython
+from raftplug.errors import MalformedMessage
+
+if not cython.compiled:
+    from raftplug.core import decode, decode_transition
+
+_logger = logging.getLogger("raftplug")
+
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
+class StateListener:
+    """Pass the states of transitions to one state machine, and keep them for the hooks.
+
+    Args:
+        group: the group's name, for messages to people.
+        machine: the state machine.
+        abilities: says which methods it has.
+        noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
+
+    Attributes:
+        told: the id and the state of each transition that was passed on, until the hooks have been called with them.
+    """
+
+    told: list[tuple[Any, TransitionState]] = cython.declare(list, visibility="readonly")
+    _group: Name
+    _machine: Any
+    _abilities: Abilities
+    _noop_transition: Any
+
+    def __init__(self, group: Name, machine: Any, abilities: Abilities, noop_transition: Any) -> None:
+        self.told = []
+        self._group = group
+        self._machine = machine
+        self._abilities = abilities
+        self._noop_transition = noop_transition
+
+    def tell_of_entry(self, index: int, kind: int, term: int, payload: bytes, state: TransitionState) -> None:
+        """Pass on the state of the transition in an entry, if the entry has one."""
+        if kind == NOOP and self._noop_transition is not None:
+            transition = self._noop_transition
+        elif kind in (TRANSITION, SESSION_TRANSITION):
+            try:
+                if kind == SESSION_TRANSITION:
+                    _, _, _, _, payload = decode_transition(payload)
+                transition = decode(payload)
+            except MalformedMessage:
+                return  # The machine never sees this entry.
+        else:
+            return
+        self.tell_of_transition(transition, (term, index), state)
+
+    def tell_of_transition(self, transition: Any, default_id: Any, state: TransitionState) -> None:
+        """Pass on the state of a transition, under the id that the machine has for it, or else under `default_id`.
+
+        An exception of the machine is only logged: these calls differ between replicas, and are no part of the state.
+        """
+        try:
+            transition_id = self._machine.get_id(transition) if self._abilities.has_ids else None
+            if transition_id is None:
+                transition_id = default_id
+            if self._abilities.observes_states:
+                self._machine.register_transition_state(transition_id, state)
+        except BaseException as raised:
+            if is_interrupt(raised):
+                raise
+            log_raised(_logger, raised, "group %s: register_transition_state, or get_id, raised", self._group)
+            return
+        self.told.append((transition_id, state))
