@@ -21,8 +21,8 @@ MUTANTS = tuple(
             "hold: results do not wait",
             "replica/execution.py",
             "Execution._answer",
-            "if not applier.is_sealed:\n                self._deliver_held()",
-            "self._deliver(*self._held.pop())",
+            "if not applier.is_sealed:",
+            "self._deliver(*self._held.pop())\n            if False:",
             "any",
         ),
         (
@@ -115,8 +115,8 @@ MUTANTS += (
         "hold: results of a replaced state are shown",
         "replica/execution.py",
         "Execution._end_load",
-        "index, False, [], 0",
-        "index, False, self._held, 0",
+        "self._held = []",
+        "pass",
         tests=(
             "tests/replica/agreement/test_agreement.py::test_a_result_that_was_held_for_a_replaced_state_is_never_shown",
         ),
