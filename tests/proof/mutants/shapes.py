@@ -13,8 +13,14 @@ MUTANTS = tuple(
         ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
         ("no snapshot follows the first", APPLIER, "Applier._change_schema", "self.first_shape = index", "pass"),
         ("whole states are not compared", SHAPER, "Shaper.reshape", '"shape" not in old', "False"),
-        ("timers count from zero", SHAPER, "Shaper._start", "time_us + timers", "timers"),
-        ("provisional attributes are stored", SHAPER, "Shaper._show", "|= {*names}", "|= set()"),
+        ("timers count from zero", SHAPER, "Shaper._start_timers", "timers[id], time_us", "timers[id], 0"),
+        (
+            "provisional attributes are stored",
+            SHAPER,
+            "Shaper._add_provisional_attributes",
+            "|= set(names)",
+            "|= set()",
+        ),
         (
             "calls change provisional values",
             "classes/evolution/provisional.py",

@@ -93,8 +93,8 @@ MUTANTS = (
         "rollout: new fields stay hidden",
         "_compat/filling.py",
         "Filling.keep_early",
-        "if state.commit.types.hidden and",
-        "if False and",
+        "if state.commit.types.hidden:",
+        "if False:",
         tests=(_MIGRATION + "calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alone",),
     ),
     Mutant(
