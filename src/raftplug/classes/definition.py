@@ -15,8 +15,7 @@ from functools import cache
 from typing import Any, Final
 
 from raftplug._base.protocol import NO_MACHINE_VERSION
-from raftplug._compat.earlier_types import earlier_types
-from raftplug._compat.libraries import is_own_in_040
+from raftplug._machine.legacy import is_own_in_040
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.classes import bare
@@ -25,6 +24,7 @@ from raftplug.classes.scan.declarations import declared_types
 from raftplug.classes.scan.safety import require_safe
 from raftplug.classes.scan.scan import Scan
 from raftplug.errors import InvalidArgument
+from raftplug.typed.earlier_types import earlier_types
 from raftplug.typed.machine import DECLARED
 from raftplug.typed.shapes import Shape, annotated, shape_of
 from raftplug.typed.types import Types
