@@ -8,7 +8,7 @@ not help: so the timeout for the machine doubles with each transfer.
 from collections.abc import Iterable
 from typing import Final
 
-from raftplug._base.constants import LEADER
+from raftplug._base.constants import LEADER, STUCK_TIMEOUTS
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
 from raftplug.core import _cy as cython
@@ -17,7 +17,7 @@ if not cython.compiled:
     from raftplug.core import Raft
 
 
-TIMEOUTS: Final = 8
+TIMEOUTS: Final = STUCK_TIMEOUTS
 """Election timeouts without progress before a leader gives up leadership for the first time."""
 
 
