@@ -14,11 +14,11 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import calls
+from raftplug.classes.ledger import receipts
 from raftplug.classes.ledger.alarms import Alarms
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
 from raftplug.classes.ledger.failed_timers import FailedTimers
 from raftplug.classes.ledger.history import FieldHistory, Position
-from raftplug.classes.ledger.receipts import Digests, IdempotencyRecords
 from raftplug.classes.store import Store
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
@@ -70,7 +70,7 @@ class Ledger:
         count: Callable[[bytes], None],
         plain: list[Any] | None,
         dropped_timers: Callable[[int, list[list[Any]]], DroppedTimerNotes],
-        digests: Digests,
+        digests: receipts.Digests,
     ) -> None:
         records, backlog, dropped_total, dropped_notes, *optional = plain or _EMPTY
         alarm_due, serial, failed_timers, history = [*optional, None, None, None, None][:4]
@@ -80,7 +80,7 @@ class Ledger:
         self.dropped_timers = dropped_timers(dropped_total, dropped_notes)
         self.serial: tuple[int, bool] = (0, False) if serial is None else (serial, True)
         self.history = FieldHistory(history)
-        self.receipts = IdempotencyRecords(store, count, self.history, digests, *records)
+        self.receipts = receipts.IdempotencyRecords(store, count, self.history, digests, *records)
         self.backlog = Backlog(store, count, self.history, backlog)
 
     def plain(self) -> list[Any] | None:
