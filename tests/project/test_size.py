@@ -267,3 +267,23 @@ def test_the_list_of_costly_tests_names_only_tests_that_exist():
     texts = functools.cache(lambda file: (ROOT / file).read_text())
     names = [name.split("::") for name in costs.listed()]
     assert names and not [parts for parts in names if f"def {parts[-1]}(" not in texts(parts[0])]
+
+
+def test_what_serves_earlier_releases_is_plugged_in_at_known_places():
+    """The aliases of moved modules do not count: each package's `__init__` installs its own."""
+    importers = {
+        own
+        for own, others in _files().items()
+        if not own.startswith("raftplug._compat")
+        and any(other.startswith("raftplug._compat") for other in others - {"raftplug._compat.aliases"})
+    }
+    assert importers == {
+        "raftplug._machine.legacy",
+        "raftplug.classes.legacy",
+        "raftplug.cli.hints",
+        "raftplug.node.node",
+        "raftplug.replica.agreement.agreement",
+        "raftplug.storage.disk",  # The migration of directories; it needs the interface, so that cannot import it.
+        "raftplug.storage.interface",
+        "raftplug.testing.simulation.machines",
+    }

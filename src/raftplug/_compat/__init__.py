@@ -8,6 +8,7 @@ refusals.py         refusals by state machines that have only a text
 class_rules.py      what entries do to a `Replicated` object under earlier releases
 filling.py          how a load added attributes, fields and timers before shapes were logged
 inner_defaults.py   the defaults of a nested class's attributes in the shapes of release 0.5.0
+schema_entries.py   the bytes in a logged schema that release 0.5.0 must overlook
 nested.py           a `Replicated` object inside another, before it became a record
 dropped_timers.py   the timers that failed before they were kept
 digests.py          the digests of calls in the receipts of release 0.4.0
