@@ -15,9 +15,9 @@ import raftplug
 import raftplug.testing
 from raftplug import codec, errors
 from raftplug._compat import keywords
-from raftplug._compat.earlier_types import NEEDS_SEALS
 from raftplug._util import threads
 from raftplug.classes import calls
+from raftplug.typed.earlier_types import NEEDS_SEALS
 from support.carts import Cart
 
 PENDING = errors.TransitionFailed("UpgradePending", "later")

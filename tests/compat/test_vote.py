@@ -59,7 +59,7 @@ def test_a_follower_takes_only_its_leaders_verdict_on_a_digest_that_it_has():
     assert not (voted(a, "c", 1, b"z", True) or voted(a, "b", 3, b"z", True) or voted(a, "bc", 1, b"z"))
     assert [voted(a, "b", *each, True) for each in ((1, b"z"), (1, b"x"), (3, b"x"))] == ["a"] * 3
     assert not a.turn().done and a.replay.forget_outcomes.called and a.compaction.abandon_after.called
-    assert not voted(a, "b", 2, b"y", True) and not voted(a, "b", 2, b"y", True) and a.standing.may_lead
+    assert not voted(a, "b", 2, b"y", True) and not voted(a, "b", 2, b"y", True) and a.replica_status.may_lead
 
 
 def test_the_leader_judges_members_at_committed_indexes_and_tells_them():

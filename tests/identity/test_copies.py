@@ -10,8 +10,8 @@ import pytest
 from raftplug import Node
 from raftplug.client.restore import restore
 from raftplug.errors import WrongDirectory
+from raftplug.node.start.last_location import LastLocation, place_of
 from raftplug.node.start.recovery import recover
-from raftplug.node.start.residence import Residence, place_of
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.deployment import IDS, Deployment, Ledger
 
@@ -308,7 +308,7 @@ def test_a_damaged_file_does_not_prevent_a_start(site):
     for _ in range(500):
         at = draw.randrange(len(whole))
         file.write_bytes(whole[:at] + bytes(draw.choices(b'[]",0e-\xff', k=draw.randrange(3))) + whole[at + 1 :])
-        residence = Residence(int, str(file.parent), ["prefix", "servers"])
+        residence = LastLocation(int, str(file.parent), ["prefix", "servers"])
         residence.load(bytes.fromhex(whole[2:34].decode()), "prod", take_over=False)
         assert not residence.is_barred
     file.write_bytes(bytes(2048))

@@ -17,7 +17,7 @@ from raftplug._base.constants import LEADER, QUIESCE, QUIESCE_RESPONSE
 from raftplug._base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MalformedMessage, WrongDirectory
-from raftplug.node.deadlines import NEVER, Agenda
+from raftplug.node.deadlines import NEVER, TimerQueue
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import processes
 from support.cores import other_core_is_slow
@@ -66,27 +66,27 @@ def world(core: Any) -> World:
 
 
 def test_an_agenda_gives_each_group_once_at_its_time_and_not_before() -> None:
-    agenda = Agenda()
+    timer_queue = TimerQueue()
     deadlines = {"a": 30, "b": 20, "c": NEVER}
     for group, at in deadlines.items():
-        agenda.arm(group, at)
-    agenda.arm("a", 10)
-    assert agenda.due_at == 10
-    assert agenda.take(5, deadlines.__getitem__) == []
-    assert agenda.take(25, deadlines.__getitem__) == ["b"]  # a's has moved to 30 meanwhile.
-    assert agenda.due_at == 30
-    assert agenda.take(1_000, deadlines.__getitem__) == ["a"]
-    assert agenda.due_at == NEVER
+        timer_queue.arm(group, at)
+    timer_queue.arm("a", 10)
+    assert timer_queue.due_at == 10
+    assert timer_queue.take(5, deadlines.__getitem__) == []
+    assert timer_queue.take(25, deadlines.__getitem__) == ["b"]  # a's has moved to 30 meanwhile.
+    assert timer_queue.due_at == 30
+    assert timer_queue.take(1_000, deadlines.__getitem__) == ["a"]
+    assert timer_queue.due_at == NEVER
 
 
 def test_an_agenda_says_the_same_as_looking_at_every_group(core: Any) -> None:
-    chance, agenda, deadlines = random.Random(3), Agenda(), {f"g{number}": NEVER for number in range(20)}
+    chance, timer_queue, deadlines = random.Random(3), TimerQueue(), {f"g{number}": NEVER for number in range(20)}
     for now in range(2_000):
         for group in chance.sample(sorted(deadlines), 3):
             deadlines[group] = now + chance.choice((0, 1, 5, 50, 300))
-            agenda.arm(group, deadlines[group])
+            timer_queue.arm(group, deadlines[group])
         due = [group for group, at in deadlines.items() if at <= now]
-        assert sorted(agenda.take(now, deadlines.__getitem__)) == sorted(due)
+        assert sorted(timer_queue.take(now, deadlines.__getitem__)) == sorted(due)
         for group in due:
             deadlines[group] = NEVER
 

@@ -507,7 +507,7 @@ def start(path: Path, options: dict[str, Any]) -> raftplug.Node:
 def test_a_start_that_is_refused_leaves_every_byte_as_it_was(
     tmp_path: Path, state: str, refusal: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftplug.node.start.founding._FIND_S", 0.1)
+    monkeypatch.setattr("raftplug.node.start.startup_checks._FIND_S", 0.1)
     monkeypatch.setattr("raftplug.identity.observer.LATE_US", -2_900_000)
     options, error = (REFUSALS if state in USED else NEW_REFUSALS)[refusal]
     STATES[state](tmp_path / "n1")
@@ -646,7 +646,7 @@ PLACES = {
 def test_a_path_that_cannot_be_a_data_directory_is_refused_in_one_line(
     tmp_path: Path, place: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftplug.node.start.founding._FIND_S", 0.1)
+    monkeypatch.setattr("raftplug.node.start.startup_checks._FIND_S", 0.1)
     monkeypatch.setattr("raftplug.identity.observer.LATE_US", -2_900_000)
     path = tmp_path / "below" / "n1" if place.startswith("below") else tmp_path / "n1"
     path = path.with_name("x" * 300) if "too_long" in place else path

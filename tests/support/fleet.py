@@ -71,7 +71,7 @@ class Fleet(World):
         return {each["code"]: each["text"] for each in self.driver(id).status()["problem_details"]}
 
     def has(self, status, *ids):
-        return all(self.driver(id).standing.has(status) for id in ids)
+        return all(self.driver(id).replica_status.has(status) for id in ids)
 
     def acts(self):
         log = self.raft(self.elect()).log

@@ -16,8 +16,8 @@ from raftplug._machine.identity import Identity
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums
-from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Report, Reports
+from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.leader.upgrades import Upgrades
@@ -47,7 +47,7 @@ class Replica:
     """
 
     def __init__(self, log="grant", code=OWN, members="abc", on_disk=0, stored="", **settings):
-        self.code, self.log, self.standing = code, core.Log(), core.Standing()
+        self.code, self.log, self.replica_status = code, core.Log(), core.ReplicaStatus()
         self.done, self.sent, self.lost, self._numbers = [], [], "", itertools.count(1)
         self.given({Status.JOINING: False, Status.REPLAYING: False})
         raft = self.raft = Fake(id="a", directory_id=bytes(16), log=self.log, role=FOLLOWER, leader="b", term=1)
@@ -57,7 +57,7 @@ class Replica:
         raft.propose, raft.transfer = self._propose, lambda id: self.done.append(f"to {id}")
         self.write(stored, commits=False)
         context = self.context = answering(touch=None, on_event=None)
-        context.raft, context.core, context.standing, context.group = raft, core, self.standing, "g"
+        context.raft, context.core, context.replica_status, context.group = raft, core, self.replica_status, "g"
         context.settings, context.environment = Settings(**settings), Fake(clock=lambda: raft.now)
         context.node = Fake(protocol_of=lambda _: 3, is_lost=lambda id: id in self.lost)
         context.send = lambda id, _, body: self.sent.append((id, body))
@@ -81,7 +81,7 @@ class Replica:
         self.trail, self.seals = verifier.trail, verifier.seals
         self.donor = answering(ask=None, turn=None, deadline=NEVER)
         self.reports = Reports(context, verifier, self.store, compaction, self.donor, found)
-        self.healing = Healing(
+        self.healing = Resync(
             context,
             applier,
             verifier,
@@ -113,7 +113,7 @@ class Replica:
         """Set statuses, attributes, and the results of mocks, the last two by their paths."""
         for path, value in facts.items():
             if isinstance(path, Status):
-                self.standing.change(path, value)
+                self.replica_status.change(path, value)
                 continue
             *owners, name = path.split(".")
             owner = reduce(getattr, owners, self)
@@ -138,7 +138,7 @@ class Replica:
         if core.may_change(self.log.kind_at(index), self.log.payload_at(index)):
             self.applier.changed = index
             if not trail.is_granted:
-                self.verifier.doubt(index)
+                self.verifier.mark_unproven(index)
         if trail.verified:
             trail.append(array("I", [index]), array("I", [index + 1]), self.applier.changed, digest)
         trail.last = index

@@ -28,7 +28,7 @@ from raftplug._base.ids import names_digest
 from raftplug.cli import output
 from raftplug.client.status import has_quorum
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
-from raftplug.node.start.founding import Founding
+from raftplug.node.start.startup_checks import StartupChecks
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
@@ -192,7 +192,7 @@ def test_two_live_nodes_of_one_id_both_say_so(
     assert first.propose(1, timeout=30).result(timeout=31) == 1
     with pytest.raises(WrongDirectory, match="node n1 is running"):
         start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
-    monkeypatch.setattr(Founding, "check_used", lambda *_: None)  # As when the first one is suspended meanwhile.
+    monkeypatch.setattr(StartupChecks, "check_used", lambda *_: None)  # As when the first one is suspended meanwhile.
     second = start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
     for node in (first, second):
         wait_until(lambda node=node: [t for t in node.status()["problems"] if "uses the id n1" in t], "it says so")

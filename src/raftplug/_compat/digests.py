@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.calls import CALL, TYPED, call_in
-from raftplug.classes.ledger.marks import canonical, defaults_of
+from raftplug.classes.ledger.idempotency_records import DIGEST_BYTES
 from raftplug.classes.ledger.once import IdempotentRequest
-from raftplug.classes.ledger.receipts import DIGEST_BYTES
+from raftplug.classes.ledger.request_fingerprints import canonical, defaults_of
 from raftplug.typed.shapes import UNSET
 from raftplug.typed.types import Types
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 
 
-def with_description(schema: ClassShape, description: bytes) -> ClassShape:
+def with_description(schema: ClassSchema, description: bytes) -> ClassSchema:
     """Return a schema for the log that carries a description from classes/ledger/description.py."""
     methods: list[Any] = [*schema.methods, description]
     return schema._replace(methods=methods)
 
 
-def split_description(schema: ClassShape) -> tuple[ClassShape, bytes | None]:
+def split_description(schema: ClassSchema) -> tuple[ClassSchema, bytes | None]:
     """Return a logged schema without its description, and that description if it has one."""
     methods: list[Any] = schema.methods
     if methods and isinstance(methods[-1], bytes):

@@ -124,7 +124,7 @@ class Vote:
         self._compaction = compaction
         self._divergences = divergences
         self._diverged = divergences.known
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._digests = Digests(context.raft.id, _COMPARE_TIMEOUTS * self._election_us)
@@ -135,12 +135,12 @@ class Vote:
     def _end(self) -> None:
         """End the vote.  An outvoted replica counts as differing from the first seal, so that it copies a state."""
         verifier = self._verifier
-        if self._standing.has(Status.OUTVOTED):
+        if self._replica_status.has(Status.OUTVOTED):
             verifier.differ(verifier.seals.first, verifier.seals.first, verifier.code)
 
     def problems(self) -> list[Problem]:
         """Return the problem for `status`, if this replica is outvoted."""
-        return [Problem("diverged", DIVERGED_REMEDY)] if self._standing.has(Status.OUTVOTED) else []
+        return [Problem("diverged", DIVERGED_REMEDY)] if self._replica_status.has(Status.OUTVOTED) else []
 
     def latest(self) -> list[tuple[int, bytes]]:
         """Return index and digest of this replica's recent states, the oldest first."""
@@ -192,11 +192,11 @@ class Vote:
 
     def turn(self, now: int) -> None:
         """Let an outvoted leader hand over, and judge if the time to wait for digests is over; `now` is in µs."""
-        if self._standing.has(Status.OUTVOTED) and not self._verifier.trail.verified:
+        if self._replica_status.has(Status.OUTVOTED) and not self._verifier.trail.verified:
             self._hand_over()
         if now >= self.deadline():
             self._judge()
-        if self._standing.has(Status.OUTVOTED):
+        if self._replica_status.has(Status.OUTVOTED):
             # Nothing of a wrong state may outlast the process, or a restart would bring it back.
             self._replay.forget_outcomes()
             self._compaction.abandon_after(0)
@@ -249,7 +249,7 @@ class Vote:
 
     def _update_status(self) -> None:
         own = self._divergences.own
-        self._standing.change(Status.OUTVOTED, own is not None, lambda: Diverged(f"{own}; {DIVERGED_REMEDY}"))
+        self._replica_status.change(Status.OUTVOTED, own is not None, lambda: Diverged(f"{own}; {DIVERGED_REMEDY}"))
 
     def _hand_over(self) -> None:
         """Transfer the leadership to a voter that answers and has not diverged, if this replica leads."""

@@ -21,7 +21,7 @@ form, so that a node which would misread them refuses them instead:
 {"raftplug.once": [key, seconds, call]}   The call has an idempotency key.  With False as a fourth element, an exception
                                           that is a bug is not kept as its outcome; release 0.4.0 refuses that form.
                                           A second item, "raftplug.marks", may have the request fingerprints
-                                          (ledger/marks.py); release 0.4.0 ignores it.
+                                          (ledger/request_fingerprints.py); release 0.4.0 ignores it.
 {"raftplug.handling": [id, request]}      The request comes from the worker that handles this message.
 {"key": key, "call": request}             The request is for one of a group's keyed objects.
 {"raftplug.atomically": [request, ...]}   Calls and deletions of keyed objects, all or none; from protocol 4 on.  It

@@ -16,7 +16,7 @@ from raftplug._util.foreign import type_name
 from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.own_code import NestedDefaults
 from raftplug.classes.evolution.parameters import PARAMETERS, check_parameters, public_parameters
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.shaper import Shaper
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.state import State
@@ -65,12 +65,12 @@ class EvolvingState(State):
         if not self.has_shape():
             self._without_schema(self).keep_early()
 
-    def load(self, pieces: Iterator[bytes], *, by_shapes: bool = False, checks: bool = True) -> None:
+    def load(self, pieces: Iterator[bytes], *, schema_follows: bool = False, checks: bool = True) -> None:
         """Replace the state by that of a snapshot.  If this raises, the state is as before.
 
         Args:
             pieces: the snapshot.
-            by_shapes: whether a schema will be applied next, so that nothing is added to a state that has had none.
+            schema_follows: whether a schema will be applied next, so that a state that has had none gains nothing.
             checks: whether to refuse a state that this code could not run.  One without schemas is always checked.
         """
         with self.replacing():
@@ -84,7 +84,7 @@ class EvolvingState(State):
                 )
             parameters = loader.header.get(PARAMETERS, public_parameters(interface))
             is_keyed = here.key is not None
-            if by_shapes or "shape" in interface:
+            if schema_follows or "shape" in interface:
                 self.shaper.load(loader, checks)
             elif is_keyed:
                 # No guard: the row may date from before any number of edits, which were accepted in their time.
@@ -97,7 +97,7 @@ class EvolvingState(State):
                 self.parameters = check_parameters(type(self.subject), calls, parameters)
         self.effects = self.changes = 0
 
-    def upgrading(self, schema: ClassShape | None, time_us: int) -> AbstractContextManager[None]:
+    def upgrading(self, schema: ClassSchema | None, time_us: int) -> AbstractContextManager[None]:
         """Return a context in which `migrate` runs on a copy of the state.  It puts the new version into effect."""
         if schema and self.has_shape():
             return self.shaper.upgrading(schema, time_us)

@@ -81,7 +81,7 @@ class Executor:
     # The quota of the present call; 0 if no limit applies, as to raftplug's own changes.
     _quota: int = cython.declare(object, visibility="public")
     # Whether the present call is a part of a transaction, which publishes the messages of all of its calls at the end.
-    _holds_messages: bool = cython.declare(cython.bint, visibility="public")
+    _defers_publishing: bool = cython.declare(cython.bint, visibility="public")
     # Whether the present call has asked for its serial number.
     _has_serial: cython.bint
 
@@ -107,7 +107,7 @@ class Executor:
     def _route(self, transition: Any, at: ApplyContext) -> Any:
         """Execute a request on the object that it is for."""
         result = self._call(transition, at)
-        if self.state.timers.suspects:
+        if self.state.timers.maybe_removed:
             self._forget_removed_timers()
         return result
 
@@ -135,10 +135,10 @@ class Executor:
         request = IdempotentRequest(transition, self.state.definition, self.state.rules)
         first_call = partial(self._first_call, work, at)
         if not (self.ledger.backlog.messages and self.state.rules.has_handler_reserve):
-            return self.ledger.receipts.once(here.key or "", request, at, first_call)
+            return self.ledger.records.once(here.key or "", request, at, first_call)
         # A key that contains the id of a message shows that the caller is its handler.
         with self.ledger.backlog.handling(request.key, at):
-            return self.ledger.receipts.once(here.key or "", request, at, first_call)
+            return self.ledger.records.once(here.key or "", request, at, first_call)
 
     def _first_call(self, work: Callable[..., Any], at: ApplyContext) -> Any:
         # The record takes room even if the call changes nothing, and cannot be refused once the call has run.
@@ -236,7 +236,7 @@ class Executor:
             result = state.before_upgrade(work, *arguments) if is_ahead else state.run(work, arguments)
             if self._has_serial:
                 self.ledger.spend_serial(at)
-            if backlog.emitted and not self._holds_messages:
+            if backlog.emitted and not self._defers_publishing:
                 backlog.publish(at)
             return result
         except BaseException:
@@ -246,7 +246,7 @@ class Executor:
             state.emit = None
             state.serial = None
             self._quota = 0
-            if backlog.emitted and not self._holds_messages:
+            if backlog.emitted and not self._defers_publishing:
                 backlog.emitted.clear()
 
     def _execute(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
@@ -290,7 +290,7 @@ class Executor:
     @cython.ccall
     def _ledger_bytes(self) -> Any:
         """Return what the ledger counts for against the quota.  Messages have a limit of their own."""
-        return self.ledger.receipts.size + self.ledger.failed_timers.size
+        return self.ledger.records.size + self.ledger.failed_timers.size
 
     @cython.ccall
     def _used(self) -> Any:
@@ -325,7 +325,7 @@ class Executor:
             if calls.SEALED in request:
                 return self.state.rules.has_ledger or Wait(ALL, answer=False)
             if calls.SHAPED in request:
-                return self.state.rules.has_shapes  # No entry of the machine would end a wait for it, so callers poll.
+                return self.state.rules.has_schemas  # No entry of the machine would end a wait for it, so callers poll.
             if calls.TIMER_FAILURES in request:
                 return self._timer_failures(request[calls.TIMER_FAILURES])
             answer = self.ledger.query(request)

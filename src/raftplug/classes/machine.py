@@ -3,7 +3,7 @@
 Its base class `Executor` (execution.py) executes calls, reads and timers.  This file has the rest of what a replica
 asks of a state machine: deadlines, snapshots, reports, and the two ways in which a state follows an edited class.
 
-**Schemas.**  A schema (`ClassShape`) lists the attributes, fields, defaults and timers of one edit of the class.  If
+**Schemas.**  A schema (`ClassSchema`) lists the attributes, fields, defaults and timers of one edit of the class.  If
 each replica added a new attribute when it started the new code, the replicas would differ.  So the leader asks
 `lacks_shape`, logs `own_shape`, and all replicas `reshape` their states at that entry.
 
@@ -37,7 +37,7 @@ from raftplug._util.libraries import is_application
 from raftplug.classes import calls, legacy
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
 from raftplug.classes.ledger.ledger import OTHER
@@ -69,7 +69,7 @@ class ReplicatedMachine(Executor, Adapter):
         nesting: converts `Replicated` objects inside this one when the rules change.
     """
 
-    _shape: ClassShape | None = None  # The schema of the present upgrade.
+    _shape: ClassSchema | None = None  # The schema of the present upgrade.
     _had_earlier_rules = False  # Whether this process has seen its group before protocol 5; see `_history_is_behind`.
 
     @classmethod
@@ -89,12 +89,12 @@ class ReplicatedMachine(Executor, Adapter):
         self.state.admit = self._admit
         self._quota = 0
         self._topic = ALL
-        self._holds_messages = False
+        self._defers_publishing = False
         self.version = self.state.definition.version + 1
         self.store = Store()
         self.ledger = legacy.new_ledger(self.store, self._count)
         self.local: ApplyContext | None = None
-        self._last_shape: tuple[int, ClassShape | None] = 0, None  # The index of the last schema's entry, and that.
+        self._last_shape: tuple[int, ClassSchema | None] = 0, None  # The index of the last schema's entry, and that.
         self._bare = None
 
     @property
@@ -203,7 +203,7 @@ class ReplicatedMachine(Executor, Adapter):
         """Update the index of failed timers after a block that replaces the state, and so may remove any of them."""
         failed = self.state.timers.failed()
         yield
-        self.state.timers.suspects += failed
+        self.state.timers.maybe_removed += failed
         self._forget_removed_timers()
 
     # Schemas
@@ -244,7 +244,7 @@ class ReplicatedMachine(Executor, Adapter):
         fields or timers.  A replica then takes the schema by itself, before it decides the outcome of an older entry.
         """
         state = self.state
-        if self._bare or not state.rules.has_shapes:
+        if self._bare or not state.rules.has_schemas:
             return False
         own = state.shaper.own
         if own is None:
@@ -286,7 +286,7 @@ class ReplicatedMachine(Executor, Adapter):
         """
         outside = sys.exception()
         try:
-            logged = ClassShape.decode(data) if data else self.state.shaper.own
+            logged = ClassSchema.decode(data) if data else self.state.shaper.own
             if logged and not self._bare:
                 schema, logged_description = legacy.split_description(logged)
                 version, had = self._version_and_classes()
@@ -302,7 +302,7 @@ class ReplicatedMachine(Executor, Adapter):
             self._measure()
         at.touch(ALL)
 
-    def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
+    def _reshape(self, shape: ClassSchema, at: ApplyContext) -> None:
         """Give the state a schema, wholly or not at all.  That of a version which the state has left is ignored."""
         if shape.version < self.state.version:
             return

@@ -23,7 +23,7 @@ from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
 from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, TYPED, VERSION, request_of
 from raftplug.classes.definition import definition_of
-from raftplug.classes.ledger.marks import marks_of
+from raftplug.classes.ledger.request_fingerprints import fingerprints_of
 from raftplug.errors import InvalidTransition, QueryFailed, QuotaExceeded, TransitionFailed, UpgradePending
 from raftplug.facade import Steps
 from raftplug.typed.client import TypedClient
@@ -107,7 +107,7 @@ class Calls:
         once = [*self.once, request]
         if not self.keeps_bugs:
             once.append(False)  # Only if it is needed, since earlier releases do not know this element.
-        return {ONCE: once, MARKS: marks_of(request, self.definition)}
+        return {ONCE: once, MARKS: fingerprints_of(request, self.definition)}
 
     def addressed(self, request: Any) -> Any:
         """Wrap a request with the key of this proxy's object, if it has one."""

@@ -52,7 +52,7 @@ class Rules:
     """One entry may call several keyed objects."""
     has_own_types: bool = True
     """All of the user's own code declares types, also that in other installed packages."""
-    has_shapes: bool = True
+    has_schemas: bool = True
     """Only a logged schema adds attributes, fields and timers to a state.  Before, each load of a snapshot did."""
     has_fingerprints: bool = True
     """An idempotency record knows its call by a request fingerprint, not a digest.  `keep_bugs=False` works."""

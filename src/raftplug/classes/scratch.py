@@ -145,7 +145,7 @@ def _drops_scratch(is_above_mark: bool) -> bool:
         return in_bare_request.get()  # Otherwise this is a direct call of an ordinary object.
     # Before protocol 4, a decorator above the mark did not run, so its lock failed no call either.
     rules = here.state.rules
-    return bool(rules.drops_scratch or (is_above_mark and not rules.has_shapes))
+    return bool(rules.drops_scratch or (is_above_mark and not rules.has_schemas))
 
 
 def _is_scratch(name: str, value: Any) -> bool:

@@ -25,14 +25,14 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 from zlib import crc32
 
-from raftplug.classes.evolution import history, lineage, shapes, timer_edits
+from raftplug.classes.evolution import history, schemas, timer_edits, timer_matching
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside, FieldsByClass
 from raftplug.classes.evolution.fills import Fills, Use
 from raftplug.classes.evolution.guard import EditGuard
 from raftplug.classes.evolution.own_code import NestedDefaults, OwnCode
 from raftplug.classes.evolution.plain import constructed_attributes, has_instance_dict, is_plain, slots_of
-from raftplug.classes.evolution.shapes import PRIVATE_PREFIX, ClassShape, Defaults, Interface
+from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defaults, Interface
 from raftplug.classes.evolution.timer_edits import call_of, method_called_by
 from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
@@ -57,7 +57,7 @@ class Shaper:
         self.guard = EditGuard(state, self.code)
 
     @property
-    def own(self) -> ClassShape | None:
+    def own(self) -> ClassSchema | None:
         """The schema of this code under the state's rules; None if no snapshot could hold its initial state."""
         return self.code.schema(self._state.rules)
 
@@ -85,7 +85,7 @@ class Shaper:
 
     # Applying a schema
 
-    def reshape(self, schema: ClassShape, time_us: int, checks: bool = False) -> None:
+    def reshape(self, schema: ClassSchema, time_us: int, checks: bool = False) -> None:
         """Give the state the attributes, fields and timers of a schema that it lacks.
 
         Args:
@@ -98,21 +98,21 @@ class Shaper:
         is_ahead = state.version < schema.version
         if schema.is_outlined_in(old):
             if not is_ahead:  # The methods of a later version count only from its upgrade on.
-                state.interface = shapes.interface_described(old, schema)
+                state.interface = schemas.interface_described(old, schema)
             return
 
         stored_attributes = vars(state.subject).keys() - state.commit.hidden_attributes
-        had = shapes.attributes_of(old) | stored_attributes
+        had = schemas.attributes_of(old) | stored_attributes
         added = [name for name in schema.interface["attributes"] if name not in had]
         if is_ahead:
-            new = shapes.interface_ahead(old, schema, added)
+            new = schemas.interface_ahead(old, schema, added)
         else:
-            new = shapes.interface_at(old, schema, keeps_ahead=True)
+            new = schemas.interface_at(old, schema, keeps_ahead=True)
 
         loader = state.loader(state.capture())
         if checks:
             self.guard.check_declarations(loader, new)
-        missing = shapes.missing_defaults(schema.defaults, shapes.fields_of(old), old.get("required", {}))
+        missing = schemas.missing_defaults(schema.defaults, schemas.fields_of(old), old.get("required", {}))
         fills = self._fills(Use.STORED, loader, schema, missing)
         fills.takes_extra = not is_ahead
         loader.extend = fills.extend
@@ -134,7 +134,7 @@ class Shaper:
             self._count_whole_state()
 
     @contextmanager
-    def upgrading(self, schema: ClassShape, time_us: int) -> Iterator[None]:
+    def upgrading(self, schema: ClassSchema, time_us: int) -> Iterator[None]:
         """Let the version take effect whose schema the state has.  The block runs `migrate` on a copy of the state.
 
         `migrate` sees initial values in the early attributes and fields, whatever calls have stored there during the
@@ -165,7 +165,7 @@ class Shaper:
         self.guard.require_visible_methods(schema)
         if additions.has_incomplete():
             state.atomically(additions.complete_after_migrate)
-        state.interface = shapes.interface_at(old, schema, keeps_ahead=False)
+        state.interface = schemas.interface_at(old, schema, keeps_ahead=False)
         self._start_timers(loader, schema, old, new_timers, time_us)
         self._record_held_timers(schema, old, is_newer=True)
         if state.aside.names or state.interface["fields"] != old["fields"]:
@@ -177,7 +177,7 @@ class Shaper:
         if additions.has_incomplete():  # These values came from this replica's code, not from the log.
             self._count_whole_state()
 
-    def _early_names_for_migrate(self, schema: ClassShape) -> tuple[list[str], dict[str, set[str]]]:
+    def _early_names_for_migrate(self, schema: ClassSchema) -> tuple[list[str], dict[str, set[str]]]:
         """Return the early attributes, and by class the early fields, that the version of this schema has."""
         if not self._state.definition.migrates:
             return [], {}
@@ -201,7 +201,7 @@ class Shaper:
 
     # Fields
 
-    def _fills(self, use: Use, loader: Loader, schema: ClassShape, defaults: Defaults) -> Fills:
+    def _fills(self, use: Use, loader: Loader, schema: ClassSchema, defaults: Defaults) -> Fills:
         return Fills(use, defaults, schema.interface["fields"], loader, self._state.subject, self._types)
 
     def _read(
@@ -226,7 +226,7 @@ class Shaper:
             set_aside[kind] = names.union(set_aside.get(kind, ()))
         provisional = self._provisional_fields(interface)
         if own is not None and provisional:
-            missing = shapes.missing_defaults(own.defaults, shapes.fields_of(interface), required={})
+            missing = schemas.missing_defaults(own.defaults, schemas.fields_of(interface), required={})
             loader.completers.append(self._fills(Use.PROVISIONAL, loader, own, missing))
         if additions is not None:
             loader.completers.append(additions)
@@ -237,7 +237,7 @@ class Shaper:
     def _fields_to_set_aside(self, interface: Interface, is_upgrade: bool) -> FieldsByClass:
         """Return the stored fields that this code's objects cannot take, and that snapshots must keep nevertheless."""
         set_aside = early_fields(self._types, interface, only_unknown=True)
-        given = shapes.fields_of(interface)
+        given = schemas.fields_of(interface)
         plain = history.plain_attributes(interface)
         for name, layout in self.code.layouts.items():
             kind = layout.kind
@@ -245,7 +245,7 @@ class Shaper:
                 stored = {*given.get(name, ()), *plain.get(name, ())}
                 if not is_upgrade:  # The fields of the version in effect may go only when that version does.
                     stored.update(interface["classes"].get(name, ()))
-                without_room = stored.difference(shapes.field_names(layout))
+                without_room = stored.difference(schemas.field_names(layout))
                 set_aside[kind] = set_aside.get(kind, frozenset()) | without_room
             if kind in set_aside and is_plain(kind):  # It declares no fields, but may have room for these.
                 set_aside[kind] -= constructed_attributes(kind).union(slots_of(kind))
@@ -256,7 +256,7 @@ class Shaper:
         own = self.own
         if own is None or own.is_outlined_in(interface):
             return {}
-        given = shapes.fields_of(interface)
+        given = schemas.fields_of(interface)
         plain = history.plain_attributes(interface)
         classes = self._types.classes()
         provisional = {}
@@ -302,7 +302,7 @@ class Shaper:
 
     def _add_provisional_attributes(self, loader: Loader) -> None:
         state = self._state
-        had = shapes.attributes_of(state.interface).union(vars(state.subject))
+        had = schemas.attributes_of(state.interface).union(vars(state.subject))
         own = self.own
         if own is None:
             return
@@ -312,7 +312,7 @@ class Shaper:
             state.commit.hidden_attributes |= set(names)
 
     def _assign_initial(
-        self, decoder: Loader, schema: ClassShape, names: list[str], is_provisional: bool = False
+        self, decoder: Loader, schema: ClassSchema, names: list[str], is_provisional: bool = False
     ) -> set[int]:
         """Give these attributes the initial values in a schema.
 
@@ -327,7 +327,7 @@ class Shaper:
         tag = None if is_provisional else AS_STORED  # Changes of an object without a tag enter no checksum.
         initial, initial_timers = decoder.part(schema.late or schema.initial, state.subject, tag, others)
         decoder.finish()
-        matched = lineage.match(state.interface, schema.interface, schema.timer_ids)
+        matched = timer_matching.match(state.interface, schema.interface, schema.timer_ids)
         late_ids = [late_id for _, late_id in schema.timer_ids.values()]
         stored_ids = {late_id: timer.id for late_id, timer in zip(late_ids, matched.timers, strict=False)}
         for name in names:
@@ -352,7 +352,7 @@ class Shaper:
 
     # Timers
 
-    def _start_timers(self, loader: Loader, schema: ClassShape, old: Interface, ids: list[int], time_us: int) -> None:
+    def _start_timers(self, loader: Loader, schema: ClassSchema, old: Interface, ids: list[int], time_us: int) -> None:
         """Set the timers of `__init__` with these ids, except those that a call or `migrate` has set already."""
         if not ids:
             return
@@ -362,20 +362,20 @@ class Shaper:
         _, timers = decoder.part(schema.late, state.subject, AS_STORED, vars(state.subject))
         decoder.finish()
         # An earlier timer of `__init__` with the same call is another timer: the class may set two that are alike.
-        earlier_ids = {timer.id for timer in lineage.known_timers(old)}.difference(ids)
+        earlier_ids = {timer.id for timer in timer_matching.known_timers(old)}.difference(ids)
         already_set = [call_of(timer) for id, timer in table.items() if id and id not in earlier_ids]
         for id in ids:
             if id in timers and call_of(timers[id]) not in already_set:
                 dict.__setitem__(table, id, timer_edits.counted_from(timers[id], time_us))
 
-    def _withdraw_timers(self, schema: ClassShape, old: Interface, new: Interface) -> None:
+    def _withdraw_timers(self, schema: ClassSchema, old: Interface, new: Interface) -> None:
         """If a schema is a rollback, cancel the timers of the later `__init__` whose methods it lacks."""
         table = self._state.timers.table
         ids = timer_edits.ids_to_withdraw(schema.methods, schema.timer_ids, old.get("timers", {}), table)
         timer_edits.withdraw(self.code.kind, ids, new["timers"], table)
-        lineage.forget(new, ids)
+        timer_matching.forget(new, ids)
 
-    def _record_held_timers(self, schema: ClassShape, old: Interface, is_newer: bool) -> None:
+    def _record_held_timers(self, schema: ClassSchema, old: Interface, is_newer: bool) -> None:
         """List in the interface the methods whose timers wait for a later version, so that all replicas hold them."""
         state = self._state
         state.interface.pop("held", None)

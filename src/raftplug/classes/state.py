@@ -32,7 +32,7 @@ from raftplug.classes.evolution.additions import Additions
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.parameters import PARAMETERS, Parameters, own_parameters
-from raftplug.classes.evolution.shapes import attributes_of
+from raftplug.classes.evolution.schemas import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.rules import Rules
 from raftplug.classes.snapshots import Loader, packed_header

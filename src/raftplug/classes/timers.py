@@ -41,13 +41,13 @@ class Timers:
         held: methods whose timers must wait, such as those that only a later version has.  These are never due.
 
     Attributes:
-        suspects: the ids of failed timers that may have been removed.  The ledger indexes failed timers and has no
+        maybe_removed: the ids of failed timers that may have been removed.  The ledger indexes failed timers and has no
             undo log, so it is told only when the change is final, through `take_removed`.
     """
 
     table: dict[Any, Any] = cython.declare(object, visibility="readonly")
     held: Collection[str] = cython.declare(object, visibility="public")
-    suspects: list[int] = cython.declare(list, visibility="public")
+    maybe_removed: list[int] = cython.declare(list, visibility="public")
     # The heaps, of times and ids.
     _heap: list[tuple[int, int]] = cython.declare(list, visibility="readonly")
     _alarms: list[tuple[int, int]]
@@ -55,7 +55,7 @@ class Timers:
     def __init__(self, table: Any, held: Collection[str] = ()) -> None:
         self.table = table
         self.held = held
-        self.suspects = []
+        self.maybe_removed = []
         self._heap = []
         self._alarms = []
         if table:
@@ -106,7 +106,7 @@ class Timers:
         if timer is None:
             return False
         if timer[_LOGGED] == _FAILED:
-            self.suspects.append(int(id))  # The call may still fail, which brings the timer back.
+            self.maybe_removed.append(int(id))  # The call may still fail, which brings the timer back.
             return False
         return True
 
@@ -129,9 +129,9 @@ class Timers:
         return [id for id, timer in self.table.items() if id != _LAST and timer[_LOGGED] == _FAILED]
 
     def take_removed(self) -> list[int]:
-        """Return those of the `suspects` that are really gone, and clear the list.  Call this only outside a call."""
-        removed = [id for id in self.suspects if not self.has_failed(id)]
-        self.suspects = []
+        """Return those in `maybe_removed` that are really gone, and clear the list.  Use it only outside a call."""
+        removed = [id for id in self.maybe_removed if not self.has_failed(id)]
+        self.maybe_removed = []
         return removed
 
     # Finding timers.  `first`, `first_alarm` and `ready` drop items from the heaps for good.  So they may be called

@@ -176,7 +176,7 @@ class _Check:
 
     def _check_names(self) -> None:
         from raftplug.identity.facts import Declared
-        from raftplug.node.start.founding import warn_of_case
+        from raftplug.node.start.startup_checks import warn_of_case
 
         values = self._values
         for key, validate in (("cluster", check_cluster_name), ("renamed", node.renames_of)):

@@ -318,7 +318,7 @@ def _run_node(
 
 def _start(node: Node, control: _Control, transport: str) -> bool:
     """Start the node as soon as its transport is usable; returns False if a signal came before."""
-    from raftplug.node.start.founding import ClusterNotFound
+    from raftplug.node.start.startup_checks import ClusterNotFound
 
     pause, logged = _BACKOFF_S[0], "starting"
     with node.standby(lambda: logged):

@@ -34,9 +34,9 @@ from raftplug.core.sessions import decode_open as decode_open
 from raftplug.core.sessions import decode_transition as decode_transition
 from raftplug.core.sessions import encode_open as encode_open
 from raftplug.core.sessions import encode_transition as encode_transition
-from raftplug.node.deadlines import Agenda as Agenda
-from raftplug.node.gathering import Gathering as Gathering
+from raftplug.node.deadlines import TimerQueue as TimerQueue
 from raftplug.node.group_commit import GroupCommit as GroupCommit
+from raftplug.node.request_batcher import RequestBatcher as RequestBatcher
 from raftplug.node.trust.admission import Admission as Admission
 from raftplug.node.turn import Turn as Turn
 from raftplug.replica.apply.applier import Applier as Applier
@@ -54,9 +54,9 @@ from raftplug.replica.leader.quiescence import Quiescence as Quiescence
 from raftplug.replica.leader.stuck import Stuck as Stuck
 from raftplug.replica.leader.ticks import Ticks as Ticks
 from raftplug.replica.leader.versions import Versions as Versions
+from raftplug.replica.replica_status import ReplicaStatus as ReplicaStatus
 from raftplug.replica.requests.proposals import Proposals as Proposals
 from raftplug.replica.requests.reads import Reads as Reads
-from raftplug.replica.standing import Standing as Standing
 from raftplug.storage.blocks import block_parity as block_parity
 from raftplug.storage.blocks import block_sums as block_sums
 from raftplug.storage.blocks import encode_changes as encode_changes

@@ -19,7 +19,7 @@ from raftplug._machine.adapters import subject_of
 from raftplug._util.threads import Executor, run_here
 from raftplug.errors import InvalidArgument
 from raftplug.identity import facts
-from raftplug.node.deadlines import Agenda
+from raftplug.node.deadlines import TimerQueue
 from raftplug.node.group_commit import GroupCommit
 from raftplug.node.monitoring.measurements import Measurements
 from raftplug.node.peers.campaigns import Campaigns
@@ -36,9 +36,9 @@ from raftplug.node.registry.outsiders import Outsiders
 from raftplug.node.registry.profiles import Profiles
 from raftplug.node.registry.registry import Declared, Registry
 from raftplug.node.registry.stored_members import unstarted_groups
-from raftplug.node.start.founding import first_group
 from raftplug.node.start.joining import Joining
-from raftplug.node.start.residence import Residence
+from raftplug.node.start.last_location import LastLocation
+from raftplug.node.start.startup_checks import first_group
 from raftplug.node.trust.admission import Admission
 from raftplug.node.trust.handshake import Handshake
 from raftplug.node.trust.incarnations import Incarnations
@@ -101,7 +101,7 @@ class Parts:
 
     Attributes:
         turn: runs each turn.
-        agenda: knows which group's timer is due next.
+        timer_queue: knows which group's timer is due next.
         commit: writes to the disk.
         measurements: the node's metrics.
         sender, outbox: sign the frames that this process sends, and collect their items.
@@ -191,7 +191,7 @@ class Parts:
         core = loop.core
         cluster = loop.cluster
         clock = self._clock
-        self.agenda: Agenda = core.Agenda()
+        self.timer_queue: TimerQueue = core.TimerQueue()
         self.commit: GroupCommit = core.GroupCommit(
             self._storage,
             self.incarnations,
@@ -217,7 +217,7 @@ class Parts:
             outbox=self.outbox,
             admission=self.admission,
             commit=self.commit,
-            agenda=self.agenda,
+            timer_queue=self.timer_queue,
             measurements=self.measurements,
         )
         self.turn = turn
@@ -403,7 +403,7 @@ class Parts:
             declared=facts.Declared(id=loop.id, groups=self.turn.drivers, name=name),
             names=lambda: registry.names,
             obstacle=registry.groups.obstacle,
-            residence=Residence(self._wall_ms),
+            residence=LastLocation(self._wall_ms),
             wall_ms=self._wall_ms,
             timeout_us=self._timeout_us,
             mark_ready=loop.mark_ready,

@@ -16,7 +16,7 @@ from raftplug.core import _cy as cython
 @cython.final
 @cython.cclass
 @cython.infer_types(True)
-class Agenda:
+class TimerQueue:
     """Knows when to visit each group.  Only the thread that has the loop uses it.
 
     Attributes:

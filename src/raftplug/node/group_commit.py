@@ -123,7 +123,7 @@ class GroupCommit:
         if self.state != IDLE and now < self.retry_at:
             return  # A commit is under way, or waits for space.
         # The storage frees old data a little with each commit, so it needs commits even if no group writes.
-        if self.writes or self.includes_incarnations or self._incarnations.unkept or self._storage.is_reclaiming:
+        if self.writes or self.includes_incarnations or self._incarnations.has_unstored or self._storage.is_reclaiming:
             self.state = COLLECTING
             self.retry_at = NEVER
             if self.executor_here is None:
@@ -176,9 +176,9 @@ class GroupCommit:
         self.state = COMMITTING
         writes = [write for _, write in self.writes]
         heard = None  # The incarnations, if they are to be written.
-        if self.includes_incarnations or self._incarnations.unkept:
+        if self.includes_incarnations or self._incarnations.has_unstored:
             self.includes_incarnations = True
-            heard = self._incarnations.take_unkept()
+            heard = self._incarnations.take_unstored()
         self._batch = writes, heard
         executor(self._job, committed)
 

@@ -171,7 +171,7 @@ class NodeLoop:
         self._turn = parts.turn
         self.calls = parts.turn.calls
         self.drivers = parts.turn.drivers
-        self._agenda = parts.agenda
+        self._timer_queue = parts.timer_queue
         self._commit = parts.commit
         self._measurements = parts.measurements
 
@@ -387,7 +387,7 @@ class NodeLoop:
 
     def visit_due(self, now: int) -> None:
         """Have this turn visit the groups whose deadline has come."""
-        for group in self._agenda.take(now, self._deadline_of):
+        for group in self._timer_queue.take(now, self._deadline_of):
             driver = self.drivers[group]
             driver.membership.acknowledgements.observe(now)
             if self._may_visit(driver, now):
@@ -414,7 +414,7 @@ class NodeLoop:
             if self.is_disk_full() and driver.raft.leader is None:
                 wake_voters(driver)  # This node cannot lead, and the others may be quiesced.
         deadline = driver.deadline()
-        self._agenda.arm(driver.group, deadline)
+        self._timer_queue.arm(driver.group, deadline)
         return deadline <= now  # It may have something else to do, such as to answer what has waited too long.
 
     def _may_campaign(self, driver: Driver, now: int) -> bool:
@@ -441,7 +441,9 @@ class NodeLoop:
         """
         if len(self.drivers) == 1:
             raise Removed(text)
-        failed = [other for other in self.drivers.values() if other is not driver and other.standing.has(Status.FAILED)]
+        failed = [
+            other for other in self.drivers.values() if other is not driver and other.replica_status.has(Status.FAILED)
+        ]
         if failed and not self.survives(driver.group, is_final=True):
             raise MachineFailed(f"{text}, and in group {failed[0].group!r} {failed[0].failure.problem}")
         _logger.warning("%s: it continues with its other groups", text)
@@ -462,7 +464,9 @@ class NodeLoop:
         if not is_final:
             return True
         working = (
-            name for name, driver in self.drivers.items() if name != group and not driver.standing.has(Status.FAILED)
+            name
+            for name, driver in self.drivers.items()
+            if name != group and not driver.replica_status.has(Status.FAILED)
         )
         return any(self.registry.groups.obstacle(name) is None for name in working)
 
@@ -690,7 +694,7 @@ class NodeLoop:
 
     def _request_commit(self) -> None:
         """Have this turn make a commit even if no group writes, by storing the peers' incarnations again."""
-        self._incarnations.unkept = True
+        self._incarnations.has_unstored = True
 
     def _verified(self, error: BaseException | None) -> None:
         """Handle the end of a check of the data directory's files: raise its error, or plan the next check."""

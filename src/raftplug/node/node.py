@@ -44,8 +44,8 @@ from raftplug.node.machines import Machines
 from raftplug.node.monitoring.events import Event, Events, Subscription
 from raftplug.node.registry.registry import Declared
 from raftplug.node.runtime import Runtime
-from raftplug.node.start.founding import Founding
-from raftplug.node.start.residence import Residence, place_of
+from raftplug.node.start.last_location import LastLocation, place_of
+from raftplug.node.start.startup_checks import StartupChecks
 from raftplug.node.startup import StartPlan, Startup
 from raftplug.node.teardown import Teardown
 from raftplug.plugins import Plugins, default
@@ -212,8 +212,8 @@ class Node(forks.OfOneProcess):
                 may_bootstrap=bootstrap,
                 services=list if self._services is None else self._services.urls,
             ),
-            founding=Founding(start_options, self._keys, clock, transport, self._open_cluster),
-            residence=Residence(clock.wall_ms, path, place_of(self._url or "", prefix)),
+            founding=StartupChecks(start_options, self._keys, clock, transport, self._open_cluster),
+            residence=LastLocation(clock.wall_ms, path, place_of(self._url or "", prefix)),
             now_us=self._now_us,
             open_cluster=self._open_cluster,
             reporters=self._reporters,

@@ -80,7 +80,7 @@ class Shutdown:
     def _resign_frozen_leaders(self) -> None:
         """Step down where the hand-over has failed: a leader that applies nothing would block its group."""
         for driver in self._loop.drivers.values():
-            is_frozen_leader = driver.raft.role == LEADER and driver.standing.has(Status.STOPPING)
+            is_frozen_leader = driver.raft.role == LEADER and driver.replica_status.has(Status.STOPPING)
             if is_frozen_leader and len(driver.raft.configuration.voters) > 1:
                 self._loop.mark_ready(driver)
                 driver.raft.resign()
@@ -106,16 +106,16 @@ class Shutdown:
         abilities = driver.abilities
         if not abilities.snapshots or abilities.on_disk or not driver.settings.snapshot_entries:
             return True  # The machine cannot make snapshots, keeps its state on disk itself, or they are switched off.
-        if not driver.standing.may_vote:
+        if not driver.replica_status.may_vote:
             return False  # The replica has stopped, which `_obstacle` reports.
 
-        is_frozen = driver.standing.has(Status.STOPPING)
+        is_frozen = driver.replica_status.has(Status.STOPPING)
         if not is_frozen:
             if not self._catch_up(driver, last):
                 return False
             self._loop.mark_ready(driver)
             if self._needs_no_snapshot(driver):
-                driver.standing.change(Status.STOPPING, True)
+                driver.replica_status.change(Status.STOPPING, True)
                 return True
             driver.execution.freeze()
         return driver.job.since is None and driver.compaction.is_saved(driver.applied)
@@ -131,12 +131,16 @@ class Shutdown:
         # The leader's notice of its commit index, or a *seal* (its checksum of the results), may be on its way.  That
         # is worth a wait of two heartbeats.
         has_just_begun = self._loop.now - self._began < 2000 * driver.settings.heartbeat_ms
-        if has_just_begun and raft.leader is not None and (raft.applicable() < last or not driver.standing.may_save):
+        if (
+            has_just_begun
+            and raft.leader is not None
+            and (raft.applicable() < last or not driver.replica_status.may_save)
+        ):
             return False
 
         last = min(last, raft.commit)
         self._saving[driver] = last
-        if not driver.standing.may_apply:
+        if not driver.replica_status.may_apply:
             return True
         return driver.applied >= last and not self._is_verifying(driver)
 
@@ -156,19 +160,19 @@ class Shutdown:
         """Return whether the state waits to be compared with a seal, or may do so after the job that is running."""
         is_in_job = driver.job.since is not None
         is_applying_checked = is_in_job and driver.applier.is_checked and driver.applier.running() is not None
-        return is_applying_checked or driver.standing.has(Status.VERIFYING)
+        return is_applying_checked or driver.replica_status.has(Status.VERIFYING)
 
     def _obstacle(self, driver: Driver) -> str | None:
         """Return why a group's snapshot must be given up, for the log; None while it is worth waiting for."""
         now = self._loop.now
-        if not driver.standing.may_vote:
+        if not driver.replica_status.may_vote:
             return "the replica has stopped"
         if self._loop.is_disk_full() or driver.compaction.has_given_up:
             return "the disk is full"
         if driver.compaction.has_failed_at_stop():
             return "the state machine failed to make one"
         job_began = driver.job.since
-        if driver.standing.has(Status.STOPPING) and job_began is None and driver.applied < driver.replay.until:
+        if driver.replica_status.has(Status.STOPPING) and job_began is None and driver.applied < driver.replay.until:
             return "its replay is not complete"
         installer = driver.installer
         if installer.is_stalled(now) or (installer.coming is not None and driver.raft.leader is None):

@@ -28,9 +28,9 @@ from raftplug.node.loop_thread import LoopThread
 from raftplug.node.monitoring.health import Host
 from raftplug.node.registry.registry import Declared
 from raftplug.node.runtime import Runtime
-from raftplug.node.start.founding import Founding, looks
 from raftplug.node.start.joining import ClusterFound
-from raftplug.node.start.residence import Residence
+from raftplug.node.start.last_location import LastLocation
+from raftplug.node.start.startup_checks import StartupChecks, looks
 from raftplug.node.teardown import Teardown
 from raftplug.problems import Problem
 from raftplug.replica.apply.pace import used_by_thread
@@ -67,8 +67,8 @@ class StartPlan:
     keys: list[Key]
     unsigned_warning: str | None
     declared: Declared
-    founding: Founding
-    residence: Residence
+    founding: StartupChecks
+    residence: LastLocation
     now_us: Callable[[], int]
     open_cluster: Callable[[Id, bytes], Cluster]
     reporters: set[Reporter]

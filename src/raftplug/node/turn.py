@@ -29,10 +29,10 @@ from raftplug.errors import MalformedMessage
 
 if not cython.compiled:
     from raftplug.core import Calls, CommitLatency, Durations, Outbox, Sender
-    from raftplug.node.deadlines import Agenda
-    from raftplug.node.gathering import Gathering
+    from raftplug.node.deadlines import TimerQueue
     from raftplug.node.group_commit import COLLECTING, IDLE, GroupCommit
     from raftplug.node.monitoring.measurements import Measurements
+    from raftplug.node.request_batcher import RequestBatcher
     from raftplug.node.trust.admission import Admission, Process
     from raftplug.replica.driver import Driver
     from raftplug.replica.environment import Send
@@ -61,7 +61,7 @@ class Turn:
         outbox: collects the items for each node and client, and sends them as frames.
         admission: checks received frames.
         commit: writes to the disk.
-        agenda: knows which group's timer is due next.
+        timer_queue: knows which group's timer is due next.
         measurements: gets the durations of turns and of commits.
 
     Attributes:
@@ -91,8 +91,8 @@ class Turn:
     _outbox: Outbox
     _admission: Admission
     _commit: GroupCommit
-    _agenda: Agenda
-    _gathering: Gathering
+    _timer_queue: TimerQueue
+    _batcher: RequestBatcher
     _durations: Durations
     _latencies: Any
     _introduced: set[Any]
@@ -116,7 +116,7 @@ class Turn:
         outbox: Outbox,
         admission: Admission,
         commit: GroupCommit,
-        agenda: Agenda,
+        timer_queue: TimerQueue,
         measurements: Measurements,
     ) -> None:
         self.now = 0
@@ -135,8 +135,8 @@ class Turn:
         self._outbox = outbox
         self._admission = admission
         self._commit = commit
-        self._agenda = agenda
-        self._gathering = Gathering()
+        self._timer_queue = timer_queue
+        self._batcher = RequestBatcher()
         self._durations = measurements.turns
         self._latencies = measurements.commits
         self._introduced = node.introduced
@@ -154,7 +154,7 @@ class Turn:
     def add(self, driver: Driver) -> None:
         """Begin to run a group."""
         self.drivers[driver.group] = self._by_number[group_number(driver.group)] = driver
-        self._agenda.arm(driver.group, driver.deadline())
+        self._timer_queue.arm(driver.group, driver.deadline())
 
     def remove(self, driver: Driver) -> None:
         """Stop running a group."""
@@ -231,7 +231,7 @@ class Turn:
             self.receive(data)
         if self.is_holding:
             self._arrived = 0  # The calls stay in their queue.
-        if self._gathering.due() <= self.now:
+        if self._batcher.due() <= self.now:
             self._deliver_batch()
         self._is_fast = bool(self.ready) or self._arrived > 0
         self._visit()
@@ -291,7 +291,7 @@ class Turn:
         if driver is None:
             self._node.refusals.add_stray(number, source)  # This node does not run that group.
             return
-        if kind == REQUEST and self._gathering.takes(driver, source, nonce, body, directory_id, self.now):
+        if kind == REQUEST and self._batcher.takes(driver, source, nonce, body, directory_id, self.now):
             return
         self.visit_soon(driver)
         driver.receive(source, nonce, kind, body, directory_id)
@@ -300,7 +300,7 @@ class Turn:
     def _deliver_batch(self) -> None:
         """Deliver the requests that have waited to share a round of replication."""
         driver: Driver
-        for driver, source, nonce, body, directory_id in self._gathering.release():
+        for driver, source, nonce, body, directory_id in self._batcher.release():
             if driver.group in self.drivers:
                 self.visit_soon(driver)
                 try:
@@ -376,7 +376,7 @@ class Turn:
             self._arrived = 0
             self._run_calls(arrived)
         is_heartbeat: cython.bint = now >= self._timer_at and self._node.check_peers(now)
-        if now >= self._agenda.due_at:
+        if now >= self._timer_queue.due_at:
             self._node.visit_due(now)
 
         leads: cython.bint = False
@@ -506,7 +506,7 @@ class Turn:
                 removed.append(driver)
             else:
                 self.ready.pop(driver.group, None)
-            self._agenda.arm(driver.group, driver.settle(has_work))
+            self._timer_queue.arm(driver.group, driver.settle(has_work))
         self.flush()
         for driver in removed:
             self._node.remove_group(driver)
@@ -518,7 +518,7 @@ class Turn:
         """Return when the next turn is due if nothing arrives, µs; 0 is at once."""
         if self.to_self or self.ready or (not self.is_holding and (len(self.calls) or self._held)):
             return 0
-        return min(self._agenda.due_at, self._timer_at, self._commit.retry_at, self._gathering.due())
+        return min(self._timer_queue.due_at, self._timer_at, self._commit.retry_at, self._batcher.due())
 
     def sleep(self) -> None:
         """Wait until there is something to do."""

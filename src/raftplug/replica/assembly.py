@@ -19,8 +19,8 @@ from raftplug._machine.identity import Identity
 from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
-from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
+from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
@@ -36,8 +36,8 @@ from raftplug.replica.requests.waits import Waits
 from raftplug.replica.skips import Skips
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.donor import Donor
 from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
 from raftplug.replica.startup import make_raft, recover, resume
 from raftplug.replica.status import inspect, status
@@ -104,7 +104,7 @@ def make_driver(
         core=core,
         results=results,
         raft=driver.raft,
-        standing=driver.standing,
+        replica_status=driver.replica_status,
         settings=settings,
         send=driver.send_item,
         on_event=driver.report,
@@ -198,19 +198,19 @@ def _add_snapshot_parts(driver: Driver, context: Context, stored: StoredGroup, i
     return checkpoints
 
 
-def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpoints: Checkpoints) -> Healing:
+def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpoints: Checkpoints) -> Resync:
     """Add the parts that compare outcomes.  Return the one that resynchronizes a replica that differs."""
     applier = driver.applier
     compaction = driver.compaction
     divergences = driver.divergences
     verifier = Verifier(context, identity, applier, driver.replay, driver.skips, compaction, divergences)
-    source = Donor(context, applier, driver.snapshots, compaction, checkpoints)
+    source = PatchSource(context, applier, driver.snapshots, compaction, checkpoints)
     reports = Reports(context, verifier, driver.snapshots, compaction, source, divergences)
 
     def has_readers() -> bool:
         return any((driver.reads.waiting, driver.reads.ready, driver.waits))
 
-    resync = Healing(
+    resync = Resync(
         context, applier, verifier, reports, driver.installer, compaction, driver.replay, divergences, has_readers
     )
     sealer = Sealer(
@@ -283,7 +283,7 @@ def _add_coordinators(driver: Driver, context: Context) -> None:
 
 
 def _load_state(
-    driver: Driver, context: Context, snapshot: Reader | None, checkpoints: Checkpoints, resync: Healing
+    driver: Driver, context: Context, snapshot: Reader | None, checkpoints: Checkpoints, resync: Resync
 ) -> None:
     """Load the stored snapshot into the state machine, or a later checkpoint if there is one."""
     reader = None
@@ -298,4 +298,4 @@ def _load_state(
         # the first job loads the snapshot again, and fails in the ordinary way.
         driver.execution.rewind()
         driver.agreement.sealer.start()
-    driver.agreement.verifier.secure(checkpoints.index)
+    driver.agreement.verifier.snapshot_if_inherited(checkpoints.index)

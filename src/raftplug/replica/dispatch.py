@@ -57,11 +57,11 @@ if not cython.compiled:
     from raftplug.replica.leader.leadership import Leadership
     from raftplug.replica.leader.upgrades import Upgrades
     from raftplug.replica.members.membership import Membership
+    from raftplug.replica.replica_status import ReplicaStatus
     from raftplug.replica.requests.proposals import Proposals
     from raftplug.replica.requests.reads import Reads
     from raftplug.replica.requests.waits import Waits
     from raftplug.replica.snapshots.compaction import Compaction
-    from raftplug.replica.standing import Standing
     from raftplug.wire.frames import addressed
     from raftplug.wire.remote_caller import RemoteCaller
 
@@ -94,7 +94,7 @@ class Requests:
     held: list[tuple[Id, int, bytes]] = cython.declare(list, visibility="readonly")
     _held_bytes: cython.longlong
     _raft: Raft
-    _standing: Standing
+    _replica_status: ReplicaStatus
     _settings: Settings
     _session_limits: Any
     _meters: dict[str, Any]
@@ -126,7 +126,7 @@ class Requests:
         self.held = []
         self._held_bytes = 0
         self._raft = context.raft
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._settings = context.settings
         self._session_limits = context.settings.max_sessions, context.settings.max_session_bytes
         self._meters = context.meters
@@ -187,10 +187,10 @@ class Requests:
         if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:
             self._hold(caller, request)
             return False
-        status = self._standing.statuses[0]
+        status = self._replica_status.statuses[0]
         if status in _UNSERVABLE_STATUSES and (name == "read" or self._raft.role == LEADER):
             # The obstacle is this replica's state, not its role.  "Not the leader" would hide that from the caller.
-            caller.reply(REFUSED_UNAVAILABLE, str(self._standing.refusal()))
+            caller.reply(REFUSED_UNAVAILABLE, str(self._replica_status.refusal()))
             return False
         if self._raft.leader is not None:
             caller.note_start(None, 0)  # Keep it out of this node's metrics: the leader will count it.
@@ -277,9 +277,9 @@ class Requests:
             else:
                 caller.reply(MOVED, "leadership has moved, or was asked to move, since the request")
         elif type(operation) is MakeSnapshot:
-            if self._standing.is_witness:
+            if self._replica_status.is_witness:
                 raise no_state(self._raft.id)
-            if not self._standing.may_vote:
+            if not self._replica_status.may_vote:
                 raise ChangeRefused("this replica has stopped: `raftplug status` says why")
             caller.reply(OK, self._compaction.ask(operation.least, self._execution.applied))
         elif type(operation) is ShowStatus:
@@ -307,6 +307,6 @@ class Requests:
         if not self._execution.has_query:
             caller.reply(FAILED, ["QueryFailed", "this state machine answers no queries"])
             return False
-        if not self._standing.takes_read(consistency):
+        if not self._replica_status.takes_read(consistency):
             raise NotLeader
         return True

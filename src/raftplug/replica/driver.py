@@ -76,6 +76,7 @@ if not cython.compiled:
     from raftplug.replica.leader.versions import Versions
     from raftplug.replica.members.directory_ids import DirectoryIds
     from raftplug.replica.members.membership import Membership
+    from raftplug.replica.replica_status import ReplicaStatus
     from raftplug.replica.requests.proposals import Proposals
     from raftplug.replica.requests.reads import Reads
     from raftplug.replica.requests.waits import Waits
@@ -83,7 +84,6 @@ if not cython.compiled:
     from raftplug.replica.snapshots.compaction import Compaction
     from raftplug.replica.snapshots.install import Installer
     from raftplug.replica.snapshots.snapshots import Snapshots
-    from raftplug.replica.standing import Standing
     from raftplug.replica.status import DriverView
     from raftplug.wire.frames import address
     from raftplug.wire.remote_caller import decode_reply
@@ -134,7 +134,7 @@ class Driver:
     quiet_until: int = cython.declare(cython.longlong, visibility="readonly")
     receive: Receive = cython.declare(object, visibility="public")
     admits: Any = cython.declare(object, visibility="public")
-    standing: Standing = cython.declare(Standing, visibility="readonly")
+    replica_status: ReplicaStatus = cython.declare(ReplicaStatus, visibility="readonly")
     applier: Applier = cython.declare(Applier, visibility="public")
     abilities: Abilities = cython.declare(object, visibility="public")
     snapshots: Snapshots = cython.declare(object, visibility="public")
@@ -202,7 +202,7 @@ class Driver:
         self.quiet_until = 0
         self._housekeeping_due = 0
         self._writes_more_than_entries = False
-        self.standing = core.Standing()
+        self.replica_status = core.ReplicaStatus()
         self.receive = self._receive
         self.admits = None
         self._decode = self.core.Message.decode
@@ -226,7 +226,7 @@ class Driver:
         """
         if self.admits is not None and not self.admits(self, source, kind, body):
             return
-        if not self.standing.may_vote and kind != REQUEST and self.raft.role != LEADER:
+        if not self.replica_status.may_vote and kind != REQUEST and self.raft.role != LEADER:
             # A failed replica must look crashed to the other members, so that they do not count on it.  It still
             # tells callers why it refuses them, and a failed leader needs its followers' answers to hand over.
             return
@@ -284,10 +284,10 @@ class Driver:
                 own.note_start(meter, raft.now)
             else:
                 future.note_start(meter, raft.now)
-        if not self.standing.may_write:
+        if not self.replica_status.may_write:
             while proposals:
                 _, _, future, _ = proposals.popleft()
-                future.set_exception(self.standing.refusal())
+                future.set_exception(self.replica_status.refusal())
             return
         if raft.transferee is not None or not self.leadership.takes_proposals():
             # The requester sends them to whoever leads, and retries.  A leader that hands over must not append: its
@@ -321,8 +321,8 @@ class Driver:
             size: the bytes that `query` holds, which count against the limit on waiting reads.
         """
         future.note_start(self.meters["read"], self.raft.now)
-        if not self.standing.takes_read(consistency):
-            future.set_exception(self.standing.refusal())
+        if not self.replica_status.takes_read(consistency):
+            future.set_exception(self.replica_status.refusal())
         else:
             self.reads.read(query, future, deadline, consistency, size)
 
@@ -334,8 +334,8 @@ class Driver:
             future: gets the decoded answer, or QueryFailed, Unavailable, Overloaded.
             deadline: when the future gets the answer even if it is "not yet"; microseconds of the clock.
         """
-        if not self.standing.may_read:
-            future.set_exception(self.standing.refusal())
+        if not self.replica_status.may_read:
+            future.set_exception(self.replica_status.refusal())
             return
         try:
             self.waits.wait_local(query, future, deadline)
@@ -353,7 +353,7 @@ class Driver:
         Returns: a write to make durable; call `written` before the next turn that may write.  None: nothing to write.
         """
         raft = self.raft
-        if not self.standing.may_vote:
+        if not self.replica_status.may_vote:
             self._tick_halted(now)
         else:
             raft.tick(now)
@@ -479,7 +479,7 @@ class Driver:
             self.installer.turn(now)
         self.snapshots.tick(now)
         self.skips.turn(now)
-        if self.raft.transferee is not None and self.standing.may_vote:
+        if self.raft.transferee is not None and self.replica_status.may_vote:
             self.leadership.await_successor()
         if self.requests.held:
             self.requests.turn()
@@ -496,10 +496,10 @@ class Driver:
         self.quiescence.turn(now)
         if raft.configuration is not self._configuration:
             self.notice_configuration()
-        if self.standing.may_vote and not self.standing.may_write:
+        if self.replica_status.may_vote and not self.replica_status.may_write:
             # The replica runs, but its state is wrong or cannot advance.  Its readers would wait in vain.
-            self.reads.refuse(self.standing.refusal, self.standing.may_answer)
-            self.waits.refuse(self.standing.refusal)
+            self.reads.refuse(self.replica_status.refusal, self.replica_status.may_answer)
+            self.waits.refuse(self.replica_status.refusal)
 
     @cython.ccall
     def touch(self) -> None:
@@ -528,7 +528,7 @@ class Driver:
             self.installer.coming is None
             and not self.requests.held
             and self.raft.transferee is None
-            and self.standing.may_write
+            and self.replica_status.may_write
             and self.leadership.open_term == NEVER
             and self.agreement.verifier.trail.is_granted
             and self.directory_ids.is_settled()
@@ -624,7 +624,7 @@ class Driver:
 
     def close(self) -> None:
         """Stop the replica, and answer every waiting caller.  Other members may still execute what was appended."""
-        self.standing.change(Status.CLOSED, True, _stopped)
+        self.replica_status.change(Status.CLOSED, True, _stopped)
         if self.job.since is not None:
             self.replay.note_stop()
         self.requester.close()
@@ -677,7 +677,7 @@ class Driver:
         self.raft.step(message, source, counts, takes_entries)
         if kind == APPEND:
             if not self.quiet_until and self.directory_ids.awaits_cluster_id():
-                self.directory_ids.check_founder()
+                self.directory_ids.check_initial_member()
         elif kind == APPEND_RESPONSE and not message.flag and directory_id is not None:
             self.directory_ids.notice_loss(source, nonce, directory_id)  # The rejection may reveal lost entries.
 
@@ -715,7 +715,7 @@ class Driver:
     @property
     def is_witness(self) -> bool | None:
         """Whether this member keeps no state machine; None until a committed configuration names it."""
-        return self.standing.is_witness
+        return self.replica_status.is_witness
 
     @property
     def on_thread(self) -> bool:
@@ -813,7 +813,7 @@ class Driver:
         self._role_term = role_term
 
         leader = raft.leader
-        if not self.standing.may_vote and raft.role != LEADER:
+        if not self.replica_status.may_vote and raft.role != LEADER:
             leader = None  # A failed replica ignores messages, so its knowledge of the leader goes stale.
         if leader != self.leader:
             self.leader = leader

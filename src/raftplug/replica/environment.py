@@ -26,7 +26,7 @@ from raftplug.wire.description import Description, description_of
 from raftplug.wire.frames import Send as Send
 
 if TYPE_CHECKING:
-    from raftplug.core import Configuration, Meter, Raft, Standing
+    from raftplug.core import Configuration, Meter, Raft, ReplicaStatus
 
 
 def ignore(name: str, **arguments: Any) -> None:
@@ -145,7 +145,7 @@ class Context:
         core: the namespace of the compiled or the Python core.
         results: converts what the state machine returns or raises to an answer for a caller.
         raft: the consensus rules.
-        standing: the replica's status and permissions.
+        replica_status: the replica's status and permissions.
         settings: timeouts and limits.
         send: queues an item for another process.
         on_event: calls a hook, given its name and arguments, and adds the group and the node.
@@ -160,7 +160,7 @@ class Context:
     core: Any
     results: Results
     raft: Raft
-    standing: Standing
+    replica_status: ReplicaStatus
     settings: Settings
     send: Send
     on_event: Callable[..., None]

@@ -38,7 +38,7 @@ from raftplug.storage.interface import WITNESS
 if not cython.compiled:
     from raftplug.core import Meter, Raft
     from raftplug.replica.agreement.agreement import Agreement
-    from raftplug.replica.agreement.healing import Healing
+    from raftplug.replica.agreement.resync import Resync
     from raftplug.replica.apply.applier import Applier, Outcome
     from raftplug.replica.apply.job import MachineJob
     from raftplug.replica.apply.replay import Replay
@@ -47,13 +47,13 @@ if not cython.compiled:
     from raftplug.replica.environment import Context
     from raftplug.replica.failure import Failure
     from raftplug.replica.members.membership import Membership
+    from raftplug.replica.replica_status import ReplicaStatus
     from raftplug.replica.requests.proposals import Proposals
     from raftplug.replica.requests.reads import Reads
     from raftplug.replica.requests.waits import Waits
     from raftplug.replica.skips import Skips
     from raftplug.replica.snapshots.compaction import Compaction
     from raftplug.replica.snapshots.install import Installer, SnapshotInstall
-    from raftplug.replica.standing import Standing
     from raftplug.storage.outcomes import GroupOutcomes
     from raftplug.storage.snapshot_format import Reader
 
@@ -88,7 +88,7 @@ class Execution:
     put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
     has_query: bool = cython.declare(cython.bint, visibility="readonly")
     drains: bool = cython.declare(cython.bint, visibility="public")
-    _resync: Healing
+    _resync: Resync
     _failure: Failure
     _new_sessions: Any
     _replay: Replay
@@ -125,7 +125,7 @@ class Execution:
     _installer: Installer
     _compaction: Compaction
     _waits: Waits
-    _standing: Standing
+    _replica_status: ReplicaStatus
 
     def __init__(
         self,
@@ -180,9 +180,9 @@ class Execution:
         self._installer = installer
         self._compaction = compaction
         self._waits = waits
-        self._standing = context.standing
+        self._replica_status = context.replica_status
 
-    def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure, resync: Healing) -> None:
+    def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure, resync: Resync) -> None:
         """Connect the remaining parts, and load the stored snapshot that `reader` reads, if there is one.
 
         A new member may not know yet whether it is a witness.  Then the load is left to a later job.
@@ -204,7 +204,7 @@ class Execution:
         membership.learn_whether_witness()
         if reader is None:
             self._agreement.loaded(self._applier.applied, None)
-        elif self._standing.is_witness is False:
+        elif self._replica_status.is_witness is False:
             self._load_stored(reader)
         else:
             self._installer.load_later(reader)
@@ -226,7 +226,7 @@ class Execution:
 
     def freeze(self) -> None:
         """Apply no more entries after the present job, and make a snapshot of the state."""
-        self._standing.change(Status.STOPPING, True)
+        self._replica_status.change(Status.STOPPING, True)
         self._compaction.want(self.applied)
 
     def rewind(self) -> None:
@@ -246,11 +246,11 @@ class Execution:
             self._skips.scan()
         except MachineFailed as error:
             self._job.stop(error)
-        return self._standing.may_vote
+        return self._replica_status.may_vote
 
     @cython.cfunc
     def _has_entries(self) -> cython.bint:
-        return self._raft.applicable() > self.applied and self._standing.may_apply
+        return self._raft.applicable() > self.applied and self._replica_status.may_apply
 
     @cython.ccall
     def is_behind(self) -> cython.bint:
@@ -258,11 +258,11 @@ class Execution:
         raft = self._raft
         if self.drains and raft.role != LEADER:
             return True  # The last state that it saves must cover every seal in its log.
-        if not self._standing.may_apply and self._waits_for_log():
+        if not self._replica_status.may_apply and self._waits_for_log():
             return False  # Refusing the entry that it waits for would be a deadlock.
         if raft.commit <= self.applied:
             return False
-        if self._standing.is_witness is not False:
+        if self._replica_status.is_witness is not False:
             return False  # A new member must receive the entry that says whether it is a witness.
         low = max(self.applied, raft.log.base_index) + 1
         if low > raft.commit:
@@ -271,7 +271,9 @@ class Execution:
 
     def _waits_for_log(self) -> bool:
         """Whether applying can go on only after a later entry: the decision on a skip, a seal or a grant."""
-        return self._standing.has(Status.HELD) or (self._raft.role != LEADER and self._standing.has(Status.WAITING))
+        return self._replica_status.has(Status.HELD) or (
+            self._raft.role != LEADER and self._replica_status.has(Status.WAITING)
+        )
 
     @cython.ccall
     def has_work(self) -> cython.bint:
@@ -281,14 +283,14 @@ class Execution:
             return False
         if loading is not None and self._installer.is_overtaken():
             return False  # The pieces of that snapshot are being deleted: wait for the newer one.
-        if not self._standing.may_vote:  # The replica has failed.
+        if not self._replica_status.may_vote:  # The replica has failed.
             return self._failure.is_retry_due() or self._has_reads()
         if self._states.notes or self._has_reads():
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
             return True
         can_advance = loading is not None or (self._has_entries() and not self.put_off_at)
-        return can_advance and self._standing.is_witness is not None
+        return can_advance and self._replica_status.is_witness is not None
 
     @cython.ccall
     def puts_off(self) -> cython.bint:
@@ -315,12 +317,17 @@ class Execution:
         Returns: whether another job could begin now.
         """
         self.put_off_at = 0
-        if self._standing.is_witness is not False:
-            if self._standing.is_witness is None:
+        if self._replica_status.is_witness is not False:
+            if self._replica_status.is_witness is None:
                 self._membership.learn_whether_witness()
-            if self._standing.is_witness:
+            if self._replica_status.is_witness:
                 self._advance_witness()
-        if not self._standing.may_apply and self._skips.held and self._job.since is None and self._standing.may_vote:
+        if (
+            not self._replica_status.may_apply
+            and self._skips.held
+            and self._job.since is None
+            and self._replica_status.may_vote
+        ):
             self._scan_decisions()  # No job begins while an entry is held, so nothing else would find the decision.
         if not self.has_work():
             return False
@@ -336,7 +343,7 @@ class Execution:
 
     @cython.cfunc
     def _has_reads(self) -> cython.bint:
-        if not self._standing.may_answer:
+        if not self._replica_status.may_answer:
             return False
         return bool(self._ready_reads or (self._waiting_reads and self._reads.is_first_runnable(self.applied)))
 
@@ -347,7 +354,7 @@ class Execution:
         After a job of reads, writes get as much time as it took, and at least one job.  Otherwise a steady stream of
         reads would starve them.
         """
-        if not self._writes_until or self._standing.is_witness is not False:
+        if not self._writes_until or self._replica_status.is_witness is not False:
             return False
         if self._clock() >= self._writes_until:
             self._writes_until = 0
@@ -360,8 +367,8 @@ class Execution:
         raft = self._raft
         install = self._installer.loading
         self._membership.check_witness(raft.configuration_at(raft.applicable()))
-        self._reads.refuse(self._standing.refusal)
-        self._waits.refuse(self._standing.refusal)
+        self._reads.refuse(self._replica_status.refusal)
+        self._waits.refuse(self._replica_status.refusal)
         self._states.truncated.clear()
         if install is not None:
             self._applier.pass_over(install.snapshot.index)
@@ -372,18 +379,18 @@ class Execution:
     def _is_snapshot_due(self) -> bool:
         if not self._compaction.is_due(self.applied):
             return False
-        return self._applier.abilities.snapshots or bool(self._standing.is_witness)
+        return self._applier.abilities.snapshots or bool(self._replica_status.is_witness)
 
     @cython.cfunc
     def _begin(self, until: cython.longlong) -> cython.bint:
         """Begin the most urgent job, which should end by the time `until`.  Return False if there is none."""
         applier = self._applier
         job = self._job
-        is_witness = self._standing.is_witness
+        is_witness = self._replica_status.is_witness
         install = self._installer.loading
         if install is not None and self._installer.is_overtaken():
             return False
-        if not self._standing.may_vote:
+        if not self._replica_status.may_vote:
             # A failed replica has work only after a full disk: to try again, or to answer stale reads.
             if self._failure.is_retry_due():
                 self._failure.retry()
@@ -411,7 +418,7 @@ class Execution:
         self._reads_began = self._clock()
         functions = self._reads.begin_batch(self.applied)
         encoded = [read.query for read in self._reads.running]  # A keyed machine prefetches their rows.
-        self._job.run(lambda: self._applier.look(functions, until, encoded), self._end_reads)
+        self._job.run(lambda: self._applier.answer_reads(functions, until, encoded), self._end_reads)
 
     @cython.cfunc
     def _begin_entries(self, until: cython.longlong) -> None:
@@ -502,11 +509,11 @@ class Execution:
             self._take_digests()
         if applier.used_parts:
             self._agreement.verifier.check_use()
-        if applier.first_shape:
+        if applier.first_schema_index:
             # The group's first schema needs a snapshot.  Edited code would add its own attributes to an earlier one,
             # and then fail the comparison at that entry.
-            self._compaction.want(applier.first_shape)
-            applier.first_shape = 0
+            self._compaction.want(applier.first_schema_index)
+            applier.first_schema_index = 0
 
         # The grant may have been revoked while the job ran, so it must hold at both ends.
         is_granted: cython.bint = self._was_granted and trail.is_granted
@@ -515,14 +522,14 @@ class Execution:
         else:
             self._held.append((first, entries, outcomes, applier.checksums))
             if not is_granted and applier.changed >= first:
-                self._agreement.verifier.doubt(first)
+                self._agreement.verifier.mark_unproven(first)
             if not applier.is_sealed:  # A group that has no seals yet has none to wait for.
                 self._deliver_held()
             self._agreement.verifier.update()
 
         if trail.changed >= trail.alarm:
             self._agreement.sealer.notice()
-        if not self._standing.may_apply and self._standing.has(Status.STOPPING):
+        if not self._replica_status.may_apply and self._replica_status.has(Status.STOPPING):
             self._compaction.want(self.applied)  # `freeze` came during this job, and asked for an earlier index.
         if self._has_time:
             touched = self._applier.take_touched()
@@ -562,7 +569,7 @@ class Execution:
             self._agreement.verifier.update()
             return
         # In the usual case `_answer_all` resolves local futures by itself.  Otherwise it leaves all to `answer_one`.
-        usual = not (self._states.truncated or self._proposals.truncated) and self._standing.may_write
+        usual = not (self._states.truncated or self._proposals.truncated) and self._replica_status.may_write
         # One reading of the clock serves the latency measurements of the whole job.
         self._write_meter.now = self._clock() if self._proposals.pending else 0
         self._answer_all(first, entries, outcomes, self._proposals.pending, usual, self.answer_one)
@@ -592,7 +599,7 @@ class Execution:
             # The record cannot be written.  If this code were then replaced, the group could not find out that these
             # unsealed outcomes were shown, and might decide them anew.  So they wait for their seal.
             self._only_records = False
-            self._agreement.verifier.doubt(first)
+            self._agreement.verifier.mark_unproven(first)
             return False
         return True
 
@@ -614,7 +621,7 @@ class Execution:
         took_us = now - self._reads_began
         self._writes_until = max(1, now + took_us)
         # The state may have turned out to be wrong while the job ran.
-        refusal = None if self._standing.may_answer else self._standing.refusal
+        refusal = None if self._replica_status.may_answer else self._replica_status.refusal
         self._reads.end_batch(found, refusal)
 
     def _end_load(self, install: SnapshotInstall, is_taken: bool = True) -> None:
@@ -634,12 +641,12 @@ class Execution:
         self._replay.record.trim(index)
         self._skips.release()
         self._compaction.failed = False
-        if install.reader is not None and not self._standing.is_witness:
+        if install.reader is not None and not self._replica_status.is_witness:
             self._agreement.loaded(index, install.reader.agreement)
             self._resync.check_loaded()
         # The entries that the snapshot covers are never applied here, so nothing else would wake those who wait.
         self._waits.touch_all()
         self._states.forget(index)
         self._proposals.cover(index)
-        if not self._standing.has(Status.UNLOADED):
+        if not self._replica_status.has(Status.UNLOADED):
             self._on_event("raftplug_snapshot", index=index, kind="installed")

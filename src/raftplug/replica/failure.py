@@ -77,7 +77,7 @@ class Failure:
         requester: Requester,
     ) -> None:
         self.problem: Problem | None = None
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._context = context
         self._raft = context.raft
         self._job = job
@@ -109,7 +109,7 @@ class Failure:
         is_final = out_of_space is None
         if _concerns_whole_node(error) or not context.environment.survives(context.group, is_final):
             raise error
-        if self._standing.has(Status.FAILED):
+        if self._replica_status.has(Status.FAILED):
             return  # The first failure is the one to report.
 
         if out_of_space is None:
@@ -126,8 +126,8 @@ class Failure:
             self._schedule_retry()
         text = f"this replica has stopped: {cause}"
         self.problem = Problem("group_failed", text, remedy)
-        self._standing.change(status, True, self.refusal)
-        if self._standing.may_answer:
+        self._replica_status.change(status, True, self.refusal)
+        if self._replica_status.may_answer:
             # Stale reads may now see what the failed job applied.  A rebuilt state must get as far before it is shown.
             self._replay.expose(self._raft.applicable())
         self._halt()
@@ -174,7 +174,7 @@ class Failure:
         if self._raft.transferee is None:
             self._raft.resign()
         self._requester.abort("this replica has stopped", self.refusal())
-        self._reads.refuse(self.refusal, keeps_ready=self._standing.may_answer)
+        self._reads.refuse(self.refusal, keeps_ready=self._replica_status.may_answer)
         self._waits.refuse(self.refusal)
 
     def refusal(self) -> Unavailable:
@@ -211,7 +211,7 @@ class Failure:
         self._retry_at = NEVER
 
         def end(is_empty: bool) -> None:
-            if self._standing.has(Status.FAILED):
+            if self._replica_status.has(Status.FAILED):
                 return
             if is_empty:
                 self._resume()
@@ -224,7 +224,7 @@ class Failure:
     def _resume(self) -> None:
         self._reads.refuse(self.refusal)  # They were taken for the state that has just been emptied.
         self.problem = None
-        self._standing.change(Status.OUT_OF_SPACE, False)
+        self._replica_status.change(Status.OUT_OF_SPACE, False)
         self._execution.rewind()
         self._raft.draw_election_timer()
         self._context.touch()

@@ -172,7 +172,7 @@ class Skips:
         self.held = index
         self._holding_members = {self._raft.id}
         self._announce_at = 0
-        self._context.standing.change(Status.HELD, True)
+        self._context.replica_status.change(Status.HELD, True)
         self._context.touch()
         return first
 
@@ -193,7 +193,7 @@ class Skips:
         """Stop holding, because there is a decision or the state was replaced."""
         self.held = 0
         self.next = self._find_next()
-        self._context.standing.change(Status.HELD, False)
+        self._context.replica_status.change(Status.HELD, False)
 
     def deadline(self) -> int:
         """Return when `turn` is due, µs."""

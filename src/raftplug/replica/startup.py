@@ -111,7 +111,7 @@ def resume(context: Context, checkpoints: Checkpoints, replay: Replay, membershi
     context.raft.resume(index)  # What was applied is committed; the commit index must not be behind the state.
     replay.resume()
     membership.learn_whether_witness()  # The entry that added this member may follow the snapshot.
-    if context.standing.is_witness is not False:
+    if context.replica_status.is_witness is not False:
         return None
     checkpoints.index = index
     return reader

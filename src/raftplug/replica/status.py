@@ -360,7 +360,7 @@ def status(driver: Driver) -> dict[str, Any]:
         "machine_version": driver.applier.abilities.shown_version(driver.applier.sessions.tick.version),
         "installed_machine_version": driver.applier.abilities.shown_version(driver.applier.abilities.version),
         "code": None if driver.is_witness else driver.agreement.verifier.code.label,
-        "replica": driver.standing.statuses[0].name.lower(),
+        "replica": driver.replica_status.statuses[0].name.lower(),
         "ready": driver.agreement.is_ready(),
         "voters": list(raft.configuration.voters),
         "outgoing": list(raft.configuration.outgoing),

@@ -18,8 +18,8 @@ from raftplug import errors, logged
 from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.keyed.cache import Cache, Loaded
-from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.keyed.schema_versions import SchemaVersions
 from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.store import FILE, damage_of
 from raftplug.testing import VirtualCluster
@@ -645,7 +645,7 @@ def test_a_rehearsal_refuses_earlier_code_even_without_objects(carts, tmp_path):
 def test_an_object_with_an_unknown_class_is_never_loaded_by_the_quick_reader():
     writer, reader = Driven(Cart), Driven(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
     writer.call("", "add", "tea")
-    editions = Editions(reader.machine.state, Steps())
+    editions = SchemaVersions(reader.machine.state, Steps())
     editions.load(edition := editions.current(), 0, empty := editions.dump())
     assert editions.load(edition, 0, empty) == edition
     with pytest.raises(errors.RaftplugError, match="no class"):

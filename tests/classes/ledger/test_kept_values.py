@@ -10,7 +10,7 @@ import raftplug
 from raftplug import codec, errors
 from raftplug._machine.adapters import attached
 from raftplug.classes import calls, legacy
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.testing import VirtualCluster
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.exceptions import as_declared
@@ -275,6 +275,6 @@ class Office(raftplug.Replicated):
 def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(caplog):
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
-    shape = ClassShape.decode(machine.own_shape())
+    shape = ClassSchema.decode(machine.own_shape())
     assert b"rate" in legacy.split_description(shape)[1]
     assert "cannot be logged" not in caplog.text

@@ -6,7 +6,7 @@ import pytest
 
 import raftplug
 from raftplug.classes import calls
-from raftplug.classes.ledger.marks import MOST_BYTES, marks_of
+from raftplug.classes.ledger.request_fingerprints import MOST_BYTES, fingerprints_of
 from support.carts import Driven
 
 
@@ -40,7 +40,10 @@ def request(kind, *args, **kwargs):
 
 
 def marked(kind, call):
-    return {calls.ONCE: ["key", 60, call], calls.MARKS: marks_of(call, kind()._raftplug_machine.state.definition)}
+    return {
+        calls.ONCE: ["key", 60, call],
+        calls.MARKS: fingerprints_of(call, kind()._raftplug_machine.state.definition),
+    }
 
 
 def stored_bytes(node):
@@ -65,12 +68,12 @@ def test_a_receipt_counts_as_in_release_0_4_and_has_a_limit(arguments, is_marked
         node = Driven(kind)
         node.machine.effects_for(True, protocol)
         assert node.apply(transition) == 1
-        sizes[protocol] = node.machine.ledger.receipts.size
+        sizes[protocol] = node.machine.ledger.records.size
         node.machine.effects_for(True, 5)
         assert node.apply(transition) == 1
         stored = stored_bytes(node)
         node.sleep(70)
-        assert node.machine.ledger.receipts.size == 0
+        assert node.machine.ledger.records.size == 0
     assert sizes[3] == sizes[5] == 70 < sizes[4]
     assert stored < MOST_BYTES
 
@@ -81,7 +84,7 @@ def test_a_receipt_of_several_calls_counts_only_its_key_and_results(tmp_path):
     call = request(kind, Order([Address("a")]))
     transition = marked(kind, {calls.ATOMICALLY: [{"key": str(key), "call": call} for key in range(100)]})
     assert node.apply(transition) == node.apply(transition) == [1] * 100
-    assert node.machine.ledger.receipts.size == 69 + 103
+    assert node.machine.ledger.records.size == 69 + 103
 
 
 @pytest.mark.parametrize("marks", [[bytes(100_000)], [[bytes(10_000)]] * 100, [[1, 2, {"a": "b" * 100_000}]]])

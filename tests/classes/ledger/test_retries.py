@@ -10,7 +10,7 @@ import pytest
 import raftplug
 from raftplug import errors
 from raftplug.classes import calls
-from raftplug.classes.ledger.marks import marks_of
+from raftplug.classes.ledger.request_fingerprints import fingerprints_of
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
 
@@ -84,7 +84,7 @@ def payments(app, amount=5, **fields):
 def send(node, app, key, *args, is_marked=True, **kwargs):
     group = raftplug.proxy(app.App, raftplug.Client.__new__(raftplug.Client))._calls
     request = group.request("pay", args, kwargs)
-    marks = {calls.MARKS: marks_of(request, group.definition)} if is_marked else {}
+    marks = {calls.MARKS: fingerprints_of(request, group.definition)} if is_marked else {}
     outcome = node.outcome("apply", {calls.ONCE: [key, 60, request], **marks})
     return outcome[0] if type(outcome) is tuple else outcome["~object"][1]["count"]
 

@@ -11,7 +11,7 @@ from raftplug import Client, Node, Settings
 from raftplug.client.discovery import Discovery
 from raftplug.errors import WrongDirectory
 from raftplug.node.registry import announcements
-from raftplug.node.start import founding
+from raftplug.node.start import startup_checks
 from raftplug.transport.memory import open_memory
 from support.processes import invoke, refused, succeeded
 from support.waiting import wait_until
@@ -78,7 +78,7 @@ def test_a_silent_peer_of_a_restored_cluster_prevents_a_founding(start, url, mon
     record = {"id": "n3", "cluster": "1" * 32, "founded": "2" * 32, "groups": ["b"]}
     with contextlib.closing(open_memory(url, own_id="n3", cluster=bytes(16))) as silent:
         silent.announce(record)
-        with pytest.raises(founding.ClusterNotFound, match="exists already on n3"):
+        with pytest.raises(startup_checks.ClusterNotFound, match="exists already on n3"):
             start("n1", peers=IDS)
 
 

@@ -8,7 +8,7 @@ from raftplug._base.constants import APPEND, PRE_VOTE, PRE_VOTE_RESPONSE, REPLY,
 from raftplug.errors import DiskFull, InvalidArgument, Unavailable, WrongDirectory
 from raftplug.identity.facts import Declared
 from raftplug.node.start.joining import Joining
-from raftplug.node.start.residence import Residence
+from raftplug.node.start.last_location import LastLocation
 from raftplug.node.trust.incarnations import Incarnations
 from raftplug.replica.members.liveness import Probes
 from raftplug.storage.interface import Identity
@@ -59,7 +59,7 @@ class Newcomer:
             "declared": Declared(id="a"),
             "incarnations": Incarnations(()),
             "names": list,
-            "residence": Residence(int),
+            "residence": LastLocation(int),
             "wall_ms": int,
         }
         self.joining = Joining(

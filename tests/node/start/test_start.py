@@ -11,9 +11,9 @@ from raftplug._base.ids import NO_CLUSTER
 from raftplug.errors import InvalidArgument, TransportError, WrongDirectory
 from raftplug.identity.facts import Declared, Place, Stage
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait
-from raftplug.node.start import founding
-from raftplug.node.start.founding import Founding, first_group
-from raftplug.node.start.residence import Residence
+from raftplug.node.start import startup_checks
+from raftplug.node.start.last_location import LastLocation
+from raftplug.node.start.startup_checks import StartupChecks, first_group
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows
 
@@ -23,9 +23,11 @@ NAMES, FOUNDS = b"n" * 16, {"bootstrap": True, "peers": "12"}
 
 @pytest.fixture(autouse=True)
 def decide(monkeypatch):
-    monkeypatch.setattr(founding, "decide", decide := Mock(return_value=Found(NAMES)))
-    monkeypatch.setattr(founding, "trust", Mock())
-    monkeypatch.setattr(founding, "Observer", lambda *_: Fake(read=lambda records, _, wall_ms: Fake(nodes=records)))
+    monkeypatch.setattr(startup_checks, "decide", decide := Mock(return_value=Found(NAMES)))
+    monkeypatch.setattr(startup_checks, "trust", Mock())
+    monkeypatch.setattr(
+        startup_checks, "Observer", lambda *_: Fake(read=lambda records, _, wall_ms: Fake(nodes=records))
+    )
     return decide
 
 
@@ -35,7 +37,7 @@ def start(id="1", groups="a", records=(), is_complete=True, problems=(), **flags
     cluster = Fake(directory=lambda: records, directory_is_complete=lambda: is_complete, problems=lambda: problems)
     cluster.wait, cluster.close, cluster.examine_server = bool, Mock(), Mock(side_effect=TransportError("unusable"))
     clock = Fake(monotonic=lambda: len(pauses) / 4, sleep=pauses.append, pauses=pauses, wall_ms=int)
-    return Founding(Declared(id=id, groups=groups, **flags), [], clock, cluster, Mock(return_value=cluster))
+    return StartupChecks(Declared(id=id, groups=groups, **flags), [], clock, cluster, Mock(return_value=cluster))
 
 
 def stored(**voters):
@@ -85,7 +87,7 @@ def test_a_restart_is_judged_without_all_records_and_closes_only_its_own_transpo
     cluster = (node := start(is_complete=False)).given
     node.given, decide.side_effect = cluster if is_given else None, [Wait("", True), Refuse("a copy")]
     with pytest.raises(WrongDirectory, match="a copy"):
-        node.check_used(stored(), None, Residence(int))
+        node.check_used(stored(), None, LastLocation(int))
     assert cluster.close.called == node.connect.called != is_given
 
 
@@ -95,15 +97,15 @@ def test_a_restart_is_judged_without_all_records_and_closes_only_its_own_transpo
 def test_a_directory_is_used_once_it_has_an_id_or_an_entry_and_is_judged_once(decide, id, has_entries, stage):
     node = start()
     for _ in range(2):
-        node.check_used(used(id, has_entries), None, Residence(int))
+        node.check_used(used(id, has_entries), None, LastLocation(int))
     assert [(call.args[0].stage, call.args[0].place) for call in decide.call_args_list] == [(stage, Place.SAME)]
 
 
 @cases(("is_same", "in_use", "place"), [(1, 1, Place.SAME), (0, 0, Place.MOVED), (0, 1, Place.MOVED_IN_USE)])
 def test_a_moved_directory_is_told_from_the_copy_of_a_running_one(decide, monkeypatch, is_same, in_use, place):
-    monkeypatch.setattr(founding, "is_in_place", lambda _: is_same)
-    monkeypatch.setattr(founding, "was_in_use", lambda _: in_use)
-    start().check_used(stored(), "path", Residence(int))
+    monkeypatch.setattr(startup_checks, "is_in_place", lambda _: is_same)
+    monkeypatch.setattr(startup_checks, "was_in_use", lambda _: in_use)
+    start().check_used(stored(), "path", LastLocation(int))
     assert decide.call_args.args[0].place is place
 
 

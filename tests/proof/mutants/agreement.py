@@ -83,7 +83,7 @@ MUTANTS = tuple(
             "False",
             "any",
         ),
-        ("copy: never", "replica/agreement/healing.py", "Healing._fetch", "if not fields:", "if True:", "clean"),
+        ("copy: never", "replica/agreement/resync.py", "Resync._fetch", "if not fields:", "if True:", "clean"),
         (
             "yield: never",
             SEALER,

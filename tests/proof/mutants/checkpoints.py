@@ -19,7 +19,13 @@ MUTANTS = tuple(
         ("at a stop, overtakes a snapshot", COMPACTION, "Compaction._ends_with_checkpoint", "self._pinned_index", "0"),
         ("none at a stop", COMPACTION, "Compaction._ends_with_checkpoint", "self._steps.is_urgent", "False"),
         ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.sync()", "pass"),
-        ("no snapshot follows an edit", VERIFIER, "Verifier.secure", "self._compaction.want(index)", "pass"),
+        (
+            "no snapshot follows an edit",
+            VERIFIER,
+            "Verifier.snapshot_if_inherited",
+            "self._compaction.want(index)",
+            "pass",
+        ),
         ("none before a capture", COMPACTION, "Compaction._begin_capture", "save_checkpoint is not None", "False"),
         (
             "none when idle",

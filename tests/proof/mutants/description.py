@@ -90,8 +90,8 @@ MUTANTS = (
     ),
     Mutant(
         "a copy takes its original for its own predecessor",
-        "node/start/founding.py",
-        "Founding.check_used",
+        "node/start/startup_checks.py",
+        "StartupChecks.check_used",
         "ended_here(path, storage.identity.past)",
         "storage.identity.past",
         tests=(_DESCRIPTION + "copies_of_running_nodes_are_refused[False]",),

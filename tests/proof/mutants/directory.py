@@ -58,8 +58,8 @@ MUTANTS = (
     ),
     Mutant(
         "a start writes before it can be refused",
-        "node/start/founding.py",
-        "Founding.open",
+        "node/start/startup_checks.py",
+        "StartupChecks.open",
         ", begin=False, is_quick=True)\n        if not is_new",
         ")\n        if not is_new",
         tests=(_TESTS + "a_start_that_is_refused_leaves_every_byte_as_it_was",),

@@ -96,7 +96,7 @@ MUTANTS = (
     Mutant(
         "a founder takes part in a cluster with another directory under its id",
         "replica/members/directory_ids.py",
-        "DirectoryIds.check_founder",
+        "DirectoryIds.check_initial_member",
         "if not self.joined and",
         "if self.joined and",
         tests=(_TESTS + "a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to_do[python]",),

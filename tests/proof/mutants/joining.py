@@ -8,7 +8,7 @@ _TESTS = "tests/node/start/test_joining.py::test_"
 _AFTER_REFUSAL = "tests/node/start/test_join_after_refusal.py::test_"
 _REMOVAL = (_TESTS + "a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node[python-False]",)
 _CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step[python-learner]",)
-_COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/residence.py"
+_COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/last_location.py"
 _SQUATS = "the_original_returns_to_a_copy_that_started_while_it_was_stopped"
 _RIVALRY, _LOOKOUT, _RETURNS = "identity/rivalry.py", "node/start/lookout.py", "tests/identity/test_returns.py::test_"
 _CUT_OFF = _RETURNS + "nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write"
@@ -92,7 +92,7 @@ _OF_RIVALS = (
     (
         "writes do not count",
         _RESIDENCE,
-        "Residence.note",
+        "LastLocation.note",
         "if is_written:",
         "if False:",
         _COPIES + "in_doubt_the_start_is_refused[False]",
@@ -137,8 +137,8 @@ _OF_RIVALS = (
         "0 >",
         _RETURNS + "a_wrong_prefix_can_be_taken_back[once-2]",
     ),
-    ("a slip ends the tenure", _RESIDENCE, "Residence._move", "if here is not None:", "if False:", _SLIP + "[True]"),
-    ("a slip makes a drill", _RESIDENCE, "Residence._move", "elif not is_unused:", "else:", _SLIP + "[False]"),
+    ("a slip ends the tenure", _RESIDENCE, "LastLocation._move", "if here is not None:", "if False:", _SLIP + "[True]"),
+    ("a slip makes a drill", _RESIDENCE, "LastLocation._move", "elif not is_unused:", "else:", _SLIP + "[False]"),
     (
         "only the last outage counts",
         _RESIDENCE,

@@ -220,7 +220,7 @@ MUTANTS = (
     Mutant(
         "a deadline that moved later is forgotten",
         AGENDA,
-        "Agenda.take",
+        "TimerQueue.take",
         "self.arm(group, later)",
         "pass",
         tests=("tests/node/test_fake_clock.py::test_a_transition_proposed_on_any_node_is_applied_on_every_node",),
@@ -228,7 +228,7 @@ MUTANTS = (
     Mutant(
         "a group that is due later keeps the earlier entry",
         AGENDA,
-        "Agenda.arm",
+        "TimerQueue.arm",
         "self.at[group] = at",
         "self.at.setdefault(group, at)",
         tests=("tests/node/test_fake_clock.py::test_a_transition_proposed_on_any_node_is_applied_on_every_node",),

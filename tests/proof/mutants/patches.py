@@ -2,8 +2,8 @@
 
 from mutants.mutant import Mutant
 
-STORE, PATCHES, HEALING = "classes/store.py", "classes/keyed/patches.py", "replica/agreement/healing.py"
-LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/donor.py"
+STORE, PATCHES, HEALING = "classes/store.py", "classes/keyed/patches.py", "replica/agreement/resync.py"
+LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/patch_source.py"
 GROUP, DISK = "tests/replica/agreement/test_patches.py::test_", "tests/classes/keyed/test_keyed_disk.py::test_"
 
 MUTANTS = (
@@ -26,16 +26,18 @@ MUTANTS = (
                 ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
             ),
             GROUP + "a_difference_with_equal_code_needs_the_whole_state": (
-                ("follows equal code", HEALING, "Healing._find_base", "verifier.distrust_until", "False"),
+                ("follows equal code", HEALING, "Resync._find_base", "verifier.distrust_until", "False"),
             ),
             GROUP + "a_patched_state_is_a_checkpoint_at_once": (
-                ("is not saved", HEALING, "Healing.save", "self._compaction.want_checkpoint()", "pass"),
-                ("is not recorded", HEALING, "Healing.save", "index > self._record.last", "False"),
+                ("is not saved", HEALING, "Resync.save", "self._compaction.want_checkpoint()", "pass"),
+                ("is not recorded", HEALING, "Resync.save", "index > self._record.last", "False"),
             ),
             GROUP + "no_patch_passes_a_skipped_entry": (
                 ("passes a skip", DONOR, "has_skip", "verdict == SKIP", "False"),
             ),
-            GROUP + "a_patch_is_bounded": (("has no bound", DONOR, "Donor._end_step", "patch.making.taken", "0"),),
+            GROUP + "a_patch_is_bounded": (
+                ("has no bound", DONOR, "PatchSource._end_step", "patch.making.taken", "0"),
+            ),
         }.items()
         for name, *fields in mutants
     ),

@@ -76,7 +76,7 @@ MUTANTS = (
         "queries stay parked on a replica that knows its divergence",
         "replica/driver.py",
         "Driver._handle_changes",
-        "self.waits.refuse(self.standing.refusal)",
+        "self.waits.refuse(self.replica_status.refusal)",
         "pass",
         faults=("parked_diverged",),
     ),

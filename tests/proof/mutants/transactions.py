@@ -17,7 +17,7 @@ MUTANTS = tuple(
             "machine._group, machine._entry_checksum = totals_before",
             "pass",
         ),
-        ("a failed transaction sends messages", "execute", "_holds_messages = True", "_holds_messages = False"),
+        ("a failed transaction sends messages", "execute", "_defers_publishing = True", "_defers_publishing = False"),
         ("a transaction wakes no reader", "execute", "at.touch(*inner_at.take_touched())", "pass"),
     )
 )

@@ -99,8 +99,8 @@ MUTANTS = (
     ),
     Mutant(
         "rollout: a refused state counts as loaded",
-        "replica/agreement/healing.py",
-        "Healing.loaded",
+        "replica/agreement/resync.py",
+        "Resync.loaded",
         "failed is not None",
         "False",
         tests=UNLOADED,

@@ -38,10 +38,12 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
     assert not a.turn().verifier.needed_code
     a.healing._began = 0  # The state is a copy, which is logged too.
     a.healing.loaded(1)
-    assert str(a.standing.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
+    assert str(a.replica_status.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
     assert a.turn().compaction.abandon_after.call_count == 1 and "other: this code cannot" in str(a.agreement.problem)
     a.healing.load(reader)
-    assert not a.given({"verifier.needed_code": None}).turn().agreement.problem and not a.standing.has(Status.DIVERGED)
+    assert not a.given({"verifier.needed_code": None}).turn().agreement.problem and not a.replica_status.has(
+        Status.DIVERGED
+    )
 
 
 @cases(
@@ -69,8 +71,8 @@ def test_a_copy_is_committed_and_as_new_as_was_first_asked_for(available, offere
 def test_a_search_asks_twice_a_heartbeat_then_gives_up_until_a_member_can_help():
     a = Replica("grant t").differ().hear(available=2, offer=snapshot(2))  # Too early to count.
     turns = [("c" in a.at(ms).turn().told(), (a.healing.due - START) // 1000) for ms in (1, 50, 51, 2_001)]
-    assert turns == [(True, 51), (False, 51), (True, 101), (True, 2_501)] and a.standing.has(Status.DIVERGED)
-    assert not (a.installer.copy.called or a.standing.has(Status.BLOCKED))
+    assert turns == [(True, 51), (False, 51), (True, 101), (True, 2_501)] and a.replica_status.has(Status.DIVERGED)
+    assert not (a.installer.copy.called or a.replica_status.has(Status.BLOCKED))
     for ms in (3_000, 6_000):  # Its word counts for two timeouts.
         assert a.at(ms - 1).turn().healing.is_stranded
         assert not a.at(ms).hear("c", available=2).turn().agreement.problem and a.told()["c"].wanted == 2

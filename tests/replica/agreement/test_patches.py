@@ -15,7 +15,7 @@ from raftplug.classes.store import FILE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.skips import SKIP
-from raftplug.replica.snapshots import donor, policy
+from raftplug.replica.snapshots import patch_source, policy
 from raftplug.replica.snapshots.install import Stage
 from support.fleet import Fleet
 from support.world import IDS
@@ -230,8 +230,8 @@ def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkey
 
 
 def test_a_patch_is_bounded(fleet, monkeypatch):
-    monkeypatch.setattr(donor, "_MOST_BYTES", 0)
-    monkeypatch.setattr(donor, "_SHARE", 10**9)
+    monkeypatch.setattr(patch_source, "_MOST_BYTES", 0)
+    monkeypatch.setattr(patch_source, "_SHARE", 10**9)
     fleet.call("warm", "add")
     assert not fleet.heal()
 

@@ -254,5 +254,5 @@ def test_a_sole_member_waives_at_once():
 def test_a_blocked_leader_logs_once_asks_less_often_and_recovers_as_a_follower(caplog):
     a = Replica("grant* | t revoke")
     assert [a.at(ms).lead() for ms in (0, 2_000, 2_100)] == ["", "block", "block"]
-    assert (a.sealer.due, len(caplog.records), a.standing.statuses[0]) == (START + 2_600_000, 1, Status.BLOCKED)
-    assert a.given({"raft.role": FOLLOWER}).turn().standing.may_lead and not a.agreement.problem
+    assert (a.sealer.due, len(caplog.records), a.replica_status.statuses[0]) == (START + 2_600_000, 1, Status.BLOCKED)
+    assert a.given({"raft.role": FOLLOWER}).turn().replica_status.may_lead and not a.agreement.problem

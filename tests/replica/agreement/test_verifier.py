@@ -76,7 +76,7 @@ def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_en
 )
 def test_the_status_says_what_the_state_waits_for(log, facts, statuses):
     (a := Replica(log).given(facts)).verifier.update()
-    assert [*a.standing.statuses] == [*statuses, Status.SERVING]
+    assert [*a.replica_status.statuses] == [*statuses, Status.SERVING]
 
 
 @cases(("log", "act", "is_touched"), [("grant", "t", False), ("grant", "revoke", True), ("revoke", "grant", True)])

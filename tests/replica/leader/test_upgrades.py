@@ -281,7 +281,7 @@ def test_a_class_follows_the_earlier_rules_until_every_member_has_the_present_on
     def rules():
         world.result(world.propose(world.elect(), ["add"]))
         world.run(1_000)
-        return [world.driver(id).applier.machine.state.rules.has_shapes for id in IDS]
+        return [world.driver(id).applier.machine.state.rules.has_schemas for id in IDS]
 
     with patch("raftplug.wire.releases.SUPPORTED", 3):
         world = World(core, machine=Counted)

@@ -33,7 +33,7 @@ class Leader:
         settings = Settings(election_timeout_ms=TIMEOUT // 1000, heartbeat_ms=10)
         environment = SimpleNamespace(clock=lambda: self.now, wall_us=lambda: 0)
         self.context = SimpleNamespace(group="g", raft=self, node=node, settings=settings, environment=environment)
-        self.context.standing = core.Standing()
+        self.context.replica_status = core.ReplicaStatus()
         self.membership = Membership(self.context, ())
 
     def configure(self, **changes):
@@ -267,7 +267,7 @@ def test_without_a_cluster_identity_a_change_keeps_the_recorded_id(leader):
 def test_a_directory_is_a_witness_always_or_never(leader, before, after, text):
     check, make = leader.membership.check_witness, leader.core.Configuration
     check(make(["b"]))
-    assert leader.context.standing.is_witness is None
+    assert leader.context.replica_status.is_witness is None
     check(make(["a", "b"], witnesses=before))
     with pytest.raises(WrongDirectory, match=text):
         check(make(["a", "b"], witnesses=after))

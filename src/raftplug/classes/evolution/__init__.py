@@ -21,28 +21,28 @@ place        where values are stored: an attribute of the machine's object, or a
 
 **Describing the code.**
 
-shapes.py           the schema, and how it changes the interface of a state; read this first
-own_code.py         computes the schema of the running code
-usage.py            the attribute names that its methods mention
-plain.py            the attributes of a class without declared fields
-inner.py            the attributes of a nested `Replicated` class, and their defaults
-unknown.py          runs `__init__` on unknown arguments, which tells those defaults
-other_classes.py    compares schemas without the classes of other packages
+schemas.py         the schema, and how it changes the interface of a state; read this first
+own_code.py        computes the schema of the running code
+usage.py           the attribute names that its methods mention
+plain.py           the attributes of a class without declared fields
+inner.py           the attributes of a nested `Replicated` class, and their defaults
+unknown.py         runs `__init__` on unknown arguments, which tells those defaults
+other_classes.py   compares schemas without the classes of other packages
 
 **Refusing edits.**
 
-guard.py            runs the checks of a load or an upgrade
-edits.py            the checks that compare declarations
-losses.py           the checks that depend on what the state really holds
-history.py          what a state remembers of earlier edits
-parameters.py       whether stored timers still pass their arguments to the same parameters
+guard.py           runs the checks of a load or an upgrade
+edits.py           the checks that compare declarations
+losses.py          the checks that depend on what the state really holds
+history.py         what a state remembers of earlier edits
+parameters.py      whether stored timers still pass their arguments to the same parameters
 
 **Changing the state.**
 
-fills.py            gives stored objects the defaults in a schema
-additions.py        gives them the defaults of the running code, in an upgrade or before the first schema
-aside.py            keeps the stored fields that the running code must not see
-provisional.py      keeps calls and reads from depending on provisional values
-lineage.py          matches the timers of `__init__` across edits
-timer_edits.py      starts, cancels and holds those timers
+fills.py           gives stored objects the defaults in a schema
+additions.py       gives them the defaults of the running code, in an upgrade or before the first schema
+aside.py           keeps the stored fields that the running code must not see
+provisional.py     keeps calls and reads from depending on provisional values
+timer_matching.py  matches the timers of `__init__` across edits
+timer_edits.py     starts, cancels and holds those timers
 """

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from raftplug.classes.evolution.additions import field_tag, promote_extra_fields
-from raftplug.classes.evolution.shapes import PRIVATE_PREFIX, Defaults
+from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, Defaults
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.tracking.containers import TrackedDict
 from raftplug.classes.tracking.records import Record

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftplug.classes.evolution import edits, history, losses
 from raftplug.classes.evolution.own_code import OwnCode
-from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.evolution.schemas import ClassSchema, Interface
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.tracking.carried import reached
@@ -68,7 +68,7 @@ class EditGuard:
         check = self._loss_check(own, version, stored)
         return check.could_refuse(self._code.nested, may_be_migrated=version > 1)
 
-    def _loss_check(self, own: ClassShape, version: int, stored: Interface) -> losses.LossCheck:
+    def _loss_check(self, own: ClassSchema, version: int, stored: Interface) -> losses.LossCheck:
         classes = {history.MACHINE_OWNER: self._code.kind}
         classes |= {name: layout.kind for name, layout in self._code.layouts.items()}
         return losses.LossCheck(classes, own, self._code.usage, stored, is_newer=version < own.version)
@@ -87,7 +87,7 @@ class EditGuard:
             return True
         return losses.needs_migrated_state(self._code.usage, state.interface)
 
-    def require_visible_methods(self, schema: ClassShape) -> None:
+    def require_visible_methods(self, schema: ClassSchema) -> None:
         """Fail a migration that leaves a dropped attribute under the name of a method of its version.
 
         Python finds the attribute of an instance before the method of its class, so the method could never be called.

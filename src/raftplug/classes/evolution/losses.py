@@ -35,7 +35,7 @@ from raftplug.classes.evolution.history import (
 )
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.plain import has_instance_dict
-from raftplug.classes.evolution.shapes import ClassShape, fields_of
+from raftplug.classes.evolution.schemas import ClassSchema, fields_of
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.tracking.current import warn
 from raftplug.errors import InvalidArgument
@@ -57,7 +57,7 @@ class LossCheck:
     """
 
     def __init__(
-        self, classes: Mapping[str, type], own: ClassShape, usage: Usage, stored: Interface, is_newer: bool
+        self, classes: Mapping[str, type], own: ClassSchema, usage: Usage, stored: Interface, is_newer: bool
     ) -> None:
         self._classes = classes
         self._own = own.interface
@@ -339,7 +339,7 @@ def fields_turned_methods(records: Mapping[str, Shape], own: Interface, stored: 
     return found
 
 
-def check_steps(title: str, own: ClassShape, stored: Interface, stored_version: int) -> None:
+def check_steps(title: str, own: ClassSchema, stored: Interface, stored_version: int) -> None:
     """Check that a class which skips a version of the state still has the step of `migrate` for that version.
 
     Raises:

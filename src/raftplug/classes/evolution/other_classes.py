@@ -11,7 +11,7 @@ from collections.abc import Container
 from typing import TYPE_CHECKING, Final
 
 from raftplug._util.libraries import own_packages
-from raftplug.classes.evolution.shapes import ClassShape, Interface, outline
+from raftplug.classes.evolution.schemas import ClassSchema, Interface, outline
 
 if TYPE_CHECKING:
     from raftplug.classes.state import State
@@ -28,7 +28,7 @@ def without_classes(interface: Interface, names: Container[str]) -> Interface:
     return reduced
 
 
-def differs_in_other_classes_only(own: ClassShape, stored: Interface, version: int, state: State) -> bool:
+def differs_in_other_classes_only(own: ClassSchema, stored: Interface, version: int, state: State) -> bool:
     """Return whether a stored interface and version are this code's, except for classes that only one side declares."""
     if not state.rules.declares_everywhere or version != own.version or "shape" not in stored:
         return False

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftplug._machine.failures import stops
-from raftplug.classes.evolution import history, lineage, shapes
+from raftplug.classes.evolution import history, schemas, timer_matching
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.evolution.inner import InnerClass
-from raftplug.classes.evolution.lineage import KnownTimer
 from raftplug.classes.evolution.other_classes import without_classes
-from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.evolution.schemas import ClassSchema, Interface
+from raftplug.classes.evolution.timer_matching import KnownTimer
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.rules import PRESENT, Rules
 from raftplug.classes.tracking.nested import MACHINE, TIMER
@@ -49,8 +49,8 @@ class OwnCode:
         self._earlier_defaults = earlier_defaults
         self._types = state.definition.types
         self.kind = type(state.subject)
-        self.layouts = shapes.record_shapes(self._types)
-        self._schemas: dict[bool, ClassShape | None] = {}  # By `Rules.guards_values`.
+        self.layouts = schemas.record_layouts(self._types)
+        self._schemas: dict[bool, ClassSchema | None] = {}  # By `Rules.guards_values`.
 
     @cached_property
     def usage(self) -> Usage:
@@ -71,7 +71,7 @@ class OwnCode:
         self._schemas = dict(other._schemas)
         self.usage = other.usage
 
-    def schema(self, rules: Rules) -> ClassShape | None:
+    def schema(self, rules: Rules) -> ClassSchema | None:
         """Return the schema under a group's rules; None if no snapshot could hold the initial state."""
         if rules.guards_values not in self._schemas:
             # Schemas exist since protocol 4.  These two rules, which came together, are all that has changed them.
@@ -81,7 +81,7 @@ class OwnCode:
             self._schemas[rules.guards_values] = self._try_build(relevant)
         return self._schemas[rules.guards_values]
 
-    def _try_build(self, rules: Rules) -> ClassShape | None:
+    def _try_build(self, rules: Rules) -> ClassSchema | None:
         try:
             with self._state.replacing(returns=True):
                 self._state.follow(rules)
@@ -91,7 +91,7 @@ class OwnCode:
                 raise
             return None
 
-    def _build(self) -> ClassShape:
+    def _build(self) -> ClassSchema:
         """Compute the schema.  Each step overwrites the state, and the last one leaves the initial state in it."""
         state = self._state
         # Under earlier rules, unchanged code must have the schema that it had in the earlier release.
@@ -107,7 +107,7 @@ class OwnCode:
         state.begin(attributes, state.definition.version, timers)
         interface = self._interface(list(attributes), layouts, known_timers, left_out)
         timer_ids = {key: [id, late_ids[key]] for key, id in state.initial_timers.items()}
-        return ClassShape(
+        return ClassSchema(
             version=state.version,
             interface=interface,
             methods=self._timer_methods(),
@@ -123,7 +123,7 @@ class OwnCode:
         values = layout.defaults({}, (), is_pure)
         values.pop(UNSET, None)  # It differs between objects, so `Fills` computes it.
         for key in (EXTRA, PRIVATE):
-            if key in shapes.field_names(layout):
+            if key in schemas.field_names(layout):
                 values[key] = {}
         for attribute, value in layout.private_defaults((), is_pure).items():
             values[f"~{attribute}"] = value
@@ -175,7 +175,7 @@ class OwnCode:
         if not known_timers:
             return b""
         state = self._state
-        id_texts = dict(zip(state.initial_timers, lineage.id_texts(known_timers), strict=True))
+        id_texts = dict(zip(state.initial_timers, timer_matching.id_texts(known_timers), strict=True))
         attributes, timers = state.initial(id_texts)
         state.begin(attributes, state.definition.version, timers)
         return state.dump()
@@ -185,13 +185,13 @@ class OwnCode:
     ) -> Interface:
         """Return the interface of the schema, while the state is the initial one."""
         state = self._state
-        fields = {name: shapes.field_names(layout) for name, layout in layouts.items()}
+        fields = {name: schemas.field_names(layout) for name, layout in layouts.items()}
         fields |= {name: inner.names for name, inner in self.nested.items()}
         interface = {**state.interface, "given": attributes, "fields": fields}
         if known_timers:
             interface["calls"] = [list(timer) for timer in known_timers]
         interface = without_classes(interface, left_out)
-        interface["shape"] = shapes.outline(state.version, interface)
+        interface["shape"] = schemas.outline(state.version, interface)
         if state.rules.guards_values:
             interface[history.USAGE] = history.described_usage(self.usage, interface, self._types)
         return interface

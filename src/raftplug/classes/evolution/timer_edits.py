@@ -15,9 +15,9 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from typing import Any
 
-from raftplug.classes.evolution import lineage
-from raftplug.classes.evolution.lineage import method_of
-from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.evolution import timer_matching
+from raftplug.classes.evolution.schemas import ClassSchema, Interface
+from raftplug.classes.evolution.timer_matching import method_of
 from raftplug.classes.timers import Timers
 from raftplug.classes.tracking.current import warn
 
@@ -42,10 +42,10 @@ def counted_from(timer: Timer, time_us: int) -> Timer:
     return (time_us + delay_us, *call)
 
 
-def ids_to_start(kind: type, schema: ClassShape, old: Interface, timers: Timers, is_upgrade: bool) -> list[int]:
+def ids_to_start(kind: type, schema: ClassSchema, old: Interface, timers: Timers, is_upgrade: bool) -> list[int]:
     """Return the ids, in `schema.late`, of the timers that are new to a state with the interface `old`."""
     if "calls" in old:
-        matched = lineage.match(old, schema.interface, schema.timer_ids)
+        matched = timer_matching.match(old, schema.interface, schema.timer_ids)
         keys = _surely_new(kind, matched, timers)
     else:
         keys = new_by_key(kind, list(schema.timer_ids), old.get("timers"), timers, is_upgrade)
@@ -53,7 +53,7 @@ def ids_to_start(kind: type, schema: ClassShape, old: Interface, timers: Timers,
     return [late_ids[key] for key in keys]
 
 
-def _surely_new(kind: type, matched: lineage.TimerMatch, timers: Timers) -> list[str]:
+def _surely_new(kind: type, matched: timer_matching.TimerMatch, timers: Timers) -> list[str]:
     """Return the keys of the added timers, except those that may be a dropped timer in another form."""
     gained = Counter(method_of(key) for key in matched.added)
     # A method that has both gained and lost a timer may only have got other arguments.

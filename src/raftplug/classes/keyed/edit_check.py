@@ -25,7 +25,7 @@ from raftplug._util.foreign import described, short, type_name
 from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.parameters import Parameters, check_parameters, own_parameters, public_parameters
-from raftplug.classes.evolution.shapes import record_shapes
+from raftplug.classes.evolution.schemas import record_layouts
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.migration_steps import EMPTY
 from raftplug.classes.store import Row
@@ -44,7 +44,7 @@ def record_kinds(types: Types) -> dict[str, list[bool]]:
     """Return, by the name of each stored class, the traits beside its fields that decide which objects it can load."""
     return {
         name: [layout.is_frozen, issubclass(layout.kind, tuple), bool(layout.kind.__dictoffset__)]
-        for name, layout in record_shapes(types).items()
+        for name, layout in record_layouts(types).items()
     }
 
 
@@ -55,7 +55,7 @@ class EditCheck:
         self._machine = machine
         self._group = machine._group
         self._steps = machine._steps
-        self._editions = machine._editions
+        self._schema_versions = machine._schema_versions
 
     def needs_objects(self, in_use: list[int], kinds: dict[str, list[bool]]) -> bool:
         """Return whether the verdict on this edit depends on what the objects hold, so that all must be loaded.
@@ -69,25 +69,25 @@ class EditCheck:
         own_kinds = record_kinds(state.definition.types)
         if any(own_kinds.get(name, kind) != kind for name, kind in kinds.items()):
             return True  # For example, a class is frozen now.  That matters only if some row has an object of it.
-        if self._editions.is_anything_dropped():
+        if self._schema_versions.is_anything_dropped():
             return True
         if not steps.count:
             return False  # Before the first schema, loads of keyed objects are not checked for lost values.
         # A row has what its schema version and its pending steps give it, and what the last schema's methods assign.
         usage = {USAGE: steps.common[USAGE]} if USAGE in steps.common else {}
-        headers = map(self._editions.header, [self._group.initial[0], *in_use])
+        headers = map(self._schema_versions.header, [self._group.initial[0], *in_use])
         stored = [(header["version"], header["interface"] | usage) for header in headers]
         stored += [(step.shape.version, step.shape.interface) for step in steps.after(0)]
         return any(state.shaper.guard.could_lose_values(version, interface) for version, interface in stored)
 
-    def check_editions(self, in_use: list[int]) -> None:
+    def check_schema_versions(self, in_use: list[int]) -> None:
         """Refuse what is wrong for all objects of a schema version alike, such as a new field without a default."""
         # Rows that lack a step have the interface of a new object once they have caught up.
         numbers = [self._group.initial[0], *in_use] if self._steps.count else in_use
         for number in numbers:
-            header = self._editions.header(number)
+            header = self._schema_versions.header(number)
             if header["steps"] == self._steps.count and header["version"] == self._group.version:
-                self._editions.check_header(number)
+                self._schema_versions.check_header(number)
 
     def check_timers(self, keys: Iterable[str], stored: Parameters | None) -> Parameters:
         """Refuse code to whose parameters the arguments of a stored timer do not fit.  Return those to record.
@@ -105,7 +105,7 @@ class EditCheck:
         if self._group.version < state.definition.version and stored != own_parameters(kind):
             self.check_object("", stored)  # Until the upgrade, new objects get the timers of the earlier `__init__`.
         with suppress(InvalidArgument):  # Those timers may all have run.
-            return check_parameters(kind, self._editions.timer_calls(), stored)
+            return check_parameters(kind, self._schema_versions.timer_calls(), stored)
         for key in keys:
             self.check_object(key, stored)
         return stored | own_parameters(kind)
@@ -115,7 +115,7 @@ class EditCheck:
         schema = self._steps.shape
         if schema is not None:
             return schema.interface
-        interface: dict[str, Any] = self._editions.header(self._group.initial[0])["interface"]
+        interface: dict[str, Any] = self._schema_versions.header(self._group.initial[0])["interface"]
         return interface
 
     def check_object(self, key: str, parameters: Parameters | None = None) -> None:
@@ -130,7 +130,7 @@ class EditCheck:
             if parameters is not None:
                 state = self._machine.state
                 check_parameters(type(state.subject), timer_calls(state.timers.pending()), parameters)
-            self._editions.check_loaded()
+            self._schema_versions.check_loaded()
         except Exception as raised:
             if stops(raised) or row is None:
                 raise
@@ -146,14 +146,14 @@ class EditCheck:
         machine = self._machine
         number, body = self._group.initial if row is None else (row.tag, row.body)
         if not self._steps.count:
-            self._editions.load(number, 0, body[PREFIX.size :])
+            self._schema_versions.load(number, 0, body[PREFIX.size :])
             return
         with suppress(MigrationFailed):
             machine._load(key, row, 0)
             return
         machine._read_body(number, body)
         if not self._group.upgrades:
-            steps = self._steps.after(self._editions.header(number)["steps"])
+            steps = self._steps.after(self._schema_versions.header(number)["steps"])
             for step in takewhile(lambda step: not step.upgrade, steps):
                 machine.state.shaper.reshape(step.shape, step.time_us)
 
@@ -164,7 +164,7 @@ class EditCheck:
             in_use: the schema versions that rows have.
             needed_steps: the versions and fingerprints of the steps of `migrate`, as the previous code had them.
         """
-        lowest = min(self._editions.header(number)["version"] for number in in_use)
+        lowest = min(self._schema_versions.header(number)["version"] for number in in_use)
         for old_version, fingerprint in needed_steps:
             if old_version >= lowest:
                 self._check_step(old_version, fingerprint)

@@ -38,8 +38,8 @@ if not cython.compiled:
     from raftplug.classes.tracking.sizes import UNLIMITED
 
     if TYPE_CHECKING:
-        from raftplug.classes.keyed.editions import Editions
         from raftplug.classes.keyed.group import GroupState
+        from raftplug.classes.keyed.schema_versions import SchemaVersions
         from raftplug.classes.keyed.steps import Steps
 
 LARGEST_OBJECT: Final = 1 << 20
@@ -58,7 +58,7 @@ class KeyedExecutor(Executor):
     _table: Table = cython.declare(object, visibility="public")
     _group: "GroupState" = cython.declare(object, visibility="public")
     _steps: "Steps" = cython.declare(object, visibility="public")
-    _editions: "Editions" = cython.declare(object, visibility="public")
+    _schema_versions: "SchemaVersions" = cython.declare(object, visibility="public")
     # The checksum of the changes since the last `take_changes`.
     _entry_checksum: int = cython.declare(object, visibility="public")
     # The key and the error of the last object that failed to load.  Reads set it too, so only `status` may use it.
@@ -89,7 +89,7 @@ class KeyedExecutor(Executor):
                 idempotency_keys.append((key, once[0]))
         self._table.prefetch(uncached_keys)
         if idempotency_keys:
-            self.ledger.receipts.prefetch(idempotency_keys)
+            self.ledger.records.prefetch(idempotency_keys)
 
     @cython.cfunc
     def _route(self, transition: Any, at: ApplyContext) -> Any:
@@ -153,7 +153,7 @@ class KeyedExecutor(Executor):
         try:
             loaded = self._load(key, row, time_us)
             if self.state.rules.checks_objects:
-                self._editions.check_loaded()
+                self._schema_versions.check_loaded()
         except MigrationFailed:
             raise
         except Exception as raised:
@@ -161,7 +161,7 @@ class KeyedExecutor(Executor):
             # the other replicas would compute another one.
             if stops(raised, outside):
                 raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
-            if row is not None and not self._editions.has(row.tag):  # The row's checksum does not cover its tag.
+            if row is not None and not self._schema_versions.has(row.tag):  # The row's checksum does not cover its tag.
                 self.store.fail("a row is damaged")
             raise MigrationFailed(
                 f"the stored object does not fit this code, and was not changed: {described(raised)}"
@@ -186,10 +186,10 @@ class KeyedExecutor(Executor):
             self._catch_up(key, schema_version)
             # A migration may have cancelled them.  Reads load objects too and must not change the index of failed
             # timers, so that waits for the object's next change.
-            state.timers.suspects += failed_timers
+            state.timers.maybe_removed += failed_timers
         if state.version < state.definition.version:
             state.keep_early()
-        return Loaded(state.parts(), known_schema_version or self._editions.current(), state.chain, due, size)
+        return Loaded(state.parts(), known_schema_version or self._schema_versions.current(), state.chain, due, size)
 
     @cython.ccall
     def _read_body(self, schema_version: int, body: bytes) -> int | None:
@@ -200,10 +200,10 @@ class KeyedExecutor(Executor):
             # A row that lacks an upgrade from before the first schema is loaded by the rules of that time: it takes
             # its new attributes from this code.  So it is migrated like the rows that were converted then.
             last_upgrade = group.upgrades[-1]
-            row_version = self._editions.header(schema_version)["version"]
+            row_version = self._schema_versions.header(schema_version)["version"]
             follows_logged_schemas = row_version >= last_upgrade.machine_version - 1
         checksum = PREFIX.unpack_from(body)[0]
-        return self._editions.load(schema_version, checksum, body[PREFIX.size :], follows_logged_schemas)
+        return self._schema_versions.load(schema_version, checksum, body[PREFIX.size :], follows_logged_schemas)
 
     # Changing
 
@@ -241,7 +241,7 @@ class KeyedExecutor(Executor):
             QuotaExceeded, TooLarge: the object would grow beyond the group's quota, or the limit of one object.
         """
         if copies and any(map(_may_not_dump, copies.values())):
-            self._editions.dump()  # The row is written later, when a failure could no longer be the call's.
+            self._schema_versions.dump()  # The row is written later, when a failure could no longer be the call's.
         old_size = self._loaded.size
         room = UNLIMITED
         if self._quota:
@@ -271,7 +271,7 @@ class KeyedExecutor(Executor):
         group.size += loaded.size - old_size
         if not old_size:
             group.object_count += 1
-        if state.timers.suspects:
+        if state.timers.maybe_removed:
             self._forget_removed_timers()
         if state.timers.table:
             self._index_timers(key, loaded)
@@ -305,7 +305,7 @@ class KeyedExecutor(Executor):
         """Encode an object into its row.  This leaves the object in the flyweight."""
         self.state.resume(loaded.parts, loaded.checksum)
         try:
-            body = self._editions.dump()
+            body = self._schema_versions.dump()
         except Exception as raised:
             # When a row is written depends on the cache, so a failure here cannot be any call's result.
             raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
@@ -322,7 +322,7 @@ class KeyedExecutor(Executor):
     @cython.ccall
     def _used(self) -> Any:
         """Return the bytes that count against the quota."""
-        return self._group.size + self.ledger.receipts.size + self.ledger.failed_timers.size
+        return self._group.size + self.ledger.records.size + self.ledger.failed_timers.size
 
     # `KeyedMachine` implements the rare cases, which need not be compiled.
 

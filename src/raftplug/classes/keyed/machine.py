@@ -29,17 +29,17 @@ from raftplug.classes import calls, changes, legacy
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.parameters import PARAMETERS
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL
 from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.edit_check import EditCheck, record_kinds
-from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.migration_steps import MigrationSteps
 from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.schema_changes import SchemaChange
+from raftplug.classes.keyed.schema_versions import SchemaVersions
 from raftplug.classes.keyed.steps import Step, Steps, Upgrade
 from raftplug.classes.keyed.sweep import Sweep, failure_text
 from raftplug.classes.keyed.transactions import Transaction
@@ -78,7 +78,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._table = Table(self.store, "objects")
         self._steps = Steps()
         self._entry_checksum = 0
-        self._editions = Editions(self.state, self._steps)
+        self._schema_versions = SchemaVersions(self.state, self._steps)
         self._group = GroupState(self.state.definition.version, self._code, self._template_of_own_code())
         self._cache.clear()
         self._last_failure = None
@@ -98,7 +98,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     def _dump_as_template(self) -> list[Any]:
         """Return the schema version and the body of the flyweight's present state."""
-        return [self._editions.current(), PREFIX.pack(self.state.chain) + self._editions.dump()]
+        return [self._schema_versions.current(), PREFIX.pack(self.state.chain) + self._schema_versions.dump()]
 
     def close(self) -> None:
         self.store.close()
@@ -195,7 +195,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def _catch_up(self, key: str, schema_version: int) -> None:
         for upgrade in self._group.upgrades:
             self._migrate(key, *upgrade)
-        steps_done = self._editions.header(schema_version)["steps"]
+        steps_done = self._schema_versions.header(schema_version)["steps"]
         self._apply_steps(key, self._steps.after(steps_done))
 
     def _apply_steps(self, key: str, steps: list[Step]) -> None:
@@ -212,7 +212,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if steps:
             shaper.describe(self._steps.common)
 
-    def _migrate_with(self, schema: ClassShape | None, key: str, upgrade: Upgrade) -> None:
+    def _migrate_with(self, schema: ClassSchema | None, key: str, upgrade: Upgrade) -> None:
         """Migrate the flyweight's object, with the schema that the group had at the upgrade."""
         self._shape = schema
         self._migrate(key, *upgrade)
@@ -298,7 +298,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if own is None:
             return False
         if logged is None:
-            return self.state.rules.has_shapes
+            return self.state.rules.has_schemas
         if not has_values:
             if differs_in_other_classes_only(own, logged.interface, logged.version, self.state):
                 return False
@@ -316,7 +316,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         """Return whether the group has logged a schema."""
         return self._steps.count > 0
 
-    def _reshape(self, schema: ClassShape, at: ApplyContext) -> None:
+    def _reshape(self, schema: ClassSchema, at: ApplyContext) -> None:
         if schema.version < self._group.version:
             return  # A version cannot be taken back.
         SchemaChange(self).adopt_schema(schema, at)
@@ -343,7 +343,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         head: dict[str, Any] = {
             "place": [index, term],
             "objects": self._group.plain(),
-            "editions": self._editions.plain(),
+            "editions": self._schema_versions.plain(),
             "ledger": self.ledger.plain(),
         }
         if self._steps.count:
@@ -356,13 +356,13 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if self._is_migrating():
             head["migrate"] = self._needed_steps()
         head["kinds"] = record_kinds(self.state.definition.types)
-        if self._editions.timer_calls():
+        if self._schema_versions.timer_calls():
             head[PARAMETERS] = self.state.parameters
         return codec.encode(head)
 
     def _needed_steps(self) -> list[list[Any]]:
         """Return each version that rows may still have to leave, with the fingerprint of its step of `migrate`."""
-        versions = range(self._editions.lowest_version(), self._group.version)
+        versions = range(self._schema_versions.lowest_version(), self._group.version)
         return [[version, self._migration_steps.fingerprint(version)] for version in versions]
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
@@ -390,15 +390,15 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             self.set_snapshot(Snapshot(index, term, None))  # It raises.
         loading: AbstractContextManager[list[str] | None]
         loading = self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames)
-        before = self._group, self._steps, self._editions
+        before = self._group, self._steps, self._schema_versions
         try:
             with loading as patched_keys:
                 self._group = GroupState.from_plain(head["objects"])
                 self._steps = Steps(head.get("steps"))
-                self._editions = Editions(self.state, self._steps, *head["editions"])
+                self._schema_versions = SchemaVersions(self.state, self._steps, *head["editions"])
                 self._check_code(self.keys() if patched_keys is None else patched_keys, head)
         except BaseException:
-            self._group, self._steps, self._editions = before
+            self._group, self._steps, self._schema_versions = before
             raise
         self.ledger = legacy.new_ledger(self.store, self._count, head["ledger"])
         self._cache.clear()
@@ -432,7 +432,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         in_use = self._table.tags()
         template_schema_version, _ = group.initial
         # A schema version that nothing refers to any more must not refuse the edit.
-        self._editions.keep({*in_use, template_schema_version, *self._steps.base[:1]})
+        self._schema_versions.keep({*in_use, template_schema_version, *self._steps.base[:1]})
         check = EditCheck(self)
         if group.version != self.state.definition.version:
             check.check_object("")  # The template for new objects.
@@ -444,7 +444,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if check.needs_objects(in_use, head.get("kinds", {})):
             self._check_objects(keys)
         else:
-            check.check_editions(in_use)  # This spares the start a pass over all rows.
+            check.check_schema_versions(in_use)  # This spares the start a pass over all rows.
 
     def _check_objects(self, keys: Iterable[str]) -> None:
         check = EditCheck(self)

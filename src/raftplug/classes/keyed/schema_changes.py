@@ -15,7 +15,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Final
 
 from raftplug._machine.apply_context import ApplyContext
-from raftplug.classes.evolution.shapes import ClassShape, interface_at
+from raftplug.classes.evolution.schemas import ClassSchema, interface_at
 from raftplug.classes.keyed import sweep
 from raftplug.classes.keyed.edit_check import EditCheck
 from raftplug.classes.keyed.execution import PREFIX
@@ -38,7 +38,7 @@ class SchemaChange:
         self._group = machine._group
         self._steps = machine._steps
 
-    def adopt_schema(self, schema: ClassShape, at: ApplyContext) -> None:
+    def adopt_schema(self, schema: ClassSchema, at: ApplyContext) -> None:
         """Make a logged schema the group's.  Raise, and change nothing, if this code could not run a new object."""
         with self._all_or_nothing():
             if not self._steps.base:
@@ -97,9 +97,9 @@ class SchemaChange:
         finally:
             here.key = None
             machine._last_failure = None
-            machine._editions.refresh()
+            machine._schema_versions.refresh()
 
-    def _try_migration(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+    def _try_migration(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Migrate copies of as many objects as one entry has time for, and raise MigrationFailed if one fails.
 
         Success says nothing about the other objects, each of which can still fail alone.  But a version cannot be
@@ -114,14 +114,14 @@ class SchemaChange:
             bytes_left -= machine._load_checked(key, machine._table.get(key), 0).size
             machine._migrate_with(schema, key, upgrade)
 
-    def _migrate_template(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+    def _migrate_template(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Leave the template for new objects in the flyweight, migrated to the new version."""
         here.key = _NEW_OBJECT
         self._machine._load(_NEW_OBJECT, None, 0)
         # The template's timers count from 0: each new object adds the time of its creation to them.
         self._machine._migrate_with(schema, _NEW_OBJECT, upgrade._replace(time_us=0))
 
-    def _record_upgrade(self, schema: ClassShape | None, upgrade: Upgrade) -> None:
+    def _record_upgrade(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Remember an upgrade until a sweep has taken all rows through it."""
         if schema is not None:
             self._add_step(Step(schema, upgrade.time_us, upgrade))
@@ -149,7 +149,7 @@ class SchemaChange:
         due = step.time_us + sweep.PAUSE_US
         group.sweep_due = min(due, group.sweep_due or due)
 
-    def _start_objects_with(self, schema: ClassShape) -> None:
+    def _start_objects_with(self, schema: ClassSchema) -> None:
         """Make the template for new objects from a logged schema, so that it does not depend on this replica's code."""
         machine = self._machine
         state = self._state
@@ -159,7 +159,7 @@ class SchemaChange:
         if schema.version == group.version:
             interface = interface_at({"fields": known_fields}, schema, False)
             body = PREFIX.pack(schema.chain) + schema.initial
-            group.initial = [machine._editions.number(schema.version, interface), body]
+            group.initial = [machine._schema_versions.number(schema.version, interface), body]
             steps.base = group.initial
         else:
             # The schema's version is not in effect yet.  New objects will be migrated, so they start like old ones.

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from raftplug.classes.evolution.history import plain_attributes
-from raftplug.classes.evolution.lineage import identities
-from raftplug.classes.evolution.shapes import ClassShape, Interface
+from raftplug.classes.evolution.schemas import ClassSchema, Interface
+from raftplug.classes.evolution.timer_matching import identities
 
 _COMMON_PARTS: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape", "usage")
 """The parts of an interface that are equal for all objects of a group."""
@@ -45,7 +45,7 @@ class Step(NamedTuple):
         upgrade: set if a version took effect there, so that `migrate` must run.
     """
 
-    shape: ClassShape
+    shape: ClassSchema
     time_us: int
     upgrade: Upgrade | None = None
 
@@ -68,7 +68,7 @@ class Steps:
 
     count: int
     count_at_sweep_start: int
-    shape: ClassShape | None
+    shape: ClassSchema | None
     common: Interface
     base: list[Any]
     failed_key: str | None
@@ -82,11 +82,11 @@ class Steps:
         count, count_at_sweep_start, schema, common, base, pending, failed_key, full_sweep_at_us = plain
         self.count = count
         self.count_at_sweep_start = count_at_sweep_start
-        self.shape = schema and ClassShape(*schema)
+        self.shape = schema and ClassSchema(*schema)
         self.common = common
         self.base = base
         self._pending = [
-            Step(ClassShape(*step_schema), time_us, upgrade and Upgrade(*upgrade))
+            Step(ClassSchema(*step_schema), time_us, upgrade and Upgrade(*upgrade))
             for step_schema, time_us, upgrade in pending
         ]
         self.failed_key = failed_key
@@ -106,7 +106,7 @@ class Steps:
             self.full_sweep_at_us,
         ]
 
-    def changes_objects(self, schema: ClassShape) -> bool:
+    def changes_objects(self, schema: ClassSchema) -> bool:
         """Return whether a new schema changes existing objects, and so needs a step and a sweep over all rows.
 
         New initial values, defaults, methods, classes and Enum members need none: no stored object holds them.
@@ -136,7 +136,7 @@ class Steps:
                 return True
         return False
 
-    def set_latest(self, schema: ClassShape, interface: Interface) -> None:
+    def set_latest(self, schema: ClassSchema, interface: Interface) -> None:
         """Record the latest schema, and the interface that a new object has with it."""
         self.shape = schema
         self.common = {part: interface[part] for part in _COMMON_PARTS if part in interface}

@@ -99,7 +99,7 @@ class Sweep:
         else:
             group.sweep_due = None
         group.needs_migrate &= self._steps.has_upgrades()
-        self._machine._editions.refresh()
+        self._machine._schema_versions.refresh()
 
     def suspend_timers(self, key: str) -> int:
         """Take an object that cannot be loaded out of the index of timers, and return its size.

@@ -52,7 +52,7 @@ class Transaction:
         # The calls get a copy of the entry, with a set of topics of its own, so that a failure wakes no reader.
         inner_at = copy(at)
         inner_at.take_touched()
-        machine._holds_messages = True
+        machine._defers_publishing = True
         try:
             with machine.ledger.failed_timers.forgetting_on_success():
                 results = self._run(inner_at)
@@ -64,7 +64,7 @@ class Transaction:
             self._restore_rows()
             raise
         finally:
-            machine._holds_messages = False
+            machine._defers_publishing = False
             backlog.emitted.clear()
         at.touch(*inner_at.take_touched())
         return results

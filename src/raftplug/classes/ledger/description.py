@@ -12,7 +12,7 @@ from typing import Any
 
 from raftplug import codec
 from raftplug.classes.evolution.additions import is_pure
-from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.ledger.history import SentClass
 from raftplug.classes.state import State
 from raftplug.errors import InvalidTransition
@@ -21,7 +21,7 @@ from raftplug.typed.shapes import is_model
 from raftplug.typed.types import Types
 
 
-def describe(state: State, schema: ClassShape) -> bytes:
+def describe(state: State, schema: ClassSchema) -> bytes:
     """Return the `SentClass` of each class that a state's code declares, encoded for the log.
 
     `schema` is the schema of that code.

@@ -14,7 +14,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import calls
-from raftplug.classes.ledger import receipts
+from raftplug.classes.ledger import idempotency_records
 from raftplug.classes.ledger.alarms import Alarms
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
 from raftplug.classes.ledger.failed_timers import FailedTimers
@@ -70,7 +70,7 @@ class Ledger:
         count: Callable[[bytes], None],
         plain: list[Any] | None,
         dropped_timers: Callable[[int, list[list[Any]]], DroppedTimerNotes],
-        digests: receipts.Digests,
+        digests: idempotency_records.Digests,
     ) -> None:
         records, backlog, dropped_total, dropped_notes, *optional = plain or _EMPTY
         alarm_due, serial, failed_timers, history = [*optional, None, None, None, None][:4]
@@ -80,14 +80,14 @@ class Ledger:
         self.dropped_timers = dropped_timers(dropped_total, dropped_notes)
         self.serial: tuple[int, bool] = (0, False) if serial is None else (serial, True)
         self.history = FieldHistory(history)
-        self.receipts = receipts.IdempotencyRecords(store, count, self.history, digests, *records)
+        self.records = idempotency_records.IdempotencyRecords(store, count, self.history, digests, *records)
         self.backlog = Backlog(store, count, self.history, backlog)
 
     def plain(self) -> list[Any] | None:
         """Return what a snapshot must hold beside the rows; None if the ledger has never been used."""
         last_serial, is_ahead = self.serial
         plain = [
-            [self.receipts.size, self.receipts.due],
+            [self.records.size, self.records.due],
             self.backlog.plain(),
             self.dropped_timers.total,
             self.dropped_timers.notes,
@@ -102,7 +102,7 @@ class Ledger:
 
     def keeps_values(self) -> bool:
         """Return whether any outcome is kept, or any message waits."""
-        return bool(self.receipts.size or self.backlog.messages)
+        return bool(self.records.size or self.backlog.messages)
 
     def note_edit(self, description: bytes, had: dict[str, list[str]], is_new_version: bool, at: ApplyContext) -> None:
         """Note that a schema was logged; the arguments are those of `FieldHistory.record`."""
@@ -162,14 +162,14 @@ class Ledger:
         """Return the logged time at which `tick` has work, or `other` if that is earlier."""
         first_lease_end = self.backlog.leases.due() if self.backlog.messages else None
         earliest = other
-        for deadline in (self.receipts.due, first_lease_end):
+        for deadline in (self.records.due, first_lease_end):
             if deadline is not None and (earliest is None or deadline < earliest):
                 earliest = deadline
         return earliest
 
     def tick(self, at: ApplyContext) -> None:
         """Remove expired idempotency records, and end expired leases of messages."""
-        self.receipts.expire(at)
+        self.records.expire(at)
         self.backlog.expire(at)
 
     def timer_failed(self, key: str, timer: int | None, method: str, raised: Exception, at: ApplyContext) -> None:

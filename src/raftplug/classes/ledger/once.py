@@ -1,7 +1,7 @@
 """`IdempotentRequest`: a request with an idempotency key, as a node reads it.
 
 Its form is {"raftplug.once": [key, seconds, call]}; calls.py has the details.  This module decides what an idempotency
-record (receipts.py) keeps of the request, and which exceptions are outcomes that a retry must get again.
+record (idempotency_records.py) keeps of the request, and which exceptions are outcomes that a retry must get again.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raftplug._machine.failures import is_bug, stops
 from raftplug.arguments import finite
 from raftplug.classes import calls
 from raftplug.classes.definition import Definition
-from raftplug.classes.ledger.marks import Fingerprint, bounded, calls_in, marks_of
+from raftplug.classes.ledger.request_fingerprints import Fingerprint, bounded, calls_in, fingerprints_of
 from raftplug.classes.rules import Rules
 from raftplug.errors import InvalidArgument, RaftplugError
 
@@ -43,7 +43,7 @@ class IdempotentRequest:
             # Only the caller's code knows which values are its defaults.  This code's are the next best guess.
             sent = transition.get(calls.MARKS)
             were_sent = type(sent) is list
-            fingerprints: Any = sent if were_sent else marks_of(self.request, definition)
+            fingerprints: Any = sent if were_sent else fingerprints_of(self.request, definition)
             self.fingerprints = fingerprints
             self.size = rules.quota_for_fingerprints(self.request, fingerprints, were_sent)
 

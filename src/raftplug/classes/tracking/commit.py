@@ -427,7 +427,7 @@ class Commit:
     @cython.cfunc
     def _fields_of(self, value: Any, kind: Any) -> Any:
         """Return the fields to store of a new record.  Hidden ones get their defaults, as they would after a load."""
-        if kind in self.types.hidden and self.rules.has_shapes and not self.is_initial:
+        if kind in self.types.hidden and self.rules.has_schemas and not self.is_initial:
             return self._resets(value, shape_of(kind), self.types.hidden[kind])
         return shape_of(kind).read(value)
 

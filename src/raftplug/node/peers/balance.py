@@ -113,4 +113,4 @@ def _is_ready_to_lead(driver: Driver) -> bool:
     leader_report = driver.agreement.reports.current().get(raft.leader)
     has_leaders_code = leader_report is not None and leader_report.code == verifier.code.id
     computes_alike = verifier.trail.is_granted or has_leaders_code
-    return has_caught_up and computes_alike and driver.standing.statuses[0] is Status.SERVING
+    return has_caught_up and computes_alike and driver.replica_status.statuses[0] is Status.SERVING

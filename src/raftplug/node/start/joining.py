@@ -30,8 +30,8 @@ from raftplug.identity.facts import Declared, Disk, Observed, Stage
 from raftplug.identity.observer import Observer
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
 from raftplug.node.registry.announcements import interval_us
-from raftplug.node.start.founding import own_record
-from raftplug.node.start.residence import Residence
+from raftplug.node.start.last_location import LastLocation
+from raftplug.node.start.startup_checks import own_record
 from raftplug.node.trust.incarnations import Incarnations
 from raftplug.problems import Problem
 from raftplug.replica.driver import Driver
@@ -101,7 +101,7 @@ class Joining:
     keys: Sequence[Key]
     declared: Declared
     names: Callable[[], Sequence[str]]
-    residence: Residence
+    residence: LastLocation
     wall_ms: Callable[[], int]
     timeout_us: int
     mark_ready: Callable[[Driver], None]
@@ -198,7 +198,7 @@ class Joining:
         stored = self.storage.identity
         if node.cluster_id == stored.cluster_id and len(node.replaces) > len(stored.replaced):
             self.storage.set_cluster_id(node.cluster_id, node.replaces)
-            self.incarnations.unkept = True  # This causes a commit, which stores it.
+            self.incarnations.has_unstored = True  # This causes a commit, which stores it.
 
     def tick(self, now: int, is_between_commits: bool) -> None:
         """Take the next steps towards membership.  Call it once a heartbeat.

@@ -66,12 +66,12 @@ class Incarnations:
         heard: the incarnations of nodes that the disk has stored.  Those of clients are not stored.
 
     Attributes:
-        unkept: whether an incarnation was heard that the disk does not have yet.
+        has_unstored: whether an incarnation was heard that the disk does not have yet.
         forgotten: the sender that was evicted to make room for that of the last accepted frame, if any.
     """
 
     def __init__(self, heard: Iterable[PeerIncarnation]) -> None:
-        self.unkept = False
+        self.has_unstored = False
         self.forgotten: _Sender | None = None
         self._floor = -1  # The highest boot number of a forgotten client.
         # The boot and the nonce of each sender, the least recently heard first.
@@ -125,7 +125,7 @@ class Incarnations:
                 verdict = self._judge_incarnation(frame, boot, nonce)
             if not verdict.believed:
                 return verdict if may_answer(frame.items) else verdict._replace(kind=0)
-            self.unkept = True
+            self.has_unstored = True
             self._predecessors.append((frame.directory_id, boot, nonce))
         self._remember(frame, self._nodes, _NODES_REMEMBERED)
         return verdict
@@ -141,9 +141,9 @@ class Incarnations:
         self.forgotten, (boot, _) = known.popitem(last=False)
         return boot
 
-    def take_unkept(self) -> list[PeerIncarnation]:
+    def take_unstored(self) -> list[PeerIncarnation]:
         """Return the nodes' latest incarnations for a commit that begins now, and count them as stored."""
-        self.unkept = False
+        self.has_unstored = False
         return self.incarnations()
 
     def incarnations(self) -> list[PeerIncarnation]:

@@ -12,7 +12,7 @@ seals.py        what the committed SEAL entries say
 verifier.py     compares this replica's outcomes with the seals: what it may execute, and whether it may show its state
 reports.py      what members tell each other about their code and their state
 sealer.py       the leader's part: it seals, grants, revokes and hands over
-healing.py      resynchronization: a replica that differs copies another member's state
+resync.py       resynchronization: a replica that differs copies another member's state
 departure.py    what a voter does before a clean stop, so that the others can go on with any code
 divergences.py  the replicas that are known to differ
 agreement.py    runs these parts in the driver's turn, and reports on them in `status`

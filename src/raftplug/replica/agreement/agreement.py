@@ -2,7 +2,7 @@
 
 The agreement keeps a caller's answer true although members may run different code: the leader logs checksums of its
 outcomes (*seals*, `Sealer`), each replica compares its own with them (`Verifier`), and one that differs copies another
-member's state (`Healing`).  While all run one code, a logged *grant* lets them answer before the seal.
+member's state (`Resync`).  While all run one code, a logged *grant* lets them answer before the seal.
 
 Besides calling these parts in order, `Agreement` does what concerns the replica as a whole:
 
@@ -25,14 +25,14 @@ from raftplug.errors import Diverged, MachineFailed
 from raftplug.problems import Problem
 from raftplug.replica.agreement.departure import Departure
 from raftplug.replica.agreement.divergences import Divergence, Divergences
-from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
+from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.donor import Donor
+from raftplug.replica.snapshots.patch_source import PatchSource
 
 _logger = logging.getLogger("raftplug")
 _EQUAL_CODE: Final = (
@@ -64,8 +64,8 @@ class Agreement:
         verifier: Verifier,
         reports: Reports,
         sealer: Sealer,
-        healing: Healing,
-        donor: Donor,
+        healing: Resync,
+        donor: PatchSource,
         divergences: Divergences,
         replay: Replay,
         compaction: Compaction,
@@ -79,7 +79,7 @@ class Agreement:
         self.problem: Problem | None = None
         self._context = context
         self._raft = context.raft
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._resync = healing
         self._divergences = divergences
         self._replay = replay
@@ -117,7 +117,7 @@ class Agreement:
         elif self._is_active():
             self.verifier.update()  # The answer must reflect all that is committed by now.
             self.reports.receive(source, nonce, directory_id, body)
-        elif self.verifier.is_leaving and self._standing.is_witness:
+        elif self.verifier.is_leaving and self._replica_status.is_witness:
             self.reports.receive(source, nonce, directory_id, body)  # A witness that stops awaits the leader's answer.
 
     def deadline(self) -> int:
@@ -159,7 +159,7 @@ class Agreement:
 
     def _is_active(self) -> bool:
         """Return whether this replica runs, and is known to have a state machine."""
-        return self._standing.may_vote and self._standing.is_witness is False
+        return self._replica_status.may_vote and self._replica_status.is_witness is False
 
     def _inputs(self) -> tuple[Any, ...]:
         """Return the values whose change makes a turn due at once."""
@@ -232,8 +232,8 @@ class Agreement:
         elif self.sealer.is_blocked:
             text = f"it may have answered the callers of entry {verifier.next_change()} and later ones"
             self.problem = Problem("code_needed", f"needs the code {verifier.seals.grant.code.label}: {text}")
-        self._standing.change(Status.DIVERGED, is_stranded, self._refusal)
-        self._standing.change(Status.BLOCKED, self.problem is not None and not is_stranded, self._refusal)
+        self._replica_status.change(Status.DIVERGED, is_stranded, self._refusal)
+        self._replica_status.change(Status.BLOCKED, self.problem is not None and not is_stranded, self._refusal)
 
         if self.problem is None:
             return
@@ -247,7 +247,7 @@ class Agreement:
 
     def _remedy(self, divergence: Divergence) -> str | None:
         """Return the advice for a replica that finds no state to copy; None stands for the problem's usual advice."""
-        if self._standing.has(Status.UNLOADED):
+        if self._replica_status.has(Status.UNLOADED):
             return _UNLOADED
         if divergence.is_edit:
             return None
@@ -277,9 +277,9 @@ class Agreement:
         """
         raft = self._raft
         verifier = self.verifier
-        if not self._standing.may_write:
+        if not self._replica_status.may_write:
             return False
-        if self._standing.is_witness:
+        if self._replica_status.is_witness:
             return True
         if raft.leader is None or raft.log.term_at(raft.commit) != raft.term:
             return False  # It does not know yet how much is committed.

@@ -59,8 +59,8 @@ class Departure:
         leader = self._raft.leader
         if not self._must_wait(now):
             self.phase = Phase.DRAINING
-            standing = self._context.standing
-            if standing.may_vote and standing.is_witness is False:
+            replica_status = self._context.replica_status
+            if replica_status.may_vote and replica_status.is_witness is False:
                 self._verifier.drain()
         elif now >= self._ask_at and leader not in (None, self._raft.id):
             self._ask_at = now + 1000 * self._context.settings.heartbeat_ms // _ASKS_PER_HEARTBEAT
@@ -87,10 +87,10 @@ class Departure:
         running = {id for id in raft.configuration.members() if id == raft.id or not context.node.is_lost(id)}
         if waited_ms >= _PATIENCE_TIMEOUTS * context.settings.election_timeout_ms:
             return False
-        if not context.standing.may_vote or not raft.configuration.has_quorum(running):
+        if not context.replica_status.may_vote or not raft.configuration.has_quorum(running):
             return False  # No revocation can be committed.
         is_answered = self._reports.answered.get(raft.leader, 0) >= self._announcement
-        if context.standing.has(Status.WITNESS):
+        if context.replica_status.has(Status.WITNESS):
             # A witness reads no seals, so the leader answers it once the grant has ended.  Earlier releases never do.
             return not is_answered and not self._has_early_leader()
         if not self._verifier.is_settled():

@@ -25,7 +25,7 @@ from raftplug.replica.agreement.entries import Sums
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.donor import Donor
+from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_transfer
 
@@ -191,7 +191,7 @@ class Reports:
         verifier: Verifier,
         store: Snapshots,
         compaction: Compaction,
-        donor: Donor,
+        donor: PatchSource,
         divergences: Divergences,
     ) -> None:
         self.heard: dict[Id, Heard] = {}
@@ -302,7 +302,7 @@ class Reports:
     ) -> None:
         """Send this replica's report.  The keyword arguments are fields of `Report`."""
         verifier = self._verifier
-        standing = self._context.standing
+        replica_status = self._context.replica_status
         proven = verifier.proven()
 
         available = 0
@@ -331,8 +331,9 @@ class Reports:
             is_unordered=verifier.is_unordered,
             proven=proven,
             accepts=bool(self._context.settings.accept_changed_outcomes),
-            may_lead=standing.may_lead and not (standing.has(Status.STOPPING) or standing.has(Status.HELD)),
-            is_stranded=standing.has(Status.DIVERGED),
+            may_lead=replica_status.may_lead
+            and not (replica_status.has(Status.STOPPING) or replica_status.has(Status.HELD)),
+            is_stranded=replica_status.has(Status.DIVERGED),
             divergence=divergence,
             last=self._raft.log.last_index,
             revoked=min(verifier.seals.grant.end, verifier.seals.scanned),

@@ -28,8 +28,8 @@ from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES, KEEPS_VALUES
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.replica.agreement.entries import Act, Seal, Sums
-from raftplug.replica.agreement.healing import PATIENCE_TIMEOUTS, Healing
 from raftplug.replica.agreement.reports import Report, Reports
+from raftplug.replica.agreement.resync import PATIENCE_TIMEOUTS, Resync
 from raftplug.replica.agreement.seals import Grant
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
@@ -78,7 +78,7 @@ class Sealer:
         *,
         verifier: Verifier,
         reports: Reports,
-        healing: Healing,
+        healing: Resync,
         leadership: Leadership,
         proposals: Proposals,
         upgrades: Upgrades,
@@ -174,7 +174,7 @@ class Sealer:
         self._admit_proposals(None, may_execute=False)
         if self._context.node.protocol_of(raft.id) and not raft.quiesced:
             self.due = self._heartbeat_after(now)
-        if self._versions.is_held or not self._context.standing.may_lead:
+        if self._versions.is_held or not self._context.replica_status.may_lead:
             return
         if not self._upgrades.is_known(HAS_SEALS):
             if self._upgrades.waits_for_seals():
@@ -215,7 +215,7 @@ class Sealer:
         is_past_grant = verifier.is_proven and change > grant.end
         if verifier.is_reserved(change):
             self._get_past_reserved_entry(now, grant, change)
-        elif self._context.standing.has(Status.HELD) and not self._trail.is_granted:
+        elif self._context.replica_status.has(Status.HELD) and not self._trail.is_granted:
             # An operator has marked the next entry here, to have it skipped.  A member without the mark decides that
             # by executing the entry, which without a grant it may only do as the leader.
             self._hand_over(now, lambda report: report.proven >= self._trail.last)
@@ -336,12 +336,12 @@ class Sealer:
         """
         trail = self._trail
         verifier = self._verifier
-        standing = self._context.standing
+        replica_status = self._context.replica_status
         if verifier.executes_in_term != self._raft.term or verifier.is_proven or trail.changed == trail.verified:
             return False  # This leader has no unsealed batch.
         if trail.compared > trail.verified:
             return False  # All replicas take a digest at this index, so the seal belongs here.
-        if standing.has(Status.HELD) or standing.has(Status.STOPPING):
+        if replica_status.has(Status.HELD) or replica_status.has(Status.STOPPING):
             return False  # No further job would run.
         if not verifier.batch_continues_at:
             # The first job has ended.  Bound the batch, since its callers wait for the seal.

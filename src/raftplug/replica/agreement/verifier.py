@@ -9,7 +9,7 @@ Only a proven state may answer callers or go into a snapshot.  `Verifier.update`
 
 1. It reads the newly committed SEAL entries into `Seals`.
 2. It compares each seal that the state has reached with this replica's own checksums, the `Trail`.  If they do not
-   match, the replica *differs*: it executes nothing more until it has copied another member's state (healing.py).
+   match, the replica *differs*: it executes nothing more until it has copied another member's state (resync.py).
 3. It sets `Trail.limit`, the last entry that the state machine may execute now.
 
 The comments cite the rules of docs/internals/agreement.md by name.
@@ -99,7 +99,7 @@ class Verifier:
         self.variation: str | None = None
         self._context = context
         self._raft = context.raft
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._applier = applier
         self._replay = replay
         self._skips = skips
@@ -140,7 +140,7 @@ class Verifier:
 
         A start from a checkpoint replays nothing.  So it also keeps what a replay would find out for the rule Keep.
         """
-        if not self._standing.may_save:
+        if not self._replica_status.may_save:
             return None
         plain = self.plain()
         if plain is None:
@@ -197,7 +197,7 @@ class Verifier:
             self._inherited_code = self.identity.read(*inherited_code)
             self.seals.code = self.identity.read(*last_code)
 
-    def secure(self, index: int) -> None:
+    def snapshot_if_inherited(self, index: int) -> None:
         """After a start from the checkpoint at `index`, ask for a snapshot if other code has contributed to the state.
 
         Should the checkpoint be lost, this code could not rebuild that state from the last snapshot and the log.
@@ -264,7 +264,7 @@ class Verifier:
         is_committed = grant == self.seals.grant
         if grant.is_open or not is_committed:
             return False
-        if grant.code.id != self.code.id or self.needed_code is not None or self._standing.has(Status.HELD):
+        if grant.code.id != self.code.id or self.needed_code is not None or self._replica_status.has(Status.HELD):
             return True  # This replica could not execute the reserved entries anyway.
         trail = self.trail
         return trail.last >= grant.end and trail.verified >= min(trail.changed, grant.end)
@@ -288,7 +288,7 @@ class Verifier:
 
     # -- events ------------------------------------------------------------------------------------------------------
 
-    def doubt(self, first: int) -> None:
+    def mark_unproven(self, first: int) -> None:
         """Record that the entries from `first` on were executed without a grant, so the state waits for their seal."""
         if self.is_proven:
             self.is_proven = False
@@ -328,9 +328,9 @@ class Verifier:
 
         awaits_proof = not self.is_proven and self.needed_code is None
         is_at_limit = trail.limit <= trail.last < raft.applicable()
-        self._standing.change(Status.VERIFYING, awaits_proof and bool(seals.pending))
-        self._standing.change(Status.UNSEALED, awaits_proof and not seals.pending)
-        self._standing.change(Status.WAITING, is_at_limit and not self._skips.holds_at(trail.last + 1))
+        self._replica_status.change(Status.VERIFYING, awaits_proof and bool(seals.pending))
+        self._replica_status.change(Status.UNSEALED, awaits_proof and not seals.pending)
+        self._replica_status.change(Status.WAITING, is_at_limit and not self._skips.holds_at(trail.last + 1))
         if not (was_granted and trail.is_granted):
             self._context.touch()  # The driver's fast path skips the agreement, so it needs an unbroken grant.
         if self.is_proven:
@@ -357,7 +357,7 @@ class Verifier:
             self._waived = seals.waived
             self._replay.forget_outcomes(seals.waived)
             self._clear_difference()
-            self.doubt(trail.verified + 1)
+            self.mark_unproven(trail.verified + 1)
         while seals.pending and seals.pending[0].sums.index <= trail.last and self.needed_code is None:
             seal = seals.pending[0]
             if seal.sums.index <= trail.verified or self._matches(seal):
@@ -444,7 +444,9 @@ class Verifier:
         entry = f"entry {last}" if first == last else f"an entry from {first} to {last}"
         cause = f"{entry} has another outcome with {author.label} {other}"
         self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edit))
-        self._standing.change(Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state"))
+        self._replica_status.change(
+            Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state")
+        )
         self._context.touch()
 
     def _clear_difference(self) -> None:
@@ -453,7 +455,7 @@ class Verifier:
         self._divergences.known.pop(self._raft.id, None)
         self._replay.record.set_diverged(0)
         for status in (Status.OUTVOTED, Status.DIVERGED, Status.HEALING):
-            self._standing.change(status, False)
+            self._replica_status.change(status, False)
 
     # -- the limit ---------------------------------------------------------------------------------------------------
 

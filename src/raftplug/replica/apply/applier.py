@@ -126,7 +126,7 @@ class Applier:
 
         shape: the schema of this code's `Replicated` class, which the leader logs in a tick; None for other machines.
         lacks_shape: whether the state needs that entry.
-        first_shape: the index at which the state got its first schema, until the owner resets it.
+        first_schema_index: the index at which the state got its first schema, until the owner resets it.
     """
 
     machine: Any = cython.declare(object, visibility="readonly")
@@ -164,7 +164,7 @@ class Applier:
     # The schema of a `Replicated` class.
     shape: bytes | None = cython.declare(object, visibility="readonly")
     lacks_shape: bool = cython.declare(cython.bint, visibility="readonly")
-    first_shape: int = cython.declare(cython.longlong, visibility="public")
+    first_schema_index: int = cython.declare(cython.longlong, visibility="public")
     _max_schema_bytes: int
     _calls_need_schema: cython.bint  # Whether this code's calls would miss an attribute in the state.
 
@@ -263,7 +263,7 @@ class Applier:
 
         self.shape = None
         self.lacks_shape = False
-        self.first_shape = 0
+        self.first_schema_index = 0
         self._max_schema_bytes = settings.max_transition_bytes
         self._calls_need_schema = False
 
@@ -861,7 +861,7 @@ class Applier:
         self.checksums[index - self._first] ^= self._take_effects()
         self._compare_schemas()
         if self.machine.has_shape() and not had_schema:
-            self.first_shape = index
+            self.first_schema_index = index
 
     def _compare_schemas(self) -> None:
         """Note how the state's schema relates to this code's."""
@@ -904,7 +904,7 @@ class Applier:
 
     # ------------------------------------------------------------------ reads
 
-    def look(
+    def answer_reads(
         self, reads: Sequence[Query], until: int, queries: Sequence[bytes] = ()
     ) -> list[tuple[Any, BaseException | None]]:
         """Answer reads, one at least, until the clock says `until`.  Return the value or the exception of each.

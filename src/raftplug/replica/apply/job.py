@@ -23,7 +23,7 @@ if not cython.compiled:
     from raftplug.replica.apply.results import Results
     from raftplug.replica.apply.transition_states import TransitionStates
     from raftplug.replica.environment import Context
-    from raftplug.replica.standing import Standing
+    from raftplug.replica.replica_status import ReplicaStatus
 
 _logger = logging.getLogger("raftplug")
 
@@ -51,7 +51,7 @@ class MachineJob:
     stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
     _group: Name
     _raft: Raft
-    _standing: Standing
+    _replica_status: ReplicaStatus
     _results: Results
     _applier: Applier
     _executor: Executor
@@ -91,7 +91,7 @@ class MachineJob:
         self._result = None
         self._clock = context.environment.clock
         self._asked_at = 0
-        self._standing = context.standing
+        self._replica_status = context.replica_status
 
     @cython.ccall
     def run(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
@@ -119,7 +119,7 @@ class MachineJob:
         result = self._result
         self._job = self._then = self._result = self.since = None
         # A job in another thread may outlast the node, whose storage is closed by then.  The flag is the quick test.
-        is_closed: cython.bint = not self._standing.may_write and self._standing.has(Status.CLOSED)
+        is_closed: cython.bint = not self._replica_status.may_write and self._replica_status.has(Status.CLOSED)
         if then is None or is_closed:
             return
         if error is not None:

@@ -88,7 +88,7 @@ class Replay:
         self._group = context.group
         self._raft = raft
         self._results = context.results
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._applier = applier
         self._accepts = bool(context.settings.accept_changed_outcomes)
         self._resume_at = raft.now + 1000 * _ALONE_TIMEOUTS * context.settings.election_timeout_ms
@@ -130,7 +130,7 @@ class Replay:
     def is_over(self) -> bool:
         """Return whether `take` has nothing to do from now on but to append to the record."""
         record = self.record
-        is_behind = self._standing.has(Status.REPLAYING)
+        is_behind = self._replica_status.has(Status.REPLAYING)
         return self._applier.applied >= record.last and record.is_complete and not is_behind and not record.stop
 
     def catch_up(self, applied: int) -> None:
@@ -138,7 +138,7 @@ class Replay:
         has_reached = max(applied, self._applier.on_disk) >= self._served
         # The entries up to `_served` may never be committed.  An entry of a later term follows all that were.
         if has_reached or self._raft.log.term_at(applied) > self._served_term:
-            self._standing.change(Status.REPLAYING, False)
+            self._replica_status.change(Status.REPLAYING, False)
             if not self.record.is_complete and self._applier.on_disk <= applied:
                 self.record.is_complete = True
                 self.record.save()
@@ -157,13 +157,13 @@ class Replay:
         self.until = self.record.last
         self._served = max(self._served, self.until, applied)
         self._served_term = self._raft.log.last_term
-        self._standing.change(Status.REPLAYING, True)
+        self._replica_status.change(Status.REPLAYING, True)
 
     def needs_leader(self) -> bool:
         """Return whether the replay cannot end with only the entries that are known to be committed."""
-        lacks_seal = self._standing.has(Status.WAITING) and self._raft.leader is None
+        lacks_seal = self._replica_status.has(Status.WAITING) and self._raft.leader is None
         lacks_entries = max(self._raft.commit, self._committed) < self._served
-        return self._standing.has(Status.REPLAYING) and (lacks_entries or lacks_seal)
+        return self._replica_status.has(Status.REPLAYING) and (lacks_entries or lacks_seal)
 
     def take(self, first: int, last: int, chain: int, checksums: array[int], claim: bytes) -> None:
         """Compare the outcomes of the entries from `first` to `last` with the record, and add the new ones to it.

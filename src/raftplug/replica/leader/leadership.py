@@ -21,7 +21,7 @@ if not cython.compiled:
     from raftplug.replica.apply.applier import Applier
     from raftplug.replica.environment import Context
     from raftplug.replica.members.directory_ids import DirectoryIds
-    from raftplug.replica.standing import Standing
+    from raftplug.replica.replica_status import ReplicaStatus
 
 
 @cython.final
@@ -52,7 +52,7 @@ class Leadership:
     _raft: Raft
     _election_us: cython.longlong
     _directory_ids: DirectoryIds
-    _standing: Standing
+    _replica_status: ReplicaStatus
     _applier: Applier
     _term: cython.longlong  # The term to which `elected_us` belongs.
     _cluster_id_term: cython.longlong  # The cluster is known to have an id in this term, which saves asking again.
@@ -70,7 +70,7 @@ class Leadership:
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._directory_ids = directory_ids
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._applier = applier
         self._term = 0
         self._cluster_id_term = -1
@@ -107,7 +107,7 @@ class Leadership:
             if self._directory_ids.awaits_cluster_id():
                 return False
             self._cluster_id_term = self._raft.term
-        return self._standing.may_lead
+        return self._replica_status.may_lead
 
     @cython.ccall
     def takes_proposals(self) -> cython.bint:
@@ -129,7 +129,7 @@ class Leadership:
 
     def _is_paused(self) -> bool:
         """Whether this leader takes no proposals yet, but it or a successor will."""
-        return self._raft.role == LEADER and self._standing.may_write and not self.takes_proposals()
+        return self._raft.role == LEADER and self._replica_status.may_write and not self.takes_proposals()
 
     def await_successor(self) -> None:
         """Expect a successor for one more election timeout.  Each turn of a transfer calls this."""

@@ -230,7 +230,7 @@ class DirectoryIds:
         if found and (leader == self._raft.id or cluster_identity.may_be(found, leader)):
             cluster_identity.id = found
 
-    def check_founder(self) -> None:
+    def check_initial_member(self) -> None:
         """Stop a node that takes itself for an initial member, if the cluster knows it by another directory.
 
         That happens when a node has lost its disk, and starts with `bootstrap` again.

@@ -128,7 +128,7 @@ class Membership:
     def __init__(self, context: Context, differing: Container[Id]) -> None:
         self.acknowledgements = Acknowledgements(context)
         self._differing = differing
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self.waiting: list[tuple[int, RemoteCaller]] = []
         self.backups = Backups(context)
         self._group = context.group
@@ -332,7 +332,7 @@ class Membership:
         if id not in configuration.members() or not self._means_this_directory(configuration):
             return
         found = id in configuration.witnesses
-        if self._standing.is_witness not in (None, found):
+        if self._replica_status.is_witness not in (None, found):
             now, before = ("a", "no") if found else ("no", "a")
             raise WrongDirectory(
                 f"group {self._group!r}: {id} is {now} witness now, and was {before} witness with this data "
@@ -352,13 +352,13 @@ class Membership:
         if named is not None:
             return bool(named == raft.directory_id)
         # Once the role is known, the log has named this directory, and so is past its predecessors.
-        return self._standing.is_witness is not None
+        return self._replica_status.is_witness is not None
 
     def become(self, is_witness: bool) -> None:
         """Record whether this member is a witness, which ends its wait to learn its role."""
-        self._standing.change(Status.WITNESS, is_witness, lambda: no_state(self._raft.id))
-        self._standing.change(Status.JOINING, False)
+        self._replica_status.change(Status.WITNESS, is_witness, lambda: no_state(self._raft.id))
+        self._replica_status.change(Status.JOINING, False)
 
     def forget_role(self) -> None:
         """Wait to learn the role again: this empty directory gives up its bootstrap configuration, and joins."""
-        self._standing.change(Status.JOINING, True)
+        self._replica_status.change(Status.JOINING, True)

@@ -76,7 +76,7 @@ class ConcurrentReads:
         self, context: Context, requester: Any, machine: Any, progress: Callable[[], tuple[int, int | None]]
     ) -> None:
         self._raft = context.raft
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._core = context.core
         self._requester = requester
         self._machine = machine
@@ -158,7 +158,7 @@ class ConcurrentReads:
         if busy_since is None or self._raft.now - busy_since < _LONG_JOB_US:
             return False
         # Before a crash, an unfinished job may have shown any stored entry.  A read must not go back behind those.
-        return self._standing.may_answer and applied >= self._last_index_at_start
+        return self._replica_status.may_answer and applied >= self._last_index_at_start
 
     def _peers(self, applied: int) -> set[Id] | None:
         """Return the other replicas that may have applied a later entry; None if they are not known."""

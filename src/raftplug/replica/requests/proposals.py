@@ -24,7 +24,7 @@ if not cython.compiled:
     from raftplug.replica.apply.transition_states import TransitionStates
     from raftplug.replica.environment import Context
     from raftplug.replica.leader.ticks import Ticks
-    from raftplug.replica.standing import Standing
+    from raftplug.replica.replica_status import ReplicaStatus
     from raftplug.wire.remote_caller import RemoteCaller
 
 if not cython.compiled:
@@ -60,7 +60,7 @@ class Proposals:
     _raft: Raft
     _settings: Settings
     _states: TransitionStates
-    _standing: Standing
+    _replica_status: ReplicaStatus
     _is_behind: Callable[[], bool]
     _ticks: Ticks | None
     _progress_due: cython.longlong  # When remote callers next get a progress report; 0 if none waits.
@@ -81,7 +81,7 @@ class Proposals:
         self._raft = context.raft
         self._settings = context.settings
         self._states = states
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._is_behind = is_behind
         self._ticks = ticks
         self._progress_due = 0
@@ -193,8 +193,8 @@ class Proposals:
         if proposed_term != term:
             text = "another leader's entry overwrote the transition: it was not executed, propose it again"
             self._fail(caller, NotLeader(text), REFUSED_UNAVAILABLE)
-        elif not self._standing.may_write:  # This replica's state may be wrong, and so may the result.
-            self._fail(caller, OutcomeUnknown(f"it was executed, but {self._standing.refusal()}"), UNKNOWN)
+        elif not self._replica_status.may_write:  # This replica's state may be wrong, and so may the result.
+            self._fail(caller, OutcomeUnknown(f"it was executed, but {self._replica_status.refusal()}"), UNKNOWN)
         elif isinstance(caller, RemoteCaller):
             caller.reply(code, value)
         elif code == FAILED:

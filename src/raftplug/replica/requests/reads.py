@@ -44,8 +44,8 @@ if not cython.compiled:
     from raftplug.replica.apply.replay import Replay
     from raftplug.replica.apply.results import Results
     from raftplug.replica.environment import Context
+    from raftplug.replica.replica_status import Refusal, ReplicaStatus
     from raftplug.replica.requests.concurrent_reads import ConcurrentReads
-    from raftplug.replica.standing import Refusal, Standing
     from raftplug.wire.remote_caller import RemoteCaller
 
 # These three count election timeouts.
@@ -137,7 +137,7 @@ class Reads:
     expires_at: int = cython.declare(cython.longlong, visibility="readonly")
     concurrent: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
-    _standing: Standing
+    _replica_status: ReplicaStatus
     _results: Results
     _settings: Settings
     _requester: Requester
@@ -162,7 +162,7 @@ class Reads:
         self.running = []
         self.deferred = {}
         self.expires_at = NEVER
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._raft = context.raft
         self._results = context.results
         self._settings = context.settings
@@ -193,7 +193,11 @@ class Reads:
         """
 
         def finish(error: RaftplugError | None, value: Any) -> None:
-            if isinstance(error, NotLeader) and self._raft.now < deadline and not self._standing.has(Status.CLOSED):
+            if (
+                isinstance(error, NotLeader)
+                and self._raft.now < deadline
+                and not self._replica_status.has(Status.CLOSED)
+            ):
                 self._begin(self._attempt(query, future, deadline, consistency, size), consistency)
                 return
             self._release(size)
@@ -286,7 +290,7 @@ class Reads:
         if consistency == STALE:
             self.ready.append(read)
             self._arm_offer()
-            if not self._standing.may_answer:
+            if not self._replica_status.may_answer:
                 self._replay.resume()  # After a restart, catch up now instead of waiting for a leader.
                 if self._replay.needs_leader():  # Then say so soon, rather than at the caller's deadline.
                     read.deadline = min(read.deadline, self._raft.now + _LEADER_TIMEOUTS * self._election_us)
@@ -415,7 +419,7 @@ class Reads:
 
     def _collect(self) -> None:
         """Answer the deferred reads that other threads have finished."""
-        while self._finished and not self._standing.has(Status.CLOSED):
+        while self._finished and not self._replica_status.has(Status.CLOSED):
             read, value, raised = self._finished.popleft()
             self.deferred.pop(read, None)
             _answer_read(read, value, raised, self._results)
@@ -475,9 +479,9 @@ class Reads:
         self._collect()
         late = [read for read in (*self.confirming, *self.waiting, *self.running) if read.deadline <= now]
         late += [read for read in (*self.ready, *self.deferred) if read.deadline <= now]
-        lacks_leader = bool(late) and self._replay.needs_leader() and self._standing.may_lead
+        lacks_leader = bool(late) and self._replay.needs_leader() and self._replica_status.may_lead
         for read in late:
-            read.answer(Unavailable(_NO_RECORD) if lacks_leader else self._standing.refusal())
+            read.answer(Unavailable(_NO_RECORD) if lacks_leader else self._replica_status.refusal())
         if late:
             self._drop_answered()
         if now >= self._progress_due:

@@ -24,8 +24,8 @@ from raftplug.core import Future, decode
 from raftplug.errors import NotLeader, Overloaded, QueryFailed, RaftplugError, Unavailable
 from raftplug.replica.apply import results
 from raftplug.replica.environment import Context
+from raftplug.replica.replica_status import Refusal
 from raftplug.replica.requests.reads import Reads
-from raftplug.replica.standing import Refusal
 from raftplug.wire.remote_caller import RemoteCaller
 
 
@@ -138,7 +138,7 @@ class Waits:
         self._max_waiting = context.settings.max_waiting
         self._patience_us = 1000 * context.settings.election_timeout_ms
         self._reads = reads
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._applied = applied
         self.count = 0
         self._bytes = 0
@@ -279,7 +279,7 @@ class Waits:
         late = _take_late(query.callers, self._raft.now)
         has_timed_out = type(error) is Unavailable and bool(late)
         may_retry = type(error) is NotLeader or has_timed_out
-        if self._standing.has(Status.CLOSED) or not may_retry:
+        if self._replica_status.has(Status.CLOSED) or not may_retry:
             late += query.callers
             query.callers = []
         self._release(query, len(late))

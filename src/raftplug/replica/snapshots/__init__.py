@@ -8,7 +8,7 @@ retry.py           paces the attempts after the state machine has failed to make
 shortage.py        paces the attempts after one did not fit on the disk
 install.py         downloads another member's snapshot, and hands it to the state machine
 checkpoints.py     lets keyed objects start from a later state than the snapshot
-donor.py           sends a member whose state differs only the rows that have changed
+patch_source.py    sends a member whose state differs only the rows that have changed
 activity.py        tells from the log and the snapshot whether the group has data, and gets more
 """
 

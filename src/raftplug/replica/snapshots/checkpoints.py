@@ -125,7 +125,7 @@ class Checkpoints:
 
         The first call with an unsaved state begins the delay.  `turn` reports its end, so no index needs to.
         """
-        if not self.are_kept or self._context.standing.is_witness:
+        if not self.are_kept or self._context.replica_status.is_witness:
             return NEVER
         is_saved = applied == self.index or applied <= self._raft.snapshot_index
         if is_saved:

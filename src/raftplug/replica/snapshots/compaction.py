@@ -95,7 +95,7 @@ class Compaction:
         self.due_from = 0
         self._group = context.group
         self._raft = context.raft
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._settings = context.settings
         self._touch = context.touch
         self._applier = applier
@@ -185,7 +185,7 @@ class Compaction:
         if least <= 0:
             raise ChangeRefused("this replica has applied nothing yet")
         current = self._store.current
-        if current is not None and current.index >= least and self._standing.may_save:
+        if current is not None and current.index >= least and self._replica_status.may_save:
             return [least, [*snapshot_transfer.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
             self._request_for_client(least)
@@ -291,7 +291,7 @@ class Compaction:
         self.due_from = max(wanted_from, self._replay.until)
         if self._preserved_index > last:
             self.due_from = min(self.due_from, self._preserved_index)  # This request alone does not await the replay.
-        if applied < self.due_from or not self._standing.may_save:
+        if applied < self.due_from or not self._replica_status.may_save:
             return False
         protocol = self._applier.sessions.protocol.version
         if self.failed and not self._retry.allows_attempt(protocol, self._steps.is_urgent):
@@ -330,7 +330,7 @@ class Compaction:
 
     def _may_checkpoint(self, applied: int, owed_index: int = 0) -> bool:
         """Return whether the state at `applied` may become a checkpoint; a snapshot at `owed_index` must precede it."""
-        if not self._checkpoints.are_kept or self._standing.is_witness is not False:
+        if not self._checkpoints.are_kept or self._replica_status.is_witness is not False:
             return False
         if max(owed_index, self._pinned_index) > self._raft.snapshot_index:
             # Requests are not stored.  After a crash, only a replay of the entry that caused this one would repeat it,
@@ -340,7 +340,7 @@ class Compaction:
 
     def _may_save_state(self, applied: int) -> bool:
         """Return whether the state at `applied` is trusted, and is not about to be replaced by another member's."""
-        return self._standing.may_save and self._replay.until <= applied and self._installer.is_idle()
+        return self._replica_status.may_save and self._replay.until <= applied and self._installer.is_idle()
 
     # -- making ------------------------------------------------------------------------------------------------------
 
@@ -399,7 +399,7 @@ class Compaction:
             self._fail(stream)
             return
         # While the job ran, a leader's snapshot may have come, or the state may have turned out to be wrong.
-        if index > self._raft.snapshot_index and self._may_begin_snapshot() and self._standing.may_save:
+        if index > self._raft.snapshot_index and self._may_begin_snapshot() and self._replica_status.may_save:
             self._store.make(index, term, checksum, stream)
             self._expected_size = self._estimate_size()
             self._measured_size = None
@@ -411,7 +411,7 @@ class Compaction:
         Raises:
             BaseException: the error is one after which the node must stop: see `failure`.
         """
-        if self._standing.has(Status.CLOSED):
+        if self._replica_status.has(Status.CLOSED):
             return
         self._touch()
         self.has_begun = True
@@ -454,7 +454,7 @@ class Compaction:
         The next best is the size of the last snapshot, until the disk refuses an attempt.
         """
         with contextlib.suppress(Exception):  # The method is optional.
-            if not (self._checkpoints.are_kept or self._standing.is_witness):
+            if not (self._checkpoints.are_kept or self._replica_status.is_witness):
                 return max(0, int(self._applier.machine.state_sizes()["state"]))
         if self._may_guess_size():
             return self._policy.snapshot_size()

@@ -113,7 +113,7 @@ class Installer:
         self._settings = context.settings
         self._clock = context.environment.clock
         self._store = store
-        self._standing = context.standing
+        self._replica_status = context.replica_status
         self._directory_ids = directory_ids
         self._send = context.send
         self._on_event = context.on_event
@@ -161,7 +161,7 @@ class Installer:
 
         Raises:
             MalformedMessage: it offers no snapshot.
-            WrongDirectory: see `DirectoryIds.check_founder`.
+            WrongDirectory: see `DirectoryIds.check_initial_member`.
         """
         snapshot = snapshot_transfer.decode_offer(offer)
         if offer.term < self._raft.term or not self._lacks(snapshot):
@@ -265,7 +265,7 @@ class Installer:
         if self.is_stalled(self._raft.now):
             return False  # The resynchronization can then choose another source.
         # A copy that is older than the own snapshot lacks entries which the log no longer has.
-        return self._standing.has(Status.HEALING) and install.snapshot.index >= self._raft.snapshot_index
+        return self._replica_status.has(Status.HEALING) and install.snapshot.index >= self._raft.snapshot_index
 
     def is_stalled(self, now: int) -> bool:
         """Return whether the source of the download has been silent for too long to wait for it; `now` is in µs."""
@@ -291,7 +291,7 @@ class Installer:
         """
         if install.stage not in (Stage.VERIFYING, Stage.VERIFIED):
             return False
-        return self.loading is None or self._standing.is_witness is None
+        return self.loading is None or self._replica_status.is_witness is None
 
     def _verify(self, install: SnapshotInstall) -> None:
         """Read the pieces back from the disk, and compare their digest.
@@ -351,7 +351,7 @@ class Installer:
         if not raft.install(snapshot, configuration, offer, source):
             raise InvariantViolated("the rules do not install the snapshot that they lack")
         if self._directory_ids.awaits_cluster_id():
-            self._directory_ids.check_founder()  # The snapshot's members may name another directory for this one.
+            self._directory_ids.check_initial_member()  # The snapshot may pin another directory for this member.
         coming.stage = Stage.ACCEPTED
 
     # -- written and loaded ------------------------------------------------------------------------------------------
@@ -414,7 +414,7 @@ class Installer:
 
     def is_idle(self) -> bool:
         """Return whether no other member's snapshot is on its way, so that one of this replica's state may be made."""
-        return self.coming is None and (self.loading is None or self._standing.is_witness is None)
+        return self.coming is None and (self.loading is None or self._replica_status.is_witness is None)
 
     def is_overtaken(self) -> bool:
         """Return whether a newer snapshot replaces the one that is to be loaded, whose pieces are then deleted."""

@@ -61,7 +61,7 @@ class SnapshotSteps:
     @property
     def is_urgent(self) -> bool:
         """Whether the replica is stopping.  Steps then wait neither for entries nor for other processes."""
-        return self._context.standing.has(Status.STOPPING)
+        return self._context.replica_status.has(Status.STOPPING)
 
     def is_due(self, making: SnapshotBuilder, applied: int) -> bool:
         """Return whether to run a step now."""
@@ -71,7 +71,7 @@ class SnapshotSteps:
             return False  # The last step's pieces are written first, or a slow disk would let them pile up in memory.
         if self.is_urgent:
             return True
-        if applied == self._applied and self._raft.applicable() > applied and self._context.standing.may_apply:
+        if applied == self._applied and self._raft.applicable() > applied and self._context.replica_status.may_apply:
             return False  # Waiting entries get a job between any two steps.
         return not making.paused_until or self._debt(making, applied) >= _PAUSE_ENDING_DEBT
 

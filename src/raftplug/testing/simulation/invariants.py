@@ -137,7 +137,7 @@ class Invariants(Component):
         if term < process.term:
             raise Violation(f"monotony: term of {process.id} went from {process.term} to {term}")
         # A replica that differed may copy an earlier state, which it must not show.
-        has_copied = process.id in self._differed and not driver.standing.may_answer
+        has_copied = process.id in self._differed and not driver.replica_status.may_answer
         if commit < process.commit or (applied < process.applied and not has_copied):
             raise Violation(f"monotony: commit or applied index of {process.id} went back")
 

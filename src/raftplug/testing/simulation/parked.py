@@ -127,7 +127,7 @@ class Parked(Component):
             before = self._before[process.id] = _Before(process.incarnation)
         knew = before.has_diverged
         self._count(process, driver, before)
-        if knew and before.has_diverged and not driver.standing.may_read and driver.waits.parked():
+        if knew and before.has_diverged and not driver.replica_status.may_read and driver.waits.parked():
             raise Violation(f"waiting queries: {process.id} knows that its state is wrong, and lets callers wait")
         machine = driver.machine
         has_state = driver.is_witness is False and driver.applied >= driver.raft.log.base_index

@@ -601,7 +601,8 @@ class WorkQueue(QueueState, StateMachine):
     def _on_pause(self, at: ApplyContext, tube: str, delay: int, keep: bool) -> bool:
         """Deliver no job of a tube for `delay`; 0 ends a pause.  Return False if there is no such tube.
 
-        Without `keep` the tube must exist, and the pause ends if the tube is dropped.  With it, the pause keeps the tube.
+        Without `keep` the tube must exist, and the pause ends if the tube is dropped.  With `keep`, the pause
+        keeps the tube.
         """
         if not (keep or tube in self.store.tubes or self.is_used(tube)):
             return False

@@ -225,7 +225,7 @@ class Faults:
         self._load.burst(6)
         if not host.leads():
             return False
-        if not stage.wait(100, lambda: host.node and host.driver().standing.has(Status.UNSEALED)):
+        if not stage.wait(100, lambda: host.node and host.driver().replica_status.has(Status.UNSEALED)):
             return False
         stage.fault("stop_unsealed", host.id)
         stage.network.cut_links([(host.id, other.id) for other in others], 1_000 * MS)  # The seal reaches nobody.

@@ -22,7 +22,7 @@ Refusal = Callable[[], RaftplugError]
 
 @cython.final
 @cython.cclass
-class Standing:
+class ReplicaStatus:
     """Keep the statuses of one replica, and the permissions that follow from them.  It is used in the loop's thread.
 
     Attributes:

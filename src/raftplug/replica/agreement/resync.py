@@ -34,8 +34,8 @@ from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.donor import has_skip
 from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.patch_source import has_skip
 from raftplug.storage import snapshot_transfer
 from raftplug.storage.snapshot_format import Reader
 
@@ -56,7 +56,7 @@ class _FailedLoad(NamedTuple):
     error: MachineFailed
 
 
-class Healing:
+class Resync:
     """Find and fetch a proven state whenever this replica differs from a seal.
 
     It runs in the loop's thread, except for `load`, which is a job of the state machine.
@@ -117,7 +117,7 @@ class Healing:
     @property
     def is_stranded(self) -> bool:
         """Whether this replica differs, and finds no state that it can copy."""
-        return self._has_no_source or self._context.standing.has(Status.UNLOADED)
+        return self._has_no_source or self._context.replica_status.has(Status.UNLOADED)
 
     def is_possible(self) -> bool:
         """Return whether a copy could ever be made: the machine has snapshots, and another member has a state."""
@@ -172,7 +172,7 @@ class Healing:
         group = self._context.group
         failed = self._failed_load
         need = f"group {group}: {self._raft.id} needs the code {failed and failed.author.label}"
-        self._context.standing.change(Status.UNLOADED, failed is not None, lambda: Diverged(need))
+        self._context.replica_status.change(Status.UNLOADED, failed is not None, lambda: Diverged(need))
         if self._began is not None:
             if failed is None:
                 text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
@@ -203,7 +203,7 @@ class Healing:
     def check_loaded(self) -> None:
         """Record that a replica without a state differs, so that it searches for one, also after a waiver."""
         failed = self._failed_load
-        if failed and self._verifier.needed_code is None and self._context.standing.has(Status.UNLOADED):
+        if failed and self._verifier.needed_code is None and self._context.replica_status.has(Status.UNLOADED):
             index = self._verifier.trail.last
             reason = described(failed.error.__cause__ or failed.error)
             cause = f"this code cannot load the state at entry {index} ({reason})"

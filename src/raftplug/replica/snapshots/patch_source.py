@@ -40,7 +40,7 @@ def has_skip(log: Any, since: int) -> bool:
     return any(verdict == SKIP and index > since for _, verdict, index in decisions)
 
 
-class Donor:
+class PatchSource:
     """Makes patches for the members that ask this replica for one.  Only the loop's thread uses it."""
 
     def __init__(

@@ -22,7 +22,7 @@ _ROUND_BYTES = cython.declare(cython.longlong, 32 << 10)
 
 @cython.final
 @cython.cclass
-class Gathering:
+class RequestBatcher:
     """Holds back the requests for one group at a time, in the order of their arrival.
 
     Only the thread that has the loop uses it.

@@ -88,7 +88,7 @@ def calls_in(request: Any, definition: Definition) -> list[tuple[str, Call | Non
     return found
 
 
-def marks_of(request: Any, definition: Definition) -> list[Fingerprint]:
+def fingerprints_of(request: Any, definition: Definition) -> list[Fingerprint]:
     """Return the fingerprint of each call in a request."""
     fingerprints: list[Fingerprint] = []
     for key, call in calls_in(request, definition):

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
-from raftplug.classes.evolution import history, lineage
+from raftplug.classes.evolution import history, timer_matching
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, is_model, shape_of
 from raftplug.typed.types import Types
 
@@ -39,7 +39,7 @@ PRIVATE_PREFIX: Final = "~_"
 """How the private attributes of a pydantic model begin in `field_names`: a "~", and then their own underscore."""
 
 
-class ClassShape(NamedTuple):
+class ClassSchema(NamedTuple):
     """The schema of a class: the data with which any code can give a state what that class has.
 
     Attributes:
@@ -64,7 +64,7 @@ class ClassShape(NamedTuple):
         return codec.encode([*self])
 
     @classmethod
-    def decode(cls, data: bytes) -> ClassShape:
+    def decode(cls, data: bytes) -> ClassSchema:
         return cls(*codec.decode(data))
 
     def checksum(self) -> int:
@@ -91,10 +91,10 @@ def outline(version: int, interface: Interface) -> int:
     """
     attributes = sorted(interface["attributes"])
     parts = [sorted(interface[key].items()) for key in ("classes", "fields", "required", "timers")]
-    return crc32(repr([version, attributes, parts, lineage.identities(interface)]).encode())
+    return crc32(repr([version, attributes, parts, timer_matching.identities(interface)]).encode())
 
 
-def record_shapes(types: Types) -> dict[str, Shape]:
+def record_layouts(types: Types) -> dict[str, Shape]:
     """Return the layouts of the declared classes, by name.  Enums and exceptions have none."""
     classes = types.classes()
     return {name: shape_of(kind) for name, kind in classes.items() if not issubclass(kind, enum.Enum | Exception)}
@@ -150,7 +150,7 @@ def missing_defaults(defaults: Defaults, had: dict[str, list[str]], required: di
     return missing
 
 
-def interface_ahead(old: Interface, schema: ClassShape, added: Iterable[str]) -> Interface:
+def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str]) -> Interface:
     """Return the interface of a state that has gained the attributes `added` from the schema of a later version.
 
     It still describes the version in effect, because callers and members with the old code go by that.  The additions
@@ -172,13 +172,13 @@ def interface_ahead(old: Interface, schema: ClassShape, added: Iterable[str]) ->
     return _annotated(interface, old, schema, notes)
 
 
-def interface_described(old: Interface, schema: ClassShape) -> Interface:
+def interface_described(old: Interface, schema: ClassSchema) -> Interface:
     """Return the interface of a state that takes a schema of its version which differs only in its methods."""
     methods = {key: schema.interface[key] for key in ("writes", "reads")}
     return old | methods | history.continued(old, schema.interface, is_upgrade=False)
 
 
-def interface_at(old: Interface, schema: ClassShape, keeps_ahead: bool) -> Interface:
+def interface_at(old: Interface, schema: ClassSchema, keeps_ahead: bool) -> Interface:
     """Return the interface of a state that takes a schema whose version is in effect.
 
     Args:
@@ -198,7 +198,7 @@ def interface_at(old: Interface, schema: ClassShape, keeps_ahead: bool) -> Inter
         "early": sorted(set(old.get("early", ())).difference(new["attributes"])),
         "unused": sorted({*old.get("attributes", ()), *old.get("unused", ())}.difference(new["attributes"])),
         "early_fields": early_fields,
-        "calls": lineage.match(old, new, schema.timer_ids).stored_form(),
+        "calls": timer_matching.match(old, new, schema.timer_ids).stored_form(),
         "is_ahead": keeps_ahead and old.get("is_ahead"),
     }
     record = history.continued(old, new, is_upgrade=not keeps_ahead)
@@ -206,7 +206,7 @@ def interface_at(old: Interface, schema: ClassShape, keeps_ahead: bool) -> Inter
     return _annotated(interface, old, schema, notes)
 
 
-def _annotated(interface: Interface, old: Interface, schema: ClassShape, notes: Interface) -> Interface:
+def _annotated(interface: Interface, old: Interface, schema: ClassSchema, notes: Interface) -> Interface:
     """Return an interface with the fields of both `old` and `schema`, and with the optional keys in `notes`.
 
     Empty notes are left out and classes are sorted, so that equal states have equal bytes.

@@ -37,7 +37,7 @@ class _QuickReader(NamedTuple):
     loaded_number: int  # The schema version that such a row has afterwards.
 
 
-class Editions:
+class SchemaVersions:
     """The schema versions of the rows in one store, by number.
 
     Args:
@@ -105,12 +105,12 @@ class Editions:
             self._timers.update(edits.timer_calls(self._state.timers.pending()))
         return self._state.dump()
 
-    def load(self, number: int, chain: int, body: bytes, by_shapes: bool = False) -> int | None:
+    def load(self, number: int, chain: int, body: bytes, schema_follows: bool = False) -> int | None:
         """Replace the flyweight's state by that of a row.  Return its schema version now, or None to ask `current`.
 
         Args:
             number, chain, body: the row's schema version, the checksum of its changes, and its body.
-            by_shapes: whether steps may follow.  Then the state gains nothing of this code, and is not checked.
+            schema_follows: whether steps may follow.  Then the state gains nothing of this code, and is not checked.
         """
         self._last_quick = None
         # A reader that raises stops in the middle of a body.  It returns to `_readers` only if it has succeeded.
@@ -121,16 +121,16 @@ class Editions:
                 self._readers[number] = reader
                 self._last_quick = number
                 return loaded_number
-        self._load_fully(number, chain, body, by_shapes)
+        self._load_fully(number, chain, body, schema_follows)
         return None
 
-    def _load_fully(self, number: int, chain: int, body: bytes, by_shapes: bool) -> None:
+    def _load_fully(self, number: int, chain: int, body: bytes, schema_follows: bool) -> None:
         """Load a row as a snapshot, and keep a quick reader if one would have given the same result."""
         state = self._state
         header = self.header(number)
         stored = header["interface"] | _WITHOUT_METHODS
         pieces = iter([packed_header({**header, "chain": chain}), body])
-        state.load(pieces, by_shapes=by_shapes, checks=not by_shapes)
+        state.load(pieces, schema_follows=schema_follows, checks=not schema_follows)
         if header["steps"] < self._steps.count:
             return  # The row has yet to catch up.
         if self._steps.count:
@@ -174,7 +174,7 @@ class Editions:
             if outline in self._fitting_outlines:
                 return
         with state.replacing(returns=True):
-            state.load(state.capture(), by_shapes=self._steps.count > 0)
+            state.load(state.capture(), schema_follows=self._steps.count > 0)
         if outline is None or len(self._fitting_outlines) >= _MOST_OUTLINES:
             return
         if not state.shaper.guard.could_lose_values(state.version, state.interface):  # Else nested objects matter too.
@@ -184,7 +184,7 @@ class Editions:
         """Raise if this code could run no object of a schema version, whatever it holds: try an empty one."""
         pieces = iter([packed_header({**self.header(number), "chain": 0}), _EMPTY_BODY])
         with self._state.replacing(returns=True):
-            self._state.load(pieces, by_shapes=self._steps.count > 0)
+            self._state.load(pieces, schema_follows=self._steps.count > 0)
 
     def keep(self, used: Iterable[int]) -> None:
         """Forget all schema versions but these, and all that was learned about loading them."""

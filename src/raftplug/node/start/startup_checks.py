@@ -28,7 +28,7 @@ from raftplug.identity.facts import Arrival, Declared, Disk, Place, Stage
 from raftplug.identity.observer import LATE_US, Observer
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait
 from raftplug.node.registry.announcements import interval_us
-from raftplug.node.start.residence import Residence
+from raftplug.node.start.last_location import LastLocation
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Identity, PeerIncarnation, Storage
 from raftplug.storage.place import ended_here, is_in_place, was_in_use
@@ -59,7 +59,7 @@ def looks(cluster: Cluster, clock: Clock, seconds: float = _WATCH_S) -> Iterator
 
 
 @dataclass(slots=True)
-class Founding:
+class StartupChecks:
     """The steps of one node's start that concern its membership.
 
     Attributes:
@@ -115,7 +115,7 @@ class Founding:
             text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
             _logger.warning(text, declared.id, listed(members))
 
-    def check_used(self, storage: Storage, path: str | None, residence: Residence) -> None:
+    def check_used(self, storage: Storage, path: str | None, residence: LastLocation) -> None:
         """Compare an existing directory with the nodes that run, and raise if it must not start.
 
         This precedes the opening of the node's inbox, from which a copy would take the original's messages.

@@ -22,8 +22,8 @@ from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short, text_of, type_name
 from raftplug.classes.ledger.alarms import BEYOND
 from raftplug.classes.ledger.history import FieldHistory
-from raftplug.classes.ledger.marks import is_same_call
 from raftplug.classes.ledger.once import IdempotentRequest
+from raftplug.classes.ledger.request_fingerprints import is_same_call
 from raftplug.classes.store import Row, Store, Table
 from raftplug.errors import IdempotencyConflict
 

@@ -58,7 +58,7 @@ class Stay(NamedTuple):
         return self.tenure.written_ms <= self.tenure.arrived_ms
 
 
-class Residence:
+class LastLocation:
     """Keeps one data directory's run history and refusals up to date.  Only the thread that has the loop uses it.
 
     A start calls `load`, and then `bar` if it is refused, or `settle` if it succeeds.  The running node calls `note`
