@@ -79,7 +79,7 @@ def build(directory: Path, count: int) -> bytes:
     """Store `count` wallets and their backup.  Return the first piece of their snapshot, which names the rows' file."""
     with closing(opened(Wallet, directory)) as machine:
         at = entry(1, machine)
-        machine.reshape(machine.own_shape(), at)
+        machine.apply_schema(machine.own_schema(), at)
         for number in range(count):
             at.index += 1
             machine.apply_at({"key": f"{number:08}", "call": ["deposit", 1]}, at)
@@ -117,7 +117,7 @@ def measure(directory: Path, count: int) -> dict[str, float]:
     with closing(opened(InCents, directory)) as machine:
         machine.load_snapshot(count + 1, 1, iter([head]))
         at = entry(count + 2, machine)
-        machine.reshape(machine.own_shape(), at)
+        machine.apply_schema(machine.own_schema(), at)
         machine.upgraded(at)
         with timed(figures, "sweep"):
             while (due := machine.due()) is not None:

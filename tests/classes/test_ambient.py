@@ -105,7 +105,7 @@ def test_the_constructor_gets_the_context_of_the_import_in_any_thread_and_a_warn
 
 @pytest.mark.parametrize(("protocol", "price"), [(4, "0.12"), (5, "0.13")])
 def test_new_keyed_objects_start_as_on_release_0_5_0_until_protocol_5(tmp_path, protocol, price):
-    till = Driven(imported_with_rounding_up(), tmp_path, logs_shapes=False)
+    till = Driven(imported_with_rounding_up(), tmp_path, logs_schemas=False)
     till.machine.effects_for(True, protocol)
-    till.reshape(till.machine.own_shape())
+    till.apply_schema(till.machine.own_schema())
     assert till.read("a", "all") == [price, "0.12"]

@@ -134,7 +134,7 @@ def test_a_class_with_its_own_apply_transition_gets_lists():
 
 @pytest.mark.parametrize("edit", EDITS[:2])
 def test_a_receipt_of_release_0_4_knows_a_retry_whose_keywords_have_moved(edit):
-    old, driven = till(OLD), Driven(till(OLD), logs_shapes=False)
+    old, driven = till(OLD), Driven(till(OLD), logs_schemas=False)
     driven.machine.effects_for(True, 3)
     once = raftplug.idempotent(raftplug.proxy(old, Direct(driven)), "k")
     first = once.charge(10, "", 2)

@@ -11,7 +11,7 @@ from raftplug.identity.decision import decide
 from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage
 from raftplug.identity.lineage import restored_mark
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait
-from raftplug.wire.directory_record import Claim, NodeRecord, Tenure
+from raftplug.wire.directory_record import Claim, NodeRecord, RunHistory
 
 PEERS = ("n1", "n2", "n3")
 HERE, THERE, OURS, THEIRS = names_digest("a", PEERS), b"t" * 16, b"1" * 16, b"2" * 16
@@ -26,7 +26,7 @@ def running(*nodes, **frames):
 
 
 NEW, BLANK = Disk(Stage.NEW, node("n1", b"")), Disk(Stage.BLANK, node("n1", b""), founders=PEERS)
-USED = Disk(Stage.USED, node("n1", tenure=Tenure(since_ms=9)), Place.MOVED)
+USED = Disk(Stage.USED, node("n1", run_history=RunHistory(since_ms=9)), Place.MOVED)
 STARTS = {  # The disk, what is observed, and the verdicts without and with auto_join.
     "used": [(USED, running(), Restart, Restart), (USED, running(node("n2")), Restart, Restart)],
     "new; no cluster exists": [

@@ -122,10 +122,10 @@ def test_a_failover_does_not_wait_for_the_directory(site):
 
 def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
     leader = site.nodes[site.nodes["n1"].status("a")["leader"]]
-    written_ms = leader._plan.residence.tenure.written_ms
+    written_ms = leader._plan.last_location.run_history.written_ms
     site.cut.update(IDS)
     assert leader.propose("stray", timeout=5).exception()
-    assert leader._plan.residence.tenure.written_ms == written_ms > 0
+    assert leader._plan.last_location.run_history.written_ms == written_ms > 0
 
 
 def test_catching_up_on_old_writes_does_not_count(site):

@@ -10,16 +10,18 @@ from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage
 from raftplug.identity.lineage import restored_mark
 from raftplug.identity.rivalry import RULES, Facts, Ground, judge, prevails
 from raftplug.identity.verdicts import Refuse, Restart
-from raftplug.wire.directory_record import Claim, NodeRecord, Tenure, read_tenure
+from raftplug.wire.directory_record import Claim, NodeRecord, RunHistory, read_run_history
 
 OLD, NEW = b"1" * 16, b"2" * 16
 MADE_MS = 100
 
 
-def record(id, cluster, tenure, is_led=True, **more):
+def record(id, cluster, run_history, is_led=True, **more):
     replaces = OLD + restored_mark(OLD, MADE_MS) if cluster == NEW else b""
     claim = Claim(is_led, size=3)
-    return NodeRecord(b"n" * 16, cluster, replaces, id, None, 0, 0, claim=claim, tenure=tenure)._replace(**more)
+    return NodeRecord(b"n" * 16, cluster, replaces, id, None, 0, 0, claim=claim, run_history=run_history)._replace(
+        **more
+    )
 
 
 def verdict(own, other):
@@ -47,11 +49,11 @@ def test_whatever_a_copy_and_its_original_have_done_exactly_one_goes_on():
         for is_led, written_ms, taken_ms, origin, (paused_ms, resumed_ms), earlier in product(
             [False, True], [0, 300, 400], [0, 250], ["", "there"], outages, [None, ((50, 220),)]
         ):
-            tenure = Tenure(since, 500, written_ms, paused_ms, resumed_ms, taken_ms, origin, outages=earlier)
-            yield record(id, cluster, tenure, is_led)
+            run_history = RunHistory(since, 500, written_ms, paused_ms, resumed_ms, taken_ms, origin, outages=earlier)
+            yield record(id, cluster, run_history, is_led)
 
     copies = variants("n1", NEW, 200, [(0, 210)])
-    originals = [old for old in variants("n2", OLD, 1, [(0, 2), (50, 150), (50, 350)]) if not old.tenure.origin]
+    originals = [old for old in variants("n2", OLD, 1, [(0, 2), (50, 150), (50, 350)]) if not old.run_history.origin]
     for copy, old in product(copies, originals):
         assert {type(verdict(copy, old)), type(verdict(old, copy))} == {Restart, Refuse}, (copy, old)
 
@@ -66,17 +68,17 @@ def test_whatever_a_copy_and_its_original_have_done_exactly_one_goes_on():
     ],
 )
 def test_a_copy_keeps_its_place_against_later_writes_only_if_the_original_was_lost(outages, ground):
-    copy = record("n1", NEW, Tenure(200, 500, written_ms=300, outages=()))
+    copy = record("n1", NEW, RunHistory(200, 500, written_ms=300, outages=()))
     paused_ms, resumed_ms = (360, 370) if outages else (50, 350)
-    old = record("n2", OLD, Tenure(1, 500, 400, paused_ms, resumed_ms, outages=outages))
+    old = record("n2", OLD, RunHistory(1, 500, 400, paused_ms, resumed_ms, outages=outages))
     assert prevails([copy], [old]) is ground
     assert prevails([old], [copy]) is (None if ground else Ground.ORIGINAL)
 
 
 def test_the_earlier_record_of_a_directory_is_no_rival():
     """The clock was set back before the recovery, so the killed process seems to have outlived it."""
-    own = record("n1", NEW, Tenure(200, outages=()), is_led=False)
-    observed = Observed({record("n1", OLD, Tenure(1, 900), nonce=7): Life.UNKNOWN})
+    own = record("n1", NEW, RunHistory(200, outages=()), is_led=False)
+    observed = Observed({record("n1", OLD, RunHistory(1, 900), nonce=7): Life.UNKNOWN})
     declared = Declared(id="n1", groups=["a"])
     assert decide(Disk(Stage.USED, own, Place.SAME, past=[7]), declared, observed) == Restart()
     assert decide(Disk(Stage.USED, own, Place.MOVED), declared, observed) != Restart()
@@ -84,15 +86,15 @@ def test_the_earlier_record_of_a_directory_is_no_rival():
 
 @pytest.mark.parametrize("life", list(Life))
 def test_no_record_of_another_cluster_refuses_a_start_that_takes_over(life):
-    own = record("n1", NEW, Tenure(200, taken_ms=200, outages=()), is_led=False)
-    future = Tenure(10**7, 10**7, 10**7, taken_ms=10**7, outages=())
+    own = record("n1", NEW, RunHistory(200, taken_ms=200, outages=()), is_led=False)
+    future = RunHistory(10**7, 10**7, 10**7, taken_ms=10**7, outages=())
     observed = Observed({record(id, OLD, future): life for id in ("n1", "n2")})
     disk = Disk(Stage.USED, own, Place.SAME, is_barred=True)
     assert decide(disk, Declared(id="n1", groups=["a"], take_over=True), observed) == Restart(has_rivals=True)
 
 
 def test_a_tenure_is_read_as_written_and_as_the_last_release_wrote_it():
-    tenure = Tenure(1, 2, 3, 4, 5, 6, "there", "prod", 7, ((8, 9),))
-    assert read_tenure(tenure.plain()) == read_tenure([*tenure.plain(), "later"]) == tenure
+    run_history = RunHistory(1, 2, 3, 4, 5, 6, "there", "prod", 7, ((8, 9),))
+    assert read_run_history(run_history.plain()) == read_run_history([*run_history.plain(), "later"]) == run_history
     for more in ([], [7], [7, [[8]]], [7, "89"], [None, []]):
-        assert read_tenure([*tenure.plain()[:8], *more]) == tenure._replace(arrived_ms=1, outages=None)
+        assert read_run_history([*run_history.plain()[:8], *more]) == run_history._replace(arrived_ms=1, outages=None)

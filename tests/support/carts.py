@@ -87,22 +87,22 @@ class Cart2(Cart):
 class Driven:
     """The machine of keyed objects in a directory, or without one that of a single instance.
 
-    With `logs_shapes` it is a leader whose group has protocol 4: each start is followed by the shape of its class.
+    With `logs_schemas` it is a leader whose group has protocol 4: each start is followed by the shape of its class.
     """
 
-    def __init__(self, kind, directory=None, logs_shapes=True, **options):
-        self.logs_shapes = logs_shapes
+    def __init__(self, kind, directory=None, logs_schemas=True, **options):
+        self.logs_schemas = logs_schemas
         self.directory, self.options, self.at = directory, options, ApplyContext()
         self.at.set_tick(Tick(0, 10**15, b"12345678", kind.version + 1))
         self.machine = self.make(kind)
         self.lead()
 
     def lead(self):
-        if self.logs_shapes and self.machine.lacks_shape():
-            self.reshape(self.machine.own_shape())
+        if self.logs_schemas and self.machine.lacks_schema():
+            self.apply_schema(self.machine.own_schema())
 
-    def reshape(self, shape):
-        self.machine.reshape(shape, self.at)
+    def apply_schema(self, shape):
+        self.machine.apply_schema(shape, self.at)
         self.at.take_touched()
 
     def make(self, kind):

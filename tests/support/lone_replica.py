@@ -81,7 +81,7 @@ class Replica:
         self.trail, self.seals = verifier.trail, verifier.seals
         self.donor = answering(ask=None, turn=None, deadline=NEVER)
         self.reports = Reports(context, verifier, self.store, compaction, self.donor, found)
-        self.healing = Resync(
+        self.resync = Resync(
             context,
             applier,
             verifier,
@@ -92,9 +92,9 @@ class Replica:
             found,
             lambda: self.has_callers,
         )
-        parts = self._parts("verifier reports healing leadership proposals upgrades versions")
+        parts = self._parts("verifier reports resync leadership proposals upgrades versions")
         self.sealer = Sealer(context, **parts, has_requests=lambda: self.has_callers)
-        parts = self._parts("verifier reports sealer healing divergences replay compaction donor stop")
+        parts = self._parts("verifier reports sealer resync divergences replay compaction donor stop")
         self.agreement = Agreement(context, **parts)
         applied, _, rest = log.partition("|")
         for word in applied.split():

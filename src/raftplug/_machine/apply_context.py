@@ -42,7 +42,7 @@ class Tick(NamedTuple):
         """The payload of the entry."""
         return _TICK.pack(*self[:3]) + (_VERSION.pack(self.version) if self.version > 1 else b"")
 
-    def with_shape(self, code: bytes, shape: bytes) -> bytes:
+    def with_schema(self, code: bytes, shape: bytes) -> bytes:
         """The payload of an entry that also has the shape of a `Replicated` class, and the id of its code."""
         return _TICK.pack(*self[:3]) + _VERSION.pack(self.version) + _SHAPE_MARK + code + shape
 
@@ -65,7 +65,7 @@ class Tick(NamedTuple):
 
 
 def shape_in(payload: bytes) -> tuple[bytes, bytes] | None:
-    """Return the arguments of `Tick.with_shape`; None for another TICK entry."""
+    """Return the arguments of `Tick.with_schema`; None for another TICK entry."""
     if not payload.startswith(_SHAPE_MARK, _SHAPE_AT):
         return None
     rest = payload[_SHAPE_AT + len(_SHAPE_MARK) :]

@@ -103,7 +103,7 @@ class Atomic:
     _frozen: dict[str, Any] = cython.declare(dict, visibility="public")
 
     @cython.ccall
-    def has_shape(self) -> cython.bint:
+    def has_schema(self) -> cython.bint:
         """Return whether the state has had a logged schema, so that only such schemas add to it."""
         return "shape" in self.interface
 
@@ -134,7 +134,7 @@ class Atomic:
 
         The deadline of a keyed object is replicated, so it must not depend on this replica's code.
         """
-        if self.timers.held and self.has_shape():
+        if self.timers.held and self.has_schema():
             return Timers(self.timers.table, self.interface.get("held", ()))
         return self.timers
 
@@ -143,7 +143,7 @@ class Atomic:
         """Return `size`, after measuring the state if there is none.  Call this only outside a call."""
         if self.size is None:
             roots = [self.subject.__dict__, self.timers.table]
-            if self.has_shape():  # What only this code has must not count, or replicas would refuse different calls.
+            if self.has_schema():  # What only this code has must not count, or replicas would refuse different calls.
                 self.size = Size(roots, self.commit.types, self.commit.hidden_attributes)
             else:
                 self.size = Size(roots, self.definition.types)
@@ -167,7 +167,7 @@ class Atomic:
                 arguments = (work, arguments)
                 work = self._watching_constants
             result = fresh().run(work, *arguments) if self.rules.isolates_context else work(*arguments)
-            if (self.commit.hidden_attributes or self.commit.types.hidden) and self.has_shape():
+            if (self.commit.hidden_attributes or self.commit.types.hidden) and self.has_schema():
                 # Other replicas lack what only this code has, so it must keep its initial value.
                 provisional.undo_changes(log, self.commit)
             checksum = 0

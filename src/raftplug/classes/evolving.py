@@ -62,7 +62,7 @@ class EvolvingState(State):
 
         Otherwise the writes to it during a rollout would be lost.  Where there is a schema, that has done so already.
         """
-        if not self.has_shape():
+        if not self.has_schema():
             self._without_schema(self).keep_early()
 
     def load(self, pieces: Iterator[bytes], *, schema_follows: bool = False, checks: bool = True) -> None:
@@ -99,6 +99,6 @@ class EvolvingState(State):
 
     def upgrading(self, schema: ClassSchema | None, time_us: int) -> AbstractContextManager[None]:
         """Return a context in which `migrate` runs on a copy of the state.  It puts the new version into effect."""
-        if schema and self.has_shape():
+        if schema and self.has_schema():
             return self.shaper.upgrading(schema, time_us)
         return self._without_schema(self).upgrading(time_us)

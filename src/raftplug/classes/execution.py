@@ -347,7 +347,7 @@ class Executor:
                 return answer
         if self._bare:
             return self._bare.call(request, state.definition.reads, self._pending)
-        if state.commit.hidden_attributes and state.has_shape():
+        if state.commit.hidden_attributes and state.has_schema():
             # This code has attributes that the logged schema lacks.  The answer should not depend on them.
             return provisional.answer(self.subject, state.commit.hidden_attributes, partial(self._answer, request))
         return self._answer(request)

@@ -5,7 +5,7 @@ asks of a state machine: deadlines, snapshots, reports, and the two ways in whic
 
 **Schemas.**  A schema (`ClassSchema`) lists the attributes, fields, defaults and timers of one edit of the class.  If
 each replica added a new attribute when it started the new code, the replicas would differ.  So the leader asks
-`lacks_shape`, logs `own_shape`, and all replicas `reshape` their states at that entry.
+`lacks_schema`, logs `own_schema`, and all replicas call `apply_schema` at that entry.
 
 **Upgrades.**  An edit that must convert stored data raises the class's `version`.  Once all members have that version,
 an entry makes each replica call `upgraded`, which runs the user's `migrate`.
@@ -208,7 +208,7 @@ class ReplicatedMachine(Executor, Adapter):
 
     # Schemas
 
-    def own_shape(self, most_bytes: int = _LARGEST_SCHEMA) -> bytes | None:
+    def own_schema(self, most_bytes: int = _LARGEST_SCHEMA) -> bytes | None:
         """Return this code's schema, encoded for the log; empty if it is too large, and None if the code has none."""
         schema = self.state.shaper.own
         if schema is None:
@@ -233,11 +233,11 @@ class ReplicatedMachine(Executor, Adapter):
             _logger.warning("the defaults of %s's classes cannot be logged: %s", type_name(self), described(raised))
             return b""
 
-    def has_shape(self) -> bool:
+    def has_schema(self) -> bool:
         """Return whether the group has had a schema."""
-        return self.state.has_shape()
+        return self.state.has_schema()
 
-    def lacks_shape(self, has_values: bool = True) -> bool:
+    def lacks_schema(self, has_values: bool = True) -> bool:
         """Return whether this code's schema must be logged.
 
         Without `has_values`, ask only whether this code's calls need it: whether the state lacks one of its attributes,
@@ -278,7 +278,7 @@ class ReplicatedMachine(Executor, Adapter):
         """Return the version of the class that is in effect, and the fields of its declared classes."""
         return self.state.version, self.state.interface["classes"]
 
-    def reshape(self, data: bytes, at: ApplyContext) -> None:
+    def apply_schema(self, data: bytes, at: ApplyContext) -> None:
         """Apply the schema in an entry; without data, this code's own.
 
         A schema that this code cannot hold changes nothing.  The checksums then differ from the seal, so this replica
@@ -307,7 +307,7 @@ class ReplicatedMachine(Executor, Adapter):
         if shape.version < self.state.version:
             return
         with self._watching_failed_timers(), self.state.replacing():
-            self.state.shaper.reshape(shape, at.time_us, checks=True)
+            self.state.shaper.apply_schema(shape, at.time_us, checks=True)
         self.state.count(shape.checksum())
         self._last_shape = at.index, shape
 
@@ -318,7 +318,7 @@ class ReplicatedMachine(Executor, Adapter):
         index, logged = self._last_shape
         if index == at.index:
             self._shape = logged
-        elif self.state.has_shape():
+        elif self.state.has_schema():
             self._shape = self.state.shaper.own
         else:
             self._shape = None

@@ -85,7 +85,7 @@ class Shaper:
 
     # Applying a schema
 
-    def reshape(self, schema: ClassSchema, time_us: int, checks: bool = False) -> None:
+    def apply_schema(self, schema: ClassSchema, time_us: int, checks: bool = False) -> None:
         """Give the state the attributes, fields and timers of a schema that it lacks.
 
         Args:

@@ -355,7 +355,7 @@ class State(Atomic):
         """
         loader = self.loader(iter([self._header()]))
         _, _, layout = self.parts()
-        if self.has_shape():
+        if self.has_schema():
             return partial(self.load_next, loader, layout)
         # Before the first schema, each load adds the fields that this code has gained.
         additions = Additions(self.types, self.interface, False, True)

@@ -34,7 +34,7 @@ from raftplug.identity.observer import SKEW_MS
 from raftplug.identity.rivalry import REPLACEMENTS, Ground, prevails, seniority
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
 from raftplug.wire.description import other_name
-from raftplug.wire.directory_record import NodeRecord, Tenure
+from raftplug.wire.directory_record import NodeRecord, RunHistory
 
 _WATCH: Final = Wait("it waits to see which nodes are running", is_brief=True)
 ID_IN_USE: Final = "node {} is running with another data directory: stop it, or give this node another id"
@@ -199,7 +199,7 @@ def _check_twins(disk: Disk, declared: Declared, observed: Observed) -> Verdict 
     return _refuse_if_running(observed, twins, Refuse(_COPY.format(own.id), lasts=not is_original))
 
 
-def _check_fork(away: Tenure, declared: Declared, observed: Observed, same_cluster: Side) -> Verdict | None:
+def _check_fork(away: RunHistory, declared: Declared, observed: Observed, same_cluster: Side) -> Verdict | None:
     """Refuse a directory whose cluster has had a leader here and under another prefix at the same time.
 
     Two quorums of the same directories would share a node.  So unless a node has come back from there, the directories
@@ -208,13 +208,13 @@ def _check_fork(away: Tenure, declared: Declared, observed: Observed, same_clust
     `away` is the directory's run history under the other prefix.
     """
     left_ms = max(0, away.arrived_ms - SKEW_MS)
-    if any(node.tenure.arrived_ms > left_ms for node in same_cluster):
+    if any(node.run_history.arrived_ms > left_ms for node in same_cluster):
         return None
     elected_ms = min(away.resumed_ms, away.led_ms)
     stayed = [node for node in same_cluster if node.id not in observed.stalled]
     led = [node for node in stayed if node.claim.is_led]
     # A node that is left behind believes in its leader for a few seconds, and its clock may differ.
-    went_on = [node for node in stayed if node.tenure.led_ms > elected_ms + (0 if node in led else SKEW_MS)]
+    went_on = [node for node in stayed if node.run_history.led_ms > elected_ms + (0 if node in led else SKEW_MS)]
     if (led or went_on) and observed.missing is Life.UNKNOWN:
         return _WATCH
     if observed.having(Life.RUNNING, led) or (went_on and not declared.take_over):
@@ -283,7 +283,9 @@ def _check_restored(disk: Disk, declared: Declared, observed: Observed, rivals: 
     """Keep a directory with entries, whose cluster has had no election yet, from starting a cluster beside a rival."""
     own = disk.own
     remedy = _remedy(own, rivals)
-    if own.tenure.taken_ms > max((node.tenure.taken_ms for node in rivals), default=0):  # It was told to take over.
+    if own.run_history.taken_ms > max(
+        (node.run_history.taken_ms for node in rivals), default=0
+    ):  # It was told to take over.
         return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
     outlived_by = [node for node in rivals if is_outlived([own], [node])]
     if outlived_by:  # The original has served since the restore, so it wins even while it is down.
@@ -368,7 +370,7 @@ def _rival_clusters(own: NodeRecord, observed: Observed) -> list[Side]:
         if node.cluster_id == own.cluster_id:
             continue
         # A cluster that takes over counts before its first election gives it an id, so that the two never both serve.
-        takes_over = node.tenure.taken_ms and node.names != own.names
+        takes_over = node.run_history.taken_ms and node.names != own.names
         if node.cluster_id or takes_over:
             sides.setdefault(node.cluster_id or node.names, []).append(node)
     return [sides[id] for id in sorted(sides)]

@@ -8,7 +8,7 @@ from enum import Enum, auto
 
 from raftplug._base.ids import Id, names_digest
 from raftplug.errors import InvalidArgument
-from raftplug.wire.directory_record import NodeRecord, Tenure
+from raftplug.wire.directory_record import NodeRecord, RunHistory
 
 
 class Stage(Enum):
@@ -65,7 +65,7 @@ class Disk:
     founders: Collection[Id] = ()
     may_move: bool = False
     arrival: Arrival = Arrival.HOME
-    away: Tenure | None = None
+    away: RunHistory | None = None
     is_barred: bool = False
 
     @property

@@ -6,7 +6,7 @@ evidence is in the nodes' discovery records:
 
 * `replaces` is a sequence of 16-byte items, the latest last.  A restore adds a *mark*: 10 bytes of a digest of the
   original's id, and 6 bytes for the time.  A recovery adds the original's id itself, and then a mark.
-* The *run history* (`Tenure`) of the node's directory says when it had a leader and a write under the present prefix.
+* The *run history* (`RunHistory`) of the node's directory says when it had a leader and a write under the present prefix.
 """
 
 from __future__ import annotations
@@ -99,22 +99,22 @@ def is_led(side: Side) -> bool:
 
 def since_ms(side: Side) -> int:
     """Return when the cluster first ran under this prefix."""
-    return min(node.tenure.since_ms for node in side)
+    return min(node.run_history.since_ms for node in side)
 
 
 def taken_ms(side: Side) -> int:
     """Return when the cluster was last told to take over, or 0 if it never was."""
-    return max(node.tenure.taken_ms for node in side)
+    return max(node.run_history.taken_ms for node in side)
 
 
 def had_leader(side: Side, at_ms: int) -> bool:
     """Return whether the cluster had a leader at a time.  It is not enough that it has come back since."""
-    return any(node.tenure.had_leader(at_ms) for node in side)
+    return any(node.run_history.had_leader(at_ms) for node in side)
 
 
 def went_on(side: Side, at_ms: int) -> bool:
     """Return whether the cluster had a leader at a time, or has acknowledged a write since."""
-    return had_leader(side, at_ms) or any(node.tenure.written_ms > at_ms for node in side)
+    return had_leader(side, at_ms) or any(node.run_history.written_ms > at_ms for node in side)
 
 
 # -- a copy and its original -------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ def follows_loss(copy: Side, other: Side) -> bool:
     made_ms = _made_ms(copy, other)
     if made_ms is None or had_leader(other, made_ms):
         return False
-    if any(node.tenure.origin for node in copy) and since_ms(other) < since_ms(copy):
+    if any(node.run_history.origin for node in copy) and since_ms(other) < since_ms(copy):
         return False  # It came from another prefix, so it was made for that one, as a drill is.
     # The directory of a removed node is stale.  Its cluster had gone on without it, so it cannot replace that.
     return not (_is_recovered(copy, other) and _has_removed(other, copy))
@@ -143,13 +143,13 @@ def was_abandoned(copy: Side, original: Side) -> bool:
     if is_outlived(copy, original):
         return True
     # Without a write, the evidence is that the original has a leader again, and the copy has none.
-    serving = {node.id for node in original if node.claim.is_led and node.tenure.led_ms > made_ms}
+    serving = {node.id for node in original if node.claim.is_led and node.run_history.led_ms > made_ms}
     if is_led(copy) or not serving:
         return False
-    if any(node.id in serving and not node.tenure.led_ms for node in copy):
+    if any(node.id in serving and not node.run_history.led_ms for node in copy):
         return True  # The node's own directory serves, so a spare copy of it was recovered.
     # A directory of 0.4.0 does not say where it has had its elections.  It may have served here.
-    is_unplaced = all(node.cluster_id and not (node.tenure.led_ms or node.tenure.origin) for node in copy)
+    is_unplaced = all(node.cluster_id and not (node.run_history.led_ms or node.run_history.origin) for node in copy)
     # A recovery uses up the survivor's directory, so old nodes that elect a leader are no sign of going back.
     return not (_is_recovered(copy, original) or is_unplaced)
 
@@ -180,6 +180,6 @@ def _has_removed(side: Side, nodes: Side) -> bool:
     informed = [node for node in others if node.claim.is_led] or others
     # A killed node's record goes on claiming a leader, so also ask those that had one later.  A starting node has not
     # read its logs yet.
-    informed_ms = max((node.tenure.led_ms for node in informed), default=0) or NEVER
-    later = [node for node in others if node.tenure.led_ms > informed_ms and not node.is_starting]
+    informed_ms = max((node.run_history.led_ms for node in informed), default=0) or NEVER
+    later = [node for node in others if node.run_history.led_ms > informed_ms and not node.is_starting]
     return bool(informed) and all(ids.issubset(node.claim.removed) for node in informed + later)

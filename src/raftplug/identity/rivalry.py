@@ -92,19 +92,19 @@ def prevails(one: Side, rival: Side) -> Ground | None:
 
 def seniority(side: Side) -> tuple[int, int, bytes]:
     """Return a key for where no rule decides.  The lower goes on: it has a leader, had one last, or came first."""
-    led_ms = NEVER if lineage.is_led(side) else max(node.tenure.led_ms for node in side)
+    led_ms = NEVER if lineage.is_led(side) else max(node.run_history.led_ms for node in side)
     return -led_ms, lineage.since_ms(side), side[0].cluster_id
 
 
 def facts_of(one: Side, rival: Side) -> Facts:
     """Derive the facts about a cluster from its records and its rival's."""
     # Releases up to 0.5.0 know only the last outage, and no succession.  Judging as they do keeps both sides agreed.
-    has_old_release = any(node.tenure.outages is None for node in (*one, *rival))
+    has_old_release = any(node.run_history.outages is None for node in (*one, *rival))
     if has_old_release:
-        rival = [node._replace(tenure=node.tenure._replace(outages=None)) for node in rival]
+        rival = [node._replace(run_history=node.run_history._replace(outages=None)) for node in rival]
     is_copy = lineage.is_copy(one, rival) or lineage.is_outlived(one, rival)
     has_other_name = _has_other_name(one, rival, is_copy)
-    written_ms = max(node.tenure.written_ms for node in one)
+    written_ms = max(node.run_history.written_ms for node in one)
     began_in_outage = not lineage.had_leader(rival, lineage.since_ms(one))
     return Facts(
         was_told=_was_told(one, rival),
@@ -134,7 +134,7 @@ def _has_other_name(one: Side, rival: Side, is_copy: bool) -> bool:
     ours = {name for node in one for name in node.cluster_names}
     theirs = {name for node in rival for name in node.cluster_names}
     if is_copy:  # It may have been renamed since it took the original's place.
-        ours |= {node.tenure.name for node in one if node.tenure.name}
+        ours |= {node.run_history.name for node in one if node.run_history.name}
     return bool(ours and theirs) and ours.isdisjoint(theirs)
 
 

@@ -403,7 +403,7 @@ class Parts:
             declared=facts.Declared(id=loop.id, groups=self.turn.drivers, name=name),
             names=lambda: registry.names,
             obstacle=registry.groups.obstacle,
-            residence=LastLocation(self._wall_ms),
+            last_location=LastLocation(self._wall_ms),
             wall_ms=self._wall_ms,
             timeout_us=self._timeout_us,
             mark_ready=loop.mark_ready,

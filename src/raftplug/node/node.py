@@ -212,8 +212,8 @@ class Node(forks.OfOneProcess):
                 may_bootstrap=bootstrap,
                 services=list if self._services is None else self._services.urls,
             ),
-            founding=StartupChecks(start_options, self._keys, clock, transport, self._open_cluster),
-            residence=LastLocation(clock.wall_ms, path, place_of(self._url or "", prefix)),
+            startup_checks=StartupChecks(start_options, self._keys, clock, transport, self._open_cluster),
+            last_location=LastLocation(clock.wall_ms, path, place_of(self._url or "", prefix)),
             now_us=self._now_us,
             open_cluster=self._open_cluster,
             reporters=self._reporters,
@@ -263,7 +263,7 @@ class Node(forks.OfOneProcess):
         runtime = self._runtime
         if runtime.thread is not None:
             raise InvalidArgument("a node can be started only once: create a new one")
-        storage = runtime.storage or self._plan.founding.open(self._plan.data_dir or "")
+        storage = runtime.storage or self._plan.startup_checks.open(self._plan.data_dir or "")
         self.id = runtime.id = as_known(self.id, [storage.identity.node])  # Of 1 and "1", the stored form wins.
         Startup(runtime, self._plan, storage, self._teardown).start()
         return self

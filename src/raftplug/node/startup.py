@@ -54,8 +54,8 @@ class StartPlan:
         keys: the cluster's keys; `Node.rotate_key` changes this list in place.
         unsigned_warning: a warning that messages are not signed, if one is due.
         declared: what the node's configuration says about its cluster.
-        founding: decides between bootstrap, join and restart, and raises the refusals.
-        residence: the record of where this data directory ran last, by which copies of it are recognized.
+        startup_checks: decides between bootstrap, join and restart, and raises the refusals.
+        last_location: the record of where this data directory ran last, by which copies of it are recognized.
         now_us: returns the monotonic time, µs.
         open_cluster: opens a transport, given this node's id and the address of its cluster's frames.
         reporters: the listeners of transports and services, which report their own problems.
@@ -67,8 +67,8 @@ class StartPlan:
     keys: list[Key]
     unsigned_warning: str | None
     declared: Declared
-    founding: StartupChecks
-    residence: LastLocation
+    startup_checks: StartupChecks
+    last_location: LastLocation
     now_us: Callable[[], int]
     open_cluster: Callable[[Id, bytes], Cluster]
     reporters: set[Reporter]
@@ -129,13 +129,13 @@ class Startup:
         """Take all steps that may fail.  `stored_groups` are those that the storage had before this start."""
         runtime = self._runtime
         storage = self._storage
-        founding = self._plan.founding
+        startup_checks = self._plan.startup_checks
 
         if self._plan.data_dir is None:
             # A storage that the program has opened writes new groups at once, so they must be refused beforehand.
-            founding.check_added(stored_groups, lambda group: False)
+            startup_checks.check_added(stored_groups, lambda group: False)
         # Before the transport is opened: a copy of a running node must not read that node's inbox.
-        founding.check_used(storage, self._plan.data_dir, self._plan.residence)
+        startup_checks.check_used(storage, self._plan.data_dir, self._plan.last_location)
         if self._cluster is None:
             self._cluster = self._plan.open_cluster(runtime.id, storage.identity.names_digest)
             for problem in (self._cluster.examine_server() or {}).get("problems", ()):
@@ -146,12 +146,12 @@ class Startup:
         if runtime.services is not None:
             runtime.services.prepare()
 
-        founding.create_groups(storage)
+        startup_checks.create_groups(storage)
         with runtime.machines.opening(runtime.id):
             self._loop = self._make_loop(self._cluster)
-            founding.check_added(stored_groups, self._loop.registry.groups.is_listed)
-            founding.check_first(storage)
-            if founding.verdict == Restart(has_rivals=True):
+            startup_checks.check_added(stored_groups, self._loop.registry.groups.is_listed)
+            startup_checks.check_first(storage)
+            if startup_checks.verdict == Restart(has_rivals=True):
                 self._wait_for_rivals_to_stop()
             runtime.loop = self._loop
             storage.begin()  # Last: a start that is refused has written nothing.
@@ -176,8 +176,8 @@ class Startup:
             _logger.warning("%s", plan.unsigned_warning)
         if plan.data_dir is not None:
             note_place(plan.data_dir, self._storage.identity.nonce)
-        plan.residence.settle(self._storage.identity.cluster_id)
-        if plan.founding.declared.take_over:
+        plan.last_location.settle(self._storage.identity.cluster_id)
+        if plan.startup_checks.declared.take_over:
             text = "%s displaces any other cluster under this prefix: remove take_over=True now"
             _logger.warning(text, self._runtime.id)
 
@@ -197,7 +197,7 @@ class Startup:
                 return
             if verdict != Restart():
                 rival_seen_s = passed_s
-            elif passed_s >= rival_seen_s + self._plan.founding.blind_s and loop.cluster.directory_is_complete():
+            elif passed_s >= rival_seen_s + self._plan.startup_checks.blind_s and loop.cluster.directory_is_complete():
                 # The extra wait is for a rival with this node's id: the own record hides it until it renews its own.
                 return
             if passed_s >= announce_at_s:
@@ -232,11 +232,11 @@ class Startup:
         )
 
         joining = loop.joining
-        joining.declared = plan.founding.declared
-        joining.residence = plan.residence
-        joining.past = plan.founding.past
+        joining.declared = plan.startup_checks.declared
+        joining.last_location = plan.last_location
+        joining.past = plan.startup_checks.past
         joining.own()  # This marks the ends of the logs, so that later writes are noticed as those of this run.
-        if plan.founding.declared.auto_join:
+        if plan.startup_checks.declared.auto_join:
             joining.automate()
         joining.may_move = plan.url is not None  # A transport that the program has opened cannot be opened again.
         joining.renewable = runtime.machines.renewable
@@ -247,7 +247,7 @@ class Startup:
         loop.health.host = Host(
             data_dir=plan.data_dir,
             transport="redis" if scheme in REDIS_SCHEMES else scheme,
-            auto_join=plan.founding.declared.auto_join,
+            auto_join=plan.startup_checks.declared.auto_join,
             reporters=plan.reporters,
             problems=plan.problems,
         )

@@ -134,8 +134,8 @@ class LocalReplica:
     def upgrade(self) -> None:
         """Let the machine's shape and version take effect."""
         applier, tick = self.applier, self._tick()
-        if applier.sessions.tick.version < applier.abilities.version or applier.lacks_shape:
-            payload = tick.encode() if applier.shape is None else tick.with_shape(applier.code, applier.shape)
+        if applier.sessions.tick.version < applier.abilities.version or applier.lacks_schema:
+            payload = tick.encode() if applier.schema is None else tick.with_schema(applier.code, applier.schema)
             applier.apply(applier.applied + 1, [(TICK, self._backup.snapshot.term, payload)], 1, False)
         if applier.failed_migration is not None:
             raise MigrationFailed(applier.failed_migration)

@@ -436,7 +436,7 @@ class Execution:
 
         self._was_granted = self._trail.is_granted
         self._applier.is_checked = self._applier.is_sealed and (not self._was_granted or end > self._trail.limit)
-        if self._applier.shape is not None:
+        if self._applier.schema is not None:
             self._applier.author = self._author(first)
         tells_states: cython.bint = self._states.are_wanted()
         has_callers: cython.bint = len(self._proposals.pending) > 0

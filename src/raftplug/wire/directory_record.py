@@ -23,14 +23,14 @@ class Claim(NamedTuple):
     """What a node says of itself, for `identity.rivalry`.  Releases up to 0.3.0 say nothing."""
 
     is_led: bool = False  # One of its groups has a leader.
-    since_ms: int = 0  # That of its `Tenure`; in 0.4.0, when its process started.
+    since_ms: int = 0  # That of its `RunHistory`; in 0.4.0, when its process started.
     is_empty: bool = False  # Nothing was ever written to its groups.
     size: int = 0  # How many ids of nodes it has ever heard, with its own; 0 is unknown.
     peers: str = ""  # A digest of the first voters that it was given, if any.
     removed: tuple[str, ...] = ()  # The latest ids that an operator has removed from all of its groups.
 
 
-class Tenure(NamedTuple):
+class RunHistory(NamedTuple):
     """What a data directory has done under its present prefix.  Times are of the wall clock; 0 is never."""
 
     since_ms: int = 0  # When it first ran here.
@@ -49,29 +49,29 @@ class Tenure(NamedTuple):
         outages = [(self.paused_ms, self.resumed_ms), *(self.outages or ())]
         return self.led_ms > at_ms and not any(start < at_ms < end for start, end in outages)
 
-    def shifted(self, skew_ms: int) -> Tenure:
-        """The tenure by a clock that is so much ahead."""
+    def shifted(self, skew_ms: int) -> RunHistory:
+        """The run history by a clock that is so much ahead."""
         times = {name: at + skew_ms for name, at in self._asdict().items() if name.endswith("_ms") and at}
         outages = self.outages and tuple((start + skew_ms, end + skew_ms) for start, end in self.outages)
         return self._replace(**times, outages=outages)
 
     def plain(self) -> list[Any]:
-        """The input of `read_tenure`."""
+        """The input of `read_run_history`."""
         return [*self[:-1], [list(outage) for outage in self.outages or ()]]
 
 
-def read_tenure(fields: Any) -> Tenure | None:
-    """Parse a `Tenure`, which later releases may extend; None if it is invalid."""
+def read_run_history(fields: Any) -> RunHistory | None:
+    """Parse a `RunHistory`, which later releases may extend; None if it is invalid."""
     match fields:
         case [int(), int(), int(), int(), int(), int(), str(), str(), *more]:
-            tenure = Tenure(*fields[:8])
+            run_history = RunHistory(*fields[:8])
         case _:
             return None
     match more:
         case [int(arrived_ms), [*outages], *_] if all(map(_is_outage, outages)):
             kept = tuple((start, end) for start, end in outages[:MOST_OUTAGES])
-            return tenure._replace(arrived_ms=arrived_ms, outages=kept)
-    return tenure._replace(arrived_ms=tenure.since_ms if tenure.origin else 0)  # Of 0.5.0.
+            return run_history._replace(arrived_ms=arrived_ms, outages=kept)
+    return run_history._replace(arrived_ms=run_history.since_ms if run_history.origin else 0)  # Of 0.5.0.
 
 
 def _is_outage(plain: object) -> bool:
@@ -93,7 +93,7 @@ class NodeRecord(NamedTuple):
         when_ms: the node's wall-clock time, milliseconds.
         nonce: of the node's process; 0 if the record does not hold it.
         cluster_names: the name of the node's cluster; none if it has no name, two while it is renamed.
-        skew_ms: what its reader adds to the node's times, for its own clock; `when_ms` and `tenure` include it.
+        skew_ms: what its reader adds to the node's times, for its own clock; `when_ms` and `run_history` include it.
         is_starting: it is the reader's own, before its logs are read: `claim` lacks what they say.
     """
 
@@ -106,13 +106,15 @@ class NodeRecord(NamedTuple):
     nonce: int
     cluster_names: tuple[str, ...] = ()
     claim: Claim = Claim()
-    tenure: Tenure = Tenure()
+    run_history: RunHistory = RunHistory()
     skew_ms: int = 0
     is_starting: bool = False
 
     def shifted(self, skew_ms: int) -> NodeRecord:
         """The record for a reader whose clock is so much ahead of the node's."""
-        return self._replace(when_ms=self.when_ms + skew_ms, tenure=self.tenure.shifted(skew_ms), skew_ms=skew_ms)
+        return self._replace(
+            when_ms=self.when_ms + skew_ms, run_history=self.run_history.shifted(skew_ms), skew_ms=skew_ms
+        )
 
 
 def read_record(record: Any, group: str) -> NodeRecord | None:
@@ -135,8 +137,8 @@ def read_record(record: Any, group: str) -> NodeRecord | None:
             case _:
                 claim = Claim(is_led=leader is not None or not leaders)
         name = tuple(texts_in(record.get("name")))
-        tenure = read_tenure(record.get("tenure")) or Tenure(claim.since_ms, int(when) * claim.is_led)
-        return NodeRecord(names, cluster_id, replaces, id, leader, when, nonce, name, claim, tenure)
+        run_history = read_run_history(record.get("tenure")) or RunHistory(claim.since_ms, int(when) * claim.is_led)
+        return NodeRecord(names, cluster_id, replaces, id, leader, when, nonce, name, claim, run_history)
     except (TypeError, KeyError, ValueError, AttributeError, OverflowError, InvalidArgument):
         return None
 

@@ -123,11 +123,11 @@ def test_each_nested_object_gets_its_own_container_and_keeps_it_through_a_rollba
 
 def test_a_canary_neither_stores_nor_sends_a_nested_attribute(edition, node):
     before = node.machine.query(node.addressed("a", ["part", 0]))
-    node.logs_shapes = False
+    node.logs_schemas = False
     node.restart(edition("# attribute", "self.n = 1"))
     assert node.read("a", "of_parts", "n") == [1, 1]
     assert node.machine.query(node.addressed("a", ["part", 0])) == before
-    node.logs_shapes = True
+    node.logs_schemas = True
     node.restart(edition("# attribute", "self.n = 2"))
     assert node.read("a", "of_parts", "n") == [2, 2]
 

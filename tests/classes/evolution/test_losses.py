@@ -68,9 +68,9 @@ class Group:
         self._directory = directory
 
     def start(self, source, protocol=5):
-        self.driven = Driven(class_in(source), self._directory, logs_shapes=False)
+        self.driven = Driven(class_in(source), self._directory, logs_schemas=False)
         self.driven.machine.effects_for(True, protocol)
-        self.driven.logs_shapes = True
+        self.driven.logs_schemas = True
         self.driven.lead()
         self._source = source
         self.driven.call("a", "deposit", 100)

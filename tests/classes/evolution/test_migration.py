@@ -34,12 +34,12 @@ def rules(request):
 
 def leading(subject):
     if _logs_shapes[0]:
-        driven(subject).reshape(driven(subject).own_shape(), ApplyContext())
+        driven(subject).apply_schema(driven(subject).own_schema(), ApplyContext())
     return subject
 
 
 def snapshot_of(subject):
-    return plain_classes.snapshot_of(subject if driven(subject).has_shape() else leading(subject))
+    return plain_classes.snapshot_of(subject if driven(subject).has_schema() else leading(subject))
 
 
 def body_of(subject):

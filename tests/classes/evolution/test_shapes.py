@@ -162,13 +162,13 @@ def test_a_shape_that_is_too_large_for_the_log_still_takes_effect(core):
 def test_a_tick_with_a_shape_is_a_tick():
     tick = Tick(1, 2, b"12345678")
     for shape in (b"", b"\xff" * 40):
-        payload = tick.with_shape(b"code1234", shape)
+        payload = tick.with_schema(b"code1234", shape)
         assert (Tick.decode(payload), shape_in(payload)) == (tick, (b"code1234", shape))
     assert shape_in(tick.encode()) is None
 
 
 def follower_of(leader, kind, directory=None, **options):
-    follower = Driven(kind, directory, logs_shapes=False, **options)
+    follower = Driven(kind, directory, logs_schemas=False, **options)
     follower.at = leader.at
     follower.machine.load_snapshot(1, 1, iter(leader.snapshot()))
     return follower
@@ -187,7 +187,7 @@ def test_a_load_changes_no_byte_and_any_code_takes_a_shape_alike(form, version):
         assert all(each.snapshot() == leader.snapshot() for each in followers)
         leader.restart(kind)
         for each in followers:
-            each.reshape(leader.machine.own_shape())
+            each.apply_schema(leader.machine.own_schema())
             assert each.machine.digest() == leader.machine.digest()
             assert [*each.machine.state.canonical()] == [*leader.machine.state.canonical()]
         followers = [follower_of(leader, type(each.machine.subject)) for each in followers]
@@ -202,7 +202,7 @@ def test_code_that_cannot_hold_a_shape_differs_and_keeps_its_state(caplog):
     follower = follower_of(leader, old)
     before = follower.snapshot()
     leader.restart(app("", [5], "tuple"))
-    follower.reshape(leader.machine.own_shape())
+    follower.apply_schema(leader.machine.own_schema())
     assert follower.snapshot() == before and follower.machine.digest() != leader.machine.digest()
     assert "cannot take the shape" in caplog.text
 
@@ -240,13 +240,13 @@ def test_a_keyed_canary_writes_the_rows_of_the_leader(tmp_path):
 def test_rows_that_differ_before_the_first_shape_get_other_checksums(tmp_path):
     digests = []
     for name, fees in enumerate([(5, 7), (7, 7), (7, 7)]):
-        driven = Driven(app(), tmp_path / str(name), logs_shapes=False)
+        driven = Driven(app(), tmp_path / str(name), logs_schemas=False)
         driven.call("a", "run", "s.rows.append(1)")
         for fee in fees:
             driven.restart(app(f"s.fee = {fee}"))
             driven.call("a", "run", "s.rows.append(1)")
         digests.append(driven.machine.digest())
-        driven.reshape(driven.machine.own_shape())
+        driven.apply_schema(driven.machine.own_schema())
         driven.sleep(1)
         digests.append(driven.machine.digest())
     assert digests[0] == digests[2] and digests[1] != digests[3] == digests[5]

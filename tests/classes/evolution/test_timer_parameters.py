@@ -165,9 +165,9 @@ def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, no
     assert payments(node) == [PAYMENT]
 
 
-@pytest.mark.parametrize(("logs_shapes", "version"), [(True, 1), (False, 1), (True, 2)])
-def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edition, node, logs_shapes, version):
-    node.logs_shapes = logs_shapes
+@pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
+def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edition, node, logs_schemas, version):
+    node.logs_schemas = logs_schemas
     edited = REORDERED | {"version": version}
     node.restart(edition(**edited))
     node.call("a", "later")

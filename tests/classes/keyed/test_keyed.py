@@ -327,7 +327,7 @@ def test_a_failed_migration_is_not_reported_for_long_after_its_cause_has_ended(c
         carts.restart(type("Cart", (Cart2,), {"migrate": lambda self, old: None}))
     else:
         carts.apply({calls.DELETE: "z"})
-    carts.sleep(10 if carts.machine.has_shape() else 60)  # Release 0.4.0 waits for the next sweep.
+    carts.sleep(10 if carts.machine.has_schema() else 60)  # Release 0.4.0 waits for the next sweep.
     assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
     assert ("z" in carts.machine.keys()) is (remedy == "correction")  # noqa: SIM118
 

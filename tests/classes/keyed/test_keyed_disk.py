@@ -102,10 +102,10 @@ def test_the_record_of_changes_is_bounded_and_says_how_far_it_reaches(tmp_path, 
 
 
 def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_path):
-    blobs = Driven(Blob, tmp_path, logs_shapes=False)
+    blobs = Driven(Blob, tmp_path, logs_schemas=False)
     blobs.call("a", "put", b"x")
     early = [save(blobs)]
-    blobs.reshape(blobs.machine.own_shape())
+    blobs.apply_schema(blobs.machine.own_schema())
     blobs.call("b", "put", b"x")
     early.append(save(blobs))
     blobs.sleep(1)

@@ -133,11 +133,11 @@ def test_a_field_that_is_added_again_after_a_rollback_keeps_each_default(edition
 
 
 def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
-    node = Driven(edition().App, logs_shapes=False)
+    node = Driven(edition().App, logs_schemas=False)
     node.machine.effects_for(True, 4)
-    node.reshape(node.machine.own_shape())
+    node.apply_schema(node.machine.own_schema())
     first = once(node, "send")
-    node.reshape(Driven(edition(fields="fee: int = 1").App).machine.own_shape())
+    node.apply_schema(Driven(edition(fields="fee: int = 1").App).machine.own_schema())
     assert once(node, "send") == first
     assert len(node.machine.ledger.plain()) == 4
 
@@ -146,13 +146,13 @@ def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(editi
     node = Driven(edition().App, directory)
     node.machine.effects_for(True, 4)
     once(node, "send")
-    node.logs_shapes = False
+    node.logs_schemas = False
     node.restart(edition(fields="fee: int = 1").App)
-    node.logs_shapes = True
+    node.logs_schemas = True
     for protocol in (4, 5):
         node.machine.effects_for(True, protocol)
         node.lead()
-        node.machine.lacks_shape()  # A replica asks after each shape.
+        node.machine.lacks_schema()  # A replica asks after each shape.
     node.restart((app := edition(fields="fee: int = 2")).App)
     assert [slip.fee for slip in kept(node, app)[:2]] == [1, 1]
 
@@ -170,7 +170,7 @@ def test_replicas_with_other_code_deliver_the_same(edition):
     for node in nodes:
         once(node, "send")
     nodes[0].restart(edition(fields="fee: int = 1").App)
-    nodes[1].reshape(nodes[0].machine.own_shape())
+    nodes[1].apply_schema(nodes[0].machine.own_schema())
     assert nodes[0].apply({calls.RECEIVE: 5}) == nodes[1].apply({calls.RECEIVE: 5})
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
 
@@ -275,6 +275,6 @@ class Office(raftplug.Replicated):
 def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(caplog):
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
-    shape = ClassSchema.decode(machine.own_shape())
+    shape = ClassSchema.decode(machine.own_schema())
     assert b"rate" in legacy.split_description(shape)[1]
     assert "cannot be logged" not in caplog.text

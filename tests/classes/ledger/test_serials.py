@@ -62,7 +62,7 @@ def test_the_calls_of_a_transaction_differ_and_a_failed_one_leaves_no_trace(tmp_
 
 
 def test_by_the_rules_of_release_0_4_it_is_that_of_the_entry():
-    node = Driven(Book, logs_shapes=False)
+    node = Driven(Book, logs_schemas=False)
     node.machine.effects_for(True, 3)
     node.call("", "later", 2)
     node.sleep(1)

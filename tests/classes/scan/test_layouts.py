@@ -217,7 +217,7 @@ def test_the_objects_that_another_package_hands_out_decide_nothing(load, layout,
 
 
 def machine_of(kind, protocol):
-    machine = Driven(kind, logs_shapes=False).machine
+    machine = Driven(kind, logs_schemas=False).machine
     machine.effects_for(True, protocol)
     return machine
 
@@ -237,5 +237,5 @@ def test_a_record_that_only_a_configured_library_names_needs_no_new_shape(load, 
         monkeypatch.setitem(FILES, "lay_rules.py", sample + meter)
         machines.append(machine_of(load(layout, "lay_rules.line(", "lay_rules.add("), 5))
     leader, follower = machines
-    follower.reshape(leader.own_shape(), ApplyContext())
-    assert follower.lacks_shape() and not follower.lacks_shape(False)
+    follower.apply_schema(leader.own_schema(), ApplyContext())
+    assert follower.lacks_schema() and not follower.lacks_schema(False)

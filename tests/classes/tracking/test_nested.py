@@ -108,7 +108,7 @@ def test_a_unit_test_and_a_cluster_agree():
 
 
 def test_earlier_entries_keep_their_outcomes_and_the_objects_become_records(caplog):
-    shop = Driven(Shop, logs_shapes=False)
+    shop = Driven(Shop, logs_schemas=False)
     shop.machine.effects_for(False)
     assert shop.machine.digest() == b"1 3853012886"  # As release 0.3.0 has it.
     assert [shop.outcome("call", "", "order", *each) for each in (["all", True], [], ["tea"])][1:] == [2, 1]

@@ -59,7 +59,7 @@ class Newcomer:
             "declared": Declared(id="a"),
             "incarnations": Incarnations(()),
             "names": list,
-            "residence": LastLocation(int),
+            "last_location": LastLocation(int),
             "wall_ms": int,
         }
         self.joining = Joining(

@@ -7,12 +7,12 @@ APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "class
 MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
     for name, *fields in (
-        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_shape", "False"),
+        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_schema", "False"),
         ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged_by)', "True"),
         ("none is implied", APPLIER, "Applier._apply_one", "self._calls_need_schema and", "False and"),
         ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
         ("no snapshot follows the first", APPLIER, "Applier._change_schema", "self.first_schema_index = index", "pass"),
-        ("whole states are not compared", SHAPER, "Shaper.reshape", '"shape" not in old', "False"),
+        ("whole states are not compared", SHAPER, "Shaper.apply_schema", '"shape" not in old', "False"),
         ("timers count from zero", SHAPER, "Shaper._start_timers", "timers[id], time_us", "timers[id], 0"),
         (
             "provisional attributes are stored",

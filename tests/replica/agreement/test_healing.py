@@ -27,20 +27,20 @@ def test_a_snapshot_that_does_not_load_stops_the_replica_unless_a_copy_may_help(
     a, error = Replica(**options), MachineFailed("no")
     a.applier.load.side_effect, error.__cause__ = error, cause
     with pytest.raises(MachineFailed):
-        a.healing.load(SimpleNamespace(agreement=[True, *code], snapshot=from_fields(snapshot(1))))
+        a.resync.load(SimpleNamespace(agreement=[True, *code], snapshot=from_fields(snapshot(1))))
 
 
 def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
     a, error = Replica(), MachineFailed("no")
     reader = SimpleNamespace(agreement=[True, *OTHER], snapshot=from_fields(snapshot(1)))
     a.applier.load.side_effect, error.__cause__ = [error, None], KeyError("field")
-    a.healing.load(reader)
+    a.resync.load(reader)
     assert not a.turn().verifier.needed_code
-    a.healing._began = 0  # The state is a copy, which is logged too.
-    a.healing.loaded(1)
+    a.resync._began = 0  # The state is a copy, which is logged too.
+    a.resync.loaded(1)
     assert str(a.replica_status.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
     assert a.turn().compaction.abandon_after.call_count == 1 and "other: this code cannot" in str(a.agreement.problem)
-    a.healing.load(reader)
+    a.resync.load(reader)
     assert not a.given({"verifier.needed_code": None}).turn().agreement.problem and not a.replica_status.has(
         Status.DIVERGED
     )
@@ -57,7 +57,7 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
 )
 def test_a_copy_must_be_ahead_of_what_is_proven_or_stored(options, facts, least):
     a = Replica("grant t t", **options).given(facts).differ()
-    a.hear("b", available=least - 1).hear("c", available=least).healing.turn(START)
+    a.hear("b", available=least - 1).hear("c", available=least).resync.turn(START)
     assert {id: each.wanted for id, each in a.told().items()} == {"b": 0, "c": least}
 
 
@@ -65,16 +65,16 @@ def test_a_copy_must_be_ahead_of_what_is_proven_or_stored(options, facts, least)
 def test_a_copy_is_committed_and_as_new_as_was_first_asked_for(available, offered, is_copied):
     a = Replica("grant t t t").differ().hear("b", available=3).turn()
     a.at(50).hear("b", available=available, offer=snapshot(offered)).turn()
-    assert a.installer.copy.called == is_copied != bool(a.sent) and a.healing.due > a.raft.now
+    assert a.installer.copy.called == is_copied != bool(a.sent) and a.resync.due > a.raft.now
 
 
 def test_a_search_asks_twice_a_heartbeat_then_gives_up_until_a_member_can_help():
     a = Replica("grant t").differ().hear(available=2, offer=snapshot(2))  # Too early to count.
-    turns = [("c" in a.at(ms).turn().told(), (a.healing.due - START) // 1000) for ms in (1, 50, 51, 2_001)]
+    turns = [("c" in a.at(ms).turn().told(), (a.resync.due - START) // 1000) for ms in (1, 50, 51, 2_001)]
     assert turns == [(True, 51), (False, 51), (True, 101), (True, 2_501)] and a.replica_status.has(Status.DIVERGED)
     assert not (a.installer.copy.called or a.replica_status.has(Status.BLOCKED))
     for ms in (3_000, 6_000):  # Its word counts for two timeouts.
-        assert a.at(ms - 1).turn().healing.is_stranded
+        assert a.at(ms - 1).turn().resync.is_stranded
         assert not a.at(ms).hear("c", available=2).turn().agreement.problem and a.told()["c"].wanted == 2
         assert "c" not in a.at(ms + 1).turn().told()
 
@@ -82,7 +82,7 @@ def test_a_search_asks_twice_a_heartbeat_then_gives_up_until_a_member_can_help()
 def copied(a, began, took=0):
     """It differs, searches from `began` on, and has the copy `took` later."""
     assert "c" in a.differ().at(began).turn().told()
-    a.at(began + took).healing.loaded(2)
+    a.at(began + took).resync.loaded(2)
     a.sent.clear()
     return a
 
@@ -108,7 +108,7 @@ def test_the_pause_between_copies_doubles_up_to_a_bound_and_ends_with_the_need()
 def test_a_copy_is_hurried_for_a_reader_or_the_leader(facts, answers, pause):
     a = copied(Replica("grant t"), -10, 10).given(facts).hear("b", answers=answers)
     for ms in (pause - 1, pause):
-        a.healing.turn(START + 1000 * ms)
+        a.resync.turn(START + 1000 * ms)
         assert ("c" in a.told()) == (ms == pause)
 
 

@@ -270,10 +270,10 @@ class Tracking(Adapter):
     def alarm(self) -> None:
         return None
 
-    def own_shape(self, most_bytes: int) -> None:
+    def own_schema(self, most_bytes: int) -> None:
         return None
 
-    def lacks_shape(self) -> bool:
+    def lacks_schema(self) -> bool:
         return False
 
     def tick(self, at: Any) -> None:

@@ -25,4 +25,4 @@ def test_a_slow_machine_causes_no_flood_of_ticks(core, tmp_path):
             job()
             world.nodes[id].call(world.driver(id), done, None)
     leader = world.elect()
-    assert world.machines[leader].has_shape() and world.count(leader, TICK) < 10
+    assert world.machines[leader].has_schema() and world.count(leader, TICK) < 10

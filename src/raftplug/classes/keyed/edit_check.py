@@ -77,7 +77,7 @@ class EditCheck:
         usage = {USAGE: steps.common[USAGE]} if USAGE in steps.common else {}
         headers = map(self._schema_versions.header, [self._group.initial[0], *in_use])
         stored = [(header["version"], header["interface"] | usage) for header in headers]
-        stored += [(step.shape.version, step.shape.interface) for step in steps.after(0)]
+        stored += [(step.schema.version, step.schema.interface) for step in steps.after(0)]
         return any(state.shaper.guard.could_lose_values(version, interface) for version, interface in stored)
 
     def check_schema_versions(self, in_use: list[int]) -> None:
@@ -112,7 +112,7 @@ class EditCheck:
 
     def _last_interface(self) -> dict[str, Any]:
         """Return the interface of the last logged schema, or else that of a new object."""
-        schema = self._steps.shape
+        schema = self._steps.schema
         if schema is not None:
             return schema.interface
         interface: dict[str, Any] = self._schema_versions.header(self._group.initial[0])["interface"]
@@ -155,7 +155,7 @@ class EditCheck:
         if not self._group.upgrades:
             steps = self._steps.after(self._schema_versions.header(number)["steps"])
             for step in takewhile(lambda step: not step.upgrade, steps):
-                machine.state.shaper.reshape(step.shape, step.time_us)
+                machine.state.shaper.apply_schema(step.schema, step.time_us)
 
     def check_steps(self, in_use: list[int], needed_steps: list[list[Any]]) -> None:
         """Refuse code that could not migrate the rows of an earlier version as the other rows were migrated.
@@ -193,9 +193,9 @@ class EditCheck:
         used = machine._migration_steps.attribute_names(old_version)
         classes = machine.state.definition.interface["classes"]
         for step in self._steps.after(0):
-            if not step.upgrade or step.shape.version <= old_version:
+            if not step.upgrade or step.schema.version <= old_version:
                 continue
-            for name, fields in step.shape.interface["classes"].items():
+            for name, fields in step.schema.interface["classes"].items():
                 dropped = used.intersection(fields).difference(classes.get(name, fields))
                 if dropped:
                     raise InvalidArgument(

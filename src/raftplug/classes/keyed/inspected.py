@@ -35,8 +35,8 @@ class InspectedMachine(KeyedMachine):
             self._load(key, self._table.get(key), 0)
             self._schema_versions.check_loaded()
             schema = self.state.shaper.own
-            if schema is not None and self.state.has_shape():  # In a rollout, the new leader would have logged it.
-                self.state.shaper.reshape(schema, at.time_us)
+            if schema is not None and self.state.has_schema():  # In a rollout, the new leader would have logged it.
+                self.state.shaper.apply_schema(schema, at.time_us)
                 self._shape = schema
             self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, b"", self.version)
             yield
@@ -46,7 +46,7 @@ class InspectedMachine(KeyedMachine):
     def rehearse(self, key: str, at: ApplyContext) -> None:
         """Load an object, migrate it, encode it and load it again, as a node would.  Raise if any step fails."""
         with self._migrated(key, at):
-            self.state.load(self.state.capture(), schema_follows=self.state.has_shape())
+            self.state.load(self.state.capture(), schema_follows=self.state.has_schema())
 
     def copy(self, key: str, at: ApplyContext) -> Any:
         """Return a migrated copy of an object, which no replica drives."""

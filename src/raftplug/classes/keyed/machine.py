@@ -203,12 +203,12 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         shaper = self.state.shaper
         for position, step in enumerate(steps):
             if step.upgrade is None:
-                shaper.reshape(step.shape, step.time_us)
+                shaper.apply_schema(step.schema, step.time_us)
                 continue
             # The code may have a corrected `migrate`, which needs what later schemas add.
             for later_step in steps[position:]:
-                shaper.reshape(later_step.shape, step.time_us)
-            self._migrate_with(step.shape, key, step.upgrade)
+                shaper.apply_schema(later_step.schema, step.time_us)
+            self._migrate_with(step.schema, key, step.upgrade)
         if steps:
             shaper.describe(self._steps.common)
 
@@ -287,14 +287,14 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     # Schemas and versions
 
-    def lacks_shape(self, has_values: bool = True) -> bool:
+    def lacks_schema(self, has_values: bool = True) -> bool:
         """Return whether this code's schema has yet to be logged.
 
         Args:
             has_values: False ignores initial values and defaults, and asks only whether calls could run without it.
         """
         own = self.state.shaper.own
-        logged = self._steps.shape
+        logged = self._steps.schema
         if own is None:
             return False
         if logged is None:
@@ -312,7 +312,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def _version_and_classes(self) -> tuple[int, dict[str, list[str]]]:
         return self._group.version, self._steps.common.get("classes", {})
 
-    def has_shape(self) -> bool:
+    def has_schema(self) -> bool:
         """Return whether the group has logged a schema."""
         return self._steps.count > 0
 

@@ -56,7 +56,7 @@ class SchemaChange:
         """
         group = self._group
         definition = self._state.definition
-        schema = self._steps.shape
+        schema = self._steps.schema
         upgrade = Upgrade(at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version)
         new_version = at.version - 1  # The machine's version is that of the class plus one.
         with self._all_or_nothing():
@@ -165,7 +165,7 @@ class SchemaChange:
             # The schema's version is not in effect yet.  New objects will be migrated, so they start like old ones.
             here.key = _NEW_OBJECT
             machine._read_body(*steps.base)
-            state.shaper.reshape(schema, 0)
+            state.shaper.apply_schema(schema, 0)
             interface = state.interface | {"fields": known_fields | state.interface["fields"]}
             group.initial = machine._dump_as_template()
         steps.set_latest(schema, interface)

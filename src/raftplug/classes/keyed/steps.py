@@ -40,12 +40,12 @@ class Step(NamedTuple):
     """A log entry that changes every object.
 
     Attributes:
-        shape: the schema that objects have after it.
+        schema: the schema that objects have after it.
         time_us: its logged time.
         upgrade: set if a version took effect there, so that `migrate` must run.
     """
 
-    shape: ClassSchema
+    schema: ClassSchema
     time_us: int
     upgrade: Upgrade | None = None
 
@@ -59,7 +59,7 @@ class Steps:
     Attributes:
         count: the number of steps so far, including forgotten ones; 0 before the group's first schema.
         count_at_sweep_start: `count` when the present sweep began.  It takes every row at least that far.
-        shape: the latest schema, which may have needed no step.
+        schema: the latest schema, which may have needed no step.
         common: the parts of the interface that are equal for all objects.
         base: the schema version and the body of a new object, without what a later version of the class adds.
         failed_key: the key of the object whose failed migration is reported.
@@ -68,7 +68,7 @@ class Steps:
 
     count: int
     count_at_sweep_start: int
-    shape: ClassSchema | None
+    schema: ClassSchema | None
     common: Interface
     base: list[Any]
     failed_key: str | None
@@ -82,7 +82,7 @@ class Steps:
         count, count_at_sweep_start, schema, common, base, pending, failed_key, full_sweep_at_us = plain
         self.count = count
         self.count_at_sweep_start = count_at_sweep_start
-        self.shape = schema and ClassSchema(*schema)
+        self.schema = schema and ClassSchema(*schema)
         self.common = common
         self.base = base
         self._pending = [
@@ -94,11 +94,11 @@ class Steps:
 
     def plain(self) -> list[Any]:
         """Return the state as plain data, for a snapshot."""
-        pending = [[list(step.shape), step.time_us, step.upgrade and list(step.upgrade)] for step in self._pending]
+        pending = [[list(step.schema), step.time_us, step.upgrade and list(step.upgrade)] for step in self._pending]
         return [
             self.count,
             self.count_at_sweep_start,
-            self.shape and list(self.shape),
+            self.schema and list(self.schema),
             self.common,
             self.base,
             pending,
@@ -111,13 +111,13 @@ class Steps:
 
         New initial values, defaults, methods, classes and Enum members need none: no stored object holds them.
         """
-        if self.shape is None:
+        if self.schema is None:
             return True  # The first sweep adds every row to the checksums.
-        old = self.shape.interface
+        old = self.schema.interface
         new = schema.interface
         if _changes_plain_classes(old, new):
             return True  # Each object's history must record the edit.
-        if self.shape.version != schema.version:
+        if self.schema.version != schema.version:
             return True
         if set(old["given"]) != set(new["given"]):
             return True  # `__init__` makes other attributes.
@@ -138,7 +138,7 @@ class Steps:
 
     def set_latest(self, schema: ClassSchema, interface: Interface) -> None:
         """Record the latest schema, and the interface that a new object has with it."""
-        self.shape = schema
+        self.schema = schema
         self.common = {part: interface[part] for part in _COMMON_PARTS if part in interface}
 
     def add(self, step: Step) -> None:

@@ -102,7 +102,7 @@ class Announcements:
             self._cluster.register_leader(next(iter(leaders.values()), None))
         self.announced_at = now
         self.has_news = False
-        self._is_moved = bool(own.tenure.origin)
+        self._is_moved = bool(own.run_history.origin)
         *claim_fields, removed_nodes = own.claim
         record = {
             "id": self._sender.source,
@@ -110,7 +110,7 @@ class Announcements:
             "founded": own.cluster_id.hex() or None,
             "replaces": own.replaces.hex(),
             "claim": [*claim_fields, *removed_nodes],
-            "tenure": own.tenure.plain(),
+            "tenure": own.run_history.plain(),
             "groups": list(leaders),
             "leader": dict(leaders) if len(leaders) <= _FEW_GROUPS else {},
             "core": self._core,

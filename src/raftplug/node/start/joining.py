@@ -81,7 +81,7 @@ class Joining:
         storage, cluster, identity, incarnations, drivers, keys: those of the node's loop; `cluster` is its transport.
         declared: the node's options.
         names: returns the cluster's name, or two while it is renamed.
-        residence: keeps the directory's run history.
+        last_location: keeps the directory's run history.
         wall_ms: the wall clock.
         timeout_us: the election timeout.
         mark_ready: gives a group a turn.
@@ -101,7 +101,7 @@ class Joining:
     keys: Sequence[Key]
     declared: Declared
     names: Callable[[], Sequence[str]]
-    residence: LastLocation
+    last_location: LastLocation
     wall_ms: Callable[[], int]
     timeout_us: int
     mark_ready: Callable[[Driver], None]
@@ -155,16 +155,16 @@ class Joining:
         self._is_empty = self._is_empty and all(driver.compaction.is_empty() for driver in drivers)
         is_led = any(driver.leader is not None for driver in drivers)
         removed = _removed_ids(drivers)
-        self.residence.note(drivers, is_led)
+        self.last_location.note(drivers, is_led)
         claim = Claim(is_led, is_empty=self._is_empty, peers=self.declared.peers_digest(), removed=removed)
         heard = self.incarnations.incarnations()
-        record = own_record(self.storage.identity, self.names(), heard, claim, self.residence.tenure)
+        record = own_record(self.storage.identity, self.names(), heard, claim, self.last_location.run_history)
         return record._replace(cluster_id=self.identity.id or b"")  # The disk may not have the id yet.
 
     def record(self) -> NodeRecord:
         """Return the record to announce, and store its run history in the data directory."""
         own = self.own()
-        self.residence.save(self.storage.identity.cluster_id)
+        self.last_location.save(self.storage.identity.cluster_id)
         return own
 
     def read(self, now: int) -> Verdict:
@@ -184,7 +184,7 @@ class Joining:
         self._decide()
         if isinstance(self._verdict, Refuse):
             if self._verdict.lasts:
-                self.residence.bar(self.storage.identity.cluster_id)
+                self.last_location.bar(self.storage.identity.cluster_id)
             raise self._verdict.error(self._verdict.reason)
         return self._verdict
 

@@ -1,6 +1,6 @@
 """Remembers where a data directory has last run, what it did there, and where it was refused.
 
-A *place* is a prefix on a server.  The directory's *run history* at its place (`Tenure`) says when it first ran there,
+A *place* is a prefix on a server.  The directory's *run history* at its place (`RunHistory`) says when it first ran there,
 last had a leader, last saw a write, and when its outages were.  The node announces it, and `identity.rivalry` decides
 by it which of two clusters goes on.  It must survive restarts, so it is kept in the file `residence`.  That file is
 rewritten with each announcement, but synced only for a new place or a refusal.
@@ -27,7 +27,7 @@ from raftplug.node.registry.announcements import interval_us
 from raftplug.replica.driver import Driver
 from raftplug.storage.place import read_residence, unrecorded_ms, write_residence
 from raftplug.urls import each_of
-from raftplug.wire.directory_record import MOST_OUTAGES, NodeRecord, Tenure, read_tenure
+from raftplug.wire.directory_record import MOST_OUTAGES, NodeRecord, RunHistory, read_run_history
 
 _MOST_REFUSALS: Final = 16
 
@@ -50,12 +50,12 @@ class Stay(NamedTuple):
     """A place, and the run history of a directory there."""
 
     place: list[str]
-    tenure: Tenure
+    run_history: RunHistory
 
     @property
     def is_slip(self) -> bool:
         """Whether no write was acknowledged since it last came there, so that going back undoes the move."""
-        return self.tenure.written_ms <= self.tenure.arrived_ms
+        return self.run_history.written_ms <= self.run_history.arrived_ms
 
 
 class LastLocation:
@@ -70,16 +70,16 @@ class LastLocation:
         place: where the node runs now: see `place_of`.
 
     Attributes:
-        tenure: the run history at this place.
+        run_history: the run history at this place.
         arrival: whether the directory comes from another place.
         away: its history under the prefix that it comes from, if it had been moved there and had a leader there.
     """
 
     def __init__(self, wall_ms: Callable[[], int], path: str | None = None, place: list[str] | None = None) -> None:
         now = wall_ms()
-        self.tenure = Tenure(now, outages=())
+        self.run_history = RunHistory(now, outages=())
         self.arrival = Arrival.HOME
-        self.away: Tenure | None = None
+        self.away: RunHistory | None = None
         self._wall_ms = wall_ms
         self._path = path
         self._place = place or []
@@ -108,39 +108,39 @@ class LastLocation:
         stays = self._read(cluster_id)
         self._stored = stays
         now = self._wall_ms()
-        self.tenure = Tenure(now, name=name, outages=())
+        self.run_history = RunHistory(now, name=name, outages=())
         if stays:
             last = stays[-1]
             if last.place == self._place:
                 self._earlier = stays[:-1]
-                self.tenure = _after_stop(last.tenure)
+                self.run_history = _after_stop(last.run_history)
             else:
                 # A write at the last place has made the move there final, so the stays before it are void.
                 self._move(stays if last.is_slip else [last], is_copy)
-                self.tenure = self.tenure._replace(arrived_ms=now)
+                self.run_history = self.run_history._replace(arrived_ms=now)
         if take_over:
-            self.tenure = self.tenure._replace(taken_ms=now)
+            self.run_history = self.run_history._replace(taken_ms=now)
 
     def _move(self, stays: list[Stay], is_copy: bool) -> None:
         """Arrive here from the last of `stays`.  All but the first of them are slips."""
         last = stays[-1]
         # Another URL may lead to the same server, but another prefix is certainly another place.
         has_other_prefix = _prefix_of(last.place) != _prefix_of(self._place)
-        was_led_after_move = last.tenure.led_ms > last.tenure.arrived_ms > 0
+        was_led_after_move = last.run_history.led_ms > last.run_history.arrived_ms > 0
         if has_other_prefix and was_led_after_move:
-            self.away = last.tenure
+            self.away = last.run_history
         elsewhere = [stay for stay in stays if stay.place != self._place]
         if len(elsewhere) > 2:  # The file has room for two: keep the home, and the latest.
             elsewhere = [elsewhere[0], elsewhere[-1]]
         self._earlier = elsewhere
-        here = next((stay.tenure for stay in stays if stay.place == self._place), None)
+        here = next((stay.run_history for stay in stays if stay.place == self._place), None)
         # A copy that has never served belongs nowhere yet: its first start may have been the slip.
-        is_unused = is_copy and not any(stay.tenure.written_ms or stay.tenure.origin for stay in stays)
+        is_unused = is_copy and not any(stay.run_history.written_ms or stay.run_history.origin for stay in stays)
         if here is not None:
-            self.tenure = _after_stop(here)
+            self.run_history = _after_stop(here)
         elif not is_unused:
             self.arrival = Arrival.MOVED
-            self.tenure = self.tenure._replace(origin=_prefix_of(last.place))
+            self.run_history = self.run_history._replace(origin=_prefix_of(last.place))
 
     def _read(self, cluster_id: bytes) -> list[Stay]:
         """Load the refusals, and return the stays.  A file that is damaged, or from before a recovery, is ignored."""
@@ -151,7 +151,7 @@ class LastLocation:
                     self._refusals = refusals
                     parsed = map(_read_stay, [*earlier, [place, fields]])
                     stays = [stay for stay in parsed if stay is not None]
-        if stays and stays[-1].tenure.led_ms:
+        if stays and stays[-1].run_history.led_ms:
             stays[-1] = self._with_unrecorded_work(stays[-1])
         return stays
 
@@ -160,17 +160,17 @@ class LastLocation:
         late_ms = unrecorded_ms(self._path or "")
         if not late_ms:
             return stay
-        tenure = stay.tenure._replace(led_ms=stay.tenure.led_ms + late_ms)
+        run_history = stay.run_history._replace(led_ms=stay.run_history.led_ms + late_ms)
         if stay.place != self._place:  # It may have been killed there just after a write, so that was no mere slip.
-            tenure = tenure._replace(written_ms=tenure.led_ms)
-        return Stay(stay.place, tenure)
+            run_history = run_history._replace(written_ms=run_history.led_ms)
+        return Stay(stay.place, run_history)
 
     def outbid(self, nodes: Collection[NodeRecord]) -> None:
         """Date the order to take over after all that these nodes have done, although their clocks may be ahead."""
-        times = [at for node in nodes for at in (node.tenure.taken_ms, node.tenure.since_ms)]
+        times = [at for node in nodes for at in (node.run_history.taken_ms, node.run_history.since_ms)]
         # A larger difference is corrected by whoever reads the records.
-        latest_ms = max((at for at in times if at < self.tenure.taken_ms + SKEW_MS), default=0)
-        self.tenure = self.tenure._replace(taken_ms=max(self.tenure.taken_ms, latest_ms + 1))
+        latest_ms = max((at for at in times if at < self.run_history.taken_ms + SKEW_MS), default=0)
+        self.run_history = self.run_history._replace(taken_ms=max(self.run_history.taken_ms, latest_ms + 1))
 
     def note(self, drivers: Collection[Driver], is_led: bool) -> None:
         """Bring the run history up to date.  `is_led` says whether one of the groups has a leader now."""
@@ -183,14 +183,14 @@ class LastLocation:
         is_on_time = 1000 * (now - self._noted_ms) < interval_us(len(drivers)) + LATE_US
         if is_written:
             is_recent = is_on_time and (is_led or self._was_led)
-            self.tenure = self.tenure._replace(written_ms=now if is_recent else self._noted_ms)
+            self.run_history = self.run_history._replace(written_ms=now if is_recent else self._noted_ms)
         if is_on_time and self._was_led:
             self._led_through_ms = now
         elif is_led:  # An outage has just ended.
-            began_ms = max(self.tenure.led_ms, self._led_through_ms)
-            self.tenure = _with_outage(self.tenure, began_ms, now)
+            began_ms = max(self.run_history.led_ms, self._led_through_ms)
+            self.run_history = _with_outage(self.run_history, began_ms, now)
         if is_led:
-            self.tenure = self.tenure._replace(led_ms=now)
+            self.run_history = self.run_history._replace(led_ms=now)
         self._noted_ms = now
         self._was_led = is_led
 
@@ -214,13 +214,13 @@ class LastLocation:
         if self._path is None:
             return
         if self._stored is None:
-            here = Stay(self._place, self.tenure)
+            here = Stay(self._place, self.run_history)
             stays = [*self._earlier, here] if here.is_slip else [here]
         elif durably:
-            stays = self._stored or [Stay([], Tenure())]
+            stays = self._stored or [Stay([], RunHistory())]
         else:
             return
-        *earlier, last = [[stay.place, stay.tenure.plain()] for stay in stays]
+        *earlier, last = [[stay.place, stay.run_history.plain()] for stay in stays]
         content = [cluster_id.hex(), *last, self._refusals[-_MOST_REFUSALS:], *earlier]
         write_residence(self._path, json.dumps(content, separators=(",", ":")).encode(), durably)
 
@@ -229,17 +229,17 @@ def _read_stay(plain: object) -> Stay | None:
     """Parse a stay from the file, or return None if it is invalid."""
     match plain:
         case [[_, *_] as place, fields]:
-            tenure = read_tenure(fields) or Tenure()
-            return Stay([str(digest) for digest in place], tenure._replace(outages=tenure.outages or ()))
+            run_history = read_run_history(fields) or RunHistory()
+            return Stay([str(digest) for digest in place], run_history._replace(outages=run_history.outages or ()))
     return None
 
 
-def _after_stop(tenure: Tenure) -> Tenure:
+def _after_stop(run_history: RunHistory) -> RunHistory:
     """Return the history of a directory that starts again: it has been in an outage since it last had a leader."""
-    return _with_outage(tenure, tenure.led_ms, NEVER)
+    return _with_outage(run_history, run_history.led_ms, NEVER)
 
 
-def _with_outage(tenure: Tenure, paused_ms: int, resumed_ms: int) -> Tenure:
+def _with_outage(run_history: RunHistory, paused_ms: int, resumed_ms: int) -> RunHistory:
     """Return the history with a new last outage; `resumed_ms` is NEVER while that lasts.
 
     A restore or recovery may have happened during an earlier one, so some are kept.  The one that is shortest for its
@@ -250,9 +250,9 @@ def _with_outage(tenure: Tenure, paused_ms: int, resumed_ms: int) -> Tenure:
         start, end = outage
         return (end - start) / max(1, paused_ms - start)
 
-    outages = list(tenure.outages or ())
-    if 0 < tenure.paused_ms < tenure.resumed_ms < NEVER:
-        outages.append((tenure.paused_ms, tenure.resumed_ms))
+    outages = list(run_history.outages or ())
+    if 0 < run_history.paused_ms < run_history.resumed_ms < NEVER:
+        outages.append((run_history.paused_ms, run_history.resumed_ms))
     if len(outages) > MOST_OUTAGES:
         outages.remove(min(outages, key=length_per_age))
-    return tenure._replace(paused_ms=paused_ms, resumed_ms=resumed_ms, outages=tuple(outages))
+    return run_history._replace(paused_ms=paused_ms, resumed_ms=resumed_ms, outages=tuple(outages))

@@ -34,7 +34,7 @@ from raftplug.storage.interface import Identity, PeerIncarnation, Storage
 from raftplug.storage.place import ended_here, is_in_place, was_in_use
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key
-from raftplug.wire.directory_record import Claim, NodeRecord, Tenure
+from raftplug.wire.directory_record import Claim, NodeRecord, RunHistory
 
 _logger = logging.getLogger("raftplug")
 _FIND_S: Final = 5.0  # The longest wait for the discovery directory.
@@ -115,7 +115,7 @@ class StartupChecks:
             text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
             _logger.warning(text, declared.id, listed(members))
 
-    def check_used(self, storage: Storage, path: str | None, residence: LastLocation) -> None:
+    def check_used(self, storage: Storage, path: str | None, last_location: LastLocation) -> None:
         """Compare an existing directory with the nodes that run, and raise if it must not start.
 
         This precedes the opening of the node's inbox, from which a copy would take the original's messages.
@@ -124,27 +124,33 @@ class StartupChecks:
         has_data = cluster_id != NO_CLUSTER or any(map(storage.has_entries, storage.groups()))
         stage = Stage.USED if has_data else Stage.BLANK
         takes_over = self.declared.take_over and has_data  # An empty directory must not displace a cluster.
-        residence.load(cluster_id, self.declared.name, takes_over, is_copy=bool(storage.identity.replaced))
+        last_location.load(cluster_id, self.declared.name, takes_over, is_copy=bool(storage.identity.replaced))
         if not isinstance(self.verdict, Restart):
             return  # The directory is new, and `open` has decided.
         claim = Claim(peers=self.declared.peers_digest())
-        own = own_record(storage.identity, [self.declared.name], storage.heard, claim, residence.tenure)
+        own = own_record(storage.identity, [self.declared.name], storage.heard, claim, last_location.run_history)
         own = own._replace(is_starting=True)
         place = _place_of(path)
         # A copy lists the original's processes as its past too, but those may still run.
         self.past = storage.identity.past if path is None else ended_here(path, storage.identity.past)
         disk = Disk(
-            stage, own, place, self.past, arrival=residence.arrival, away=residence.away, is_barred=residence.is_barred
+            stage,
+            own,
+            place,
+            self.past,
+            arrival=last_location.arrival,
+            away=last_location.away,
+            is_barred=last_location.is_barred,
         )
         try:
-            self.verdict, nodes = self._decide(disk, lambda: residence.bar(cluster_id))
+            self.verdict, nodes = self._decide(disk, lambda: last_location.bar(cluster_id))
         except TransportError:
             # A plain restart goes on: opening the node's own transport will show whether the error matters.
             if disk.is_barred or disk.away or disk.arrival is not Arrival.HOME:
                 raise
             return
         if takes_over:
-            residence.outbid(nodes)
+            last_location.outbid(nodes)
         has_rival_twin = any(node.id == own.id and node.cluster_id != own.cluster_id for node in nodes)
         if takes_over or has_rival_twin:
             self.blind_s = (interval_us(len(self.declared.groups)) + LATE_US) / 1e6
@@ -271,7 +277,7 @@ def first_group(storage: Storage) -> str:
 
 
 def own_record(
-    identity: Identity, names: Sequence[str], heard: Sequence[PeerIncarnation], claim: Claim, tenure: Tenure
+    identity: Identity, names: Sequence[str], heard: Sequence[PeerIncarnation], claim: Claim, run_history: RunHistory
 ) -> NodeRecord:
     """Return this node's record as the other nodes would read it, so that all judge it alike.
 
@@ -287,6 +293,6 @@ def own_record(
         when_ms=0,
         nonce=identity.nonce,
         cluster_names=tuple(name for name in names if name),
-        claim=claim._replace(since_ms=tenure.since_ms, size=len(known_nodes)),
-        tenure=tenure,
+        claim=claim._replace(since_ms=run_history.since_ms, size=len(known_nodes)),
+        run_history=run_history,
     )

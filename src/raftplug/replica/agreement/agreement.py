@@ -64,7 +64,7 @@ class Agreement:
         verifier: Verifier,
         reports: Reports,
         sealer: Sealer,
-        healing: Resync,
+        resync: Resync,
         donor: PatchSource,
         divergences: Divergences,
         replay: Replay,
@@ -80,7 +80,7 @@ class Agreement:
         self._context = context
         self._raft = context.raft
         self._replica_status = context.replica_status
-        self._resync = healing
+        self._resync = resync
         self._divergences = divergences
         self._replay = replay
         self._compaction = compaction

@@ -78,7 +78,7 @@ class Sealer:
         *,
         verifier: Verifier,
         reports: Reports,
-        healing: Resync,
+        resync: Resync,
         leadership: Leadership,
         proposals: Proposals,
         upgrades: Upgrades,
@@ -93,7 +93,7 @@ class Sealer:
         self._trail = verifier.trail
         self._seals = verifier.seals
         self._reports = reports
-        self._resync = healing
+        self._resync = resync
         self._leadership = leadership
         self._proposals = proposals
         self._upgrades = upgrades

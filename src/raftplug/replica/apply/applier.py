@@ -124,8 +124,8 @@ class Applier:
         code: the id of this replica's code.
         author: the id of the code that decides the next job's outcomes; empty if any code may.
 
-        shape: the schema of this code's `Replicated` class, which the leader logs in a tick; None for other machines.
-        lacks_shape: whether the state needs that entry.
+        schema: the schema of this code's `Replicated` class, which the leader logs in a tick; None for other machines.
+        lacks_schema: whether the state needs that entry.
         first_schema_index: the index at which the state got its first schema, until the owner resets it.
     """
 
@@ -162,8 +162,8 @@ class Applier:
     author: bytes = cython.declare(object, visibility="public")
 
     # The schema of a `Replicated` class.
-    shape: bytes | None = cython.declare(object, visibility="readonly")
-    lacks_shape: bool = cython.declare(cython.bint, visibility="readonly")
+    schema: bytes | None = cython.declare(object, visibility="readonly")
+    lacks_schema: bool = cython.declare(cython.bint, visibility="readonly")
     first_schema_index: int = cython.declare(cython.longlong, visibility="public")
     _max_schema_bytes: int
     _calls_need_schema: cython.bint  # Whether this code's calls would miss an attribute in the state.
@@ -261,8 +261,8 @@ class Applier:
         self.code = bytes(8)
         self.author = b""
 
-        self.shape = None
-        self.lacks_shape = False
+        self.schema = None
+        self.lacks_schema = False
         self.first_schema_index = 0
         self._max_schema_bytes = settings.max_transition_bytes
         self._calls_need_schema = False
@@ -294,7 +294,7 @@ class Applier:
         if self._tracks:
             self._take_effects = self.machine.effects_for(is_sealed, self.sessions.protocol.version)
             self._take_effects()  # Discard those of a load, which belong to no entry.
-            self.shape = self.machine.own_shape(self._max_schema_bytes)  # It depends on the protocol version.
+            self.schema = self.machine.own_schema(self._max_schema_bytes)  # It depends on the protocol version.
             self._compare_schemas()
 
     # ------------------------------------------------------------------- jobs
@@ -853,20 +853,20 @@ class Applier:
 
     def _change_schema(self, index: int, schema: bytes) -> None:
         """Give the state a logged schema, as a part of the entry `index`.  An empty one stands for this code's own."""
-        had_schema = self.machine.has_shape()
+        had_schema = self.machine.has_schema()
         self._context.index = index
-        with self._guard.calling("reshape"):
-            self.machine.reshape(schema, self._context)
+        with self._guard.calling("apply_schema"):
+            self.machine.apply_schema(schema, self._context)
         # XOR, because replicas differ in whether this comes before or after `_keep_version`.
         self.checksums[index - self._first] ^= self._take_effects()
         self._compare_schemas()
-        if self.machine.has_shape() and not had_schema:
+        if self.machine.has_schema() and not had_schema:
             self.first_schema_index = index
 
     def _compare_schemas(self) -> None:
         """Note how the state's schema relates to this code's."""
-        self.lacks_shape = self.machine.lacks_shape()
-        self._calls_need_schema = self.lacks_shape and self.machine.has_shape() and self.machine.lacks_shape(False)
+        self.lacks_schema = self.machine.lacks_schema()
+        self._calls_need_schema = self.lacks_schema and self.machine.has_schema() and self.machine.lacks_schema(False)
 
     def _notify_machine(self, method: str, index: int) -> None:
         """Call the machine's `tick`, `upgraded` or `restored` for an entry, and add what it does to the checksum."""

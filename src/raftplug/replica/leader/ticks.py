@@ -111,10 +111,10 @@ class Ticks:
     @cython.cfunc
     def _owes_schema(self) -> cython.bint:
         """Whether the state lacks this code's schema, and this leader has not logged it yet."""
-        if not (self._applier.lacks_shape and self._applier.is_sealed):
+        if not (self._applier.lacks_schema and self._applier.is_sealed):
             return False
         # The term alone does not tell: the schema of one code changes if the protocol version rises.
-        return self._schema_term != self._raft.term or self._schema != self._applier.shape
+        return self._schema_term != self._raft.term or self._schema != self._applier.schema
 
     @cython.ccall
     def turn(self) -> None:
@@ -199,10 +199,10 @@ class Ticks:
 
         tick = Tick(time_us, self._leadership.wall_us, self._generator.randbytes(8), self._version)
         logs_schemas = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
-        if applier.shape is not None and logs_schemas and (is_upgrade or self._owes_schema()):
-            self._index = raft.propose(TICK, tick.with_shape(applier.code, applier.shape))
+        if applier.schema is not None and logs_schemas and (is_upgrade or self._owes_schema()):
+            self._index = raft.propose(TICK, tick.with_schema(applier.code, applier.schema))
             self._schema_term = raft.term
-            self._schema = applier.shape
+            self._schema = applier.schema
         else:
             self._index = raft.propose(TICK, tick.encode())
         self._term = raft.term
