@@ -6,7 +6,8 @@ evidence is in the nodes' discovery records:
 
 * `replaces` is a sequence of 16-byte items, the latest last.  A restore adds a *mark*: 10 bytes of a digest of the
   original's id, and 6 bytes for the time.  A recovery adds the original's id itself, and then a mark.
-* The *run history* (`RunHistory`) of the node's directory says when it had a leader and a write under the present prefix.
+* The *run history* (`RunHistory`) of the node's directory says when it had a leader and a write under the present
+prefix.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Remembers where a data directory has last run, what it did there, and where it was refused.
 
-A *place* is a prefix on a server.  The directory's *run history* at its place (`RunHistory`) says when it first ran there,
-last had a leader, last saw a write, and when its outages were.  The node announces it, and `identity.rivalry` decides
-by it which of two clusters goes on.  It must survive restarts, so it is kept in the file `residence`.  That file is
-rewritten with each announcement, but synced only for a new place or a refusal.
+A *place* is a prefix on a server.  The directory's *run history* at its place (`RunHistory`) says when it first ran
+there, last had a leader, last saw a write, and when its outages were.  The node announces it, and `identity.rivalry`
+decides by it which of two clusters goes on.  It must survive restarts, so it is kept in the file `residence`.  That
+file is rewritten with each announcement, but synced only for a new place or a refusal.
 
 A move to another place may be a *slip*, such as a mistyped prefix, and that must not cost a cluster its standing.  So
 until a write is acknowledged at the new place, the file also keeps the earlier *stays*.  A directory that goes back
