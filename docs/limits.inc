@@ -26,7 +26,7 @@ The log has no bound in bytes if `snapshot_entries` is set, or while a state mac
 | all objects of a group | `max_state_bytes` | `QuotaExceeded` for calls that add bytes |
 | one `atomically` | 100 calls; 16 MiB of objects | `TooLarge`, or a failure of that kind |
 | one page of `keys` | 1,000 keys | ask for the next with `after=` |
-| objects in a node's memory | `cache_objects` (10,000), `cache_bytes` (16 MiB) | others are loaded from disk when used |
+| objects in a node's memory | `cache_bytes` (16 MiB), and `cache_objects` if given | others are loaded from disk when used |
 
 ## Outbox and idempotency keys
 

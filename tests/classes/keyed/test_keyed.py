@@ -411,13 +411,13 @@ def test_an_object_with_its_key_fills_the_quota_exactly_and_has_its_own_limit(ca
 
 
 def test_the_cache_keeps_the_objects_used_last_within_its_bytes():
-    cache = Cache(9, 30, written := Mock())
+    cache = Cache(9, 3_000, written := Mock())
     for key in "abc":
-        cache.add(key, Loaded((), 0, 0, None, 10))
+        cache.add(key, Loaded((), 0, 0, None, 1_000))
     cache.get("a").size += 1
     cache.mark_changed("a", cache.get("a"), 1)
     assert [key for key in "abc" if cache.get(key)] == ["a", "c"] and not written.called
-    cache.add("d", Loaded((), 0, 0, None, 99))
+    cache.add("d", Loaded((), 0, 0, None, 9_900))
     assert [key for key in "abcd" if cache.get(key)] == ["d"] and [*written.call_args.args[0]] == ["a"]
 
 

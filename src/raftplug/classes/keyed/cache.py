@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug import core
+from raftplug.classes.tracking import collector
 from raftplug.core import _cy as cython
 
 if not cython.compiled:
@@ -17,6 +18,17 @@ if not cython.compiled:
 # A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
 _MOST_CHANGED: Final = 2_000
 _MOST_CHANGED_BYTES: Final = 4 << 20
+# Python needs several times the bytes that the quota counts, but 1.6 KB even for an empty object.  So a small object
+# counts for this much, or the same bound would take far more memory for small objects than for large ones.
+_LEAST_BYTES = cython.declare(cython.longlong, 256)
+_CONTAINERS_PER_OBJECT: Final = 12  # What the garbage collector must visit for a small object.
+_ADDITIONS_PER_REPORT: Final = 1_000
+
+
+@cython.cfunc
+def _weight(size: cython.longlong) -> cython.longlong:
+    """Return the bytes that an object of this size counts for in the cache."""
+    return max(size, _LEAST_BYTES)
 
 
 @cython.final
@@ -66,6 +78,8 @@ class Cache:
     _changed: Any  # Those that are newer than their rows, in the order of their first change.
     _bytes: cython.longlong
     _changed_bytes: cython.longlong
+    _additions: cython.longlong
+    __weakref__: Any  # The collector's tuning must not keep a cache alive.
 
     def __init__(self, most_objects: int, most_bytes: int, write: Callable[[str, Loaded], None]) -> None:
         self._most_objects = most_objects
@@ -75,6 +89,7 @@ class Cache:
         self._changed = OrderedDict()
         self._bytes = 0
         self._changed_bytes = 0
+        self._additions = 0
 
     @cython.ccall
     def has(self, key: str) -> cython.bint:
@@ -92,13 +107,17 @@ class Cache:
     def add(self, key: str, loaded: Loaded) -> None:
         """Add an object whose row is up to date."""
         self._objects[key] = loaded
-        self._bytes += loaded.size
+        self._bytes += _weight(loaded.size)
         self._evict()
+        self._additions += 1
+        if self._additions % _ADDITIONS_PER_REPORT == 0:
+            # A garbage collection that visited a full cache would stop the node for 0.2 s.
+            collector.note(self, _CONTAINERS_PER_OBJECT * len(self._objects), True)
 
     @cython.ccall
     def mark_changed(self, key: str, loaded: Loaded, growth: cython.longlong) -> None:
         """Record that a cached object is newer than its row, and has grown by `growth` bytes."""
-        self._bytes += growth
+        self._bytes += _weight(loaded.size) - _weight(loaded.size - growth)
         if key in self._changed:
             self._changed_bytes += growth
         else:
@@ -132,7 +151,7 @@ class Cache:
         self.save(key)
         loaded: Loaded | None = self._objects.pop(key, None)
         if loaded is not None:
-            self._bytes -= loaded.size
+            self._bytes -= _weight(loaded.size)
 
     def clear(self) -> None:
         """Forget all objects, and lose the changes that were not written."""

@@ -50,7 +50,8 @@ from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
 
-_DEFAULT_OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
+_LARGEST_OPTION: Final = 1 << 40
+_DEFAULT_OPTIONS: Final = {"cache_objects": _LARGEST_OPTION, "cache_bytes": 16 << 20}
 _TIMERS_AT_ONCE: Final = 250
 _PREFETCHED_AT_ONCE: Final = 50
 _FREE_BYTES_TO_REBUILD: Final = 64 << 20
@@ -492,15 +493,16 @@ class _Factory:
                 known = " and ".join(_DEFAULT_OPTIONS)
                 raise InvalidArgument(f"unknown option {short(name)}: keyed objects have {known}")
             number = int(value) if str(value).isdecimal() else value  # The command line gives text.
-            checked[name] = whole(number, name, 1, 1 << 40)
+            checked[name] = whole(number, name, 1, _LARGEST_OPTION)
         return checked
 
 
 def keyed(kind: type[Replicated]) -> Callable[..., Any]:
     """Return the factory of a state machine that keeps one object of a `Replicated` class per key, on disk.
 
-    Name it in a plugin, or pass it to a `Node`; callers use `raftplug.objects`.  Its options `cache_objects` (10,000)
-    and `cache_bytes` (16 MiB, as the quota counts them) bound the objects in memory.
+    Name it in a plugin, or pass it to a `Node`; callers use `raftplug.objects`.  Its option `cache_bytes` (16 MiB)
+    bounds the objects in memory: each counts as for the quota, but for at least 256 bytes.  The option `cache_objects`
+    also bounds their number.
 
     Raises:
         InvalidArgument: `kind` is no such class.

@@ -1,0 +1,48 @@
+"""The cache of keyed objects is bounded in memory, and does not prolong garbage collections."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from raftplug.classes.keyed.cache import Cache, Loaded
+from raftplug.classes.tracking import collector
+from support.carts import Cart, Driven
+
+
+def fill(cache, count, size):
+    """Add so many objects, and return how many of them stay."""
+    keys = [str(number) for number in range(count)]
+    for key in keys:
+        cache.add(key, Loaded((), 0, 0, None, size))
+    return sum(map(cache.has, keys))
+
+
+@pytest.mark.parametrize(
+    ("options", "size", "kept"),
+    [({}, 1, 65_536), ({}, 1024, 16_384), ({"cache_objects": 70}, 1, 70), ({"cache_bytes": 2560}, 1, 10)],
+)
+def test_bytes_alone_bound_the_cache_unless_a_number_is_given(tmp_path, monkeypatch, options, size, kept):
+    monkeypatch.setattr(collector, "note", Mock())
+    made = Mock(wraps=Cache)
+    monkeypatch.setattr("raftplug.classes.keyed.machine.Cache", made)
+    Driven(Cart, tmp_path, **options).machine.close()
+    assert fill(Cache(*made.call_args.args), kept + 5, size) == kept
+
+
+def test_an_object_that_grows_and_shrinks_leaves_the_room_that_it_took():
+    cache = Cache(99, 2560, Mock())
+    loaded = Loaded((), 0, 0, None, 100)
+    cache.add("changing", loaded)
+    for growth in (50, 1000, -1100, 700):
+        loaded.size += growth
+        cache.mark_changed("changing", loaded, growth)
+    cache.remove("changing")
+    assert fill(cache, 20, 1) == 10
+
+
+def test_a_large_cache_counts_as_a_large_state_for_the_garbage_collector(monkeypatch):
+    monkeypatch.setattr(collector, "note", note := Mock())
+    cache = Cache(1 << 40, 16 << 20, Mock())
+    fill(cache, 10_000, 100)
+    state, objects, is_exact = note.call_args.args
+    assert state is cache and objects >= collector.LARGE and is_exact
