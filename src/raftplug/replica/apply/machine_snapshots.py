@@ -81,16 +81,19 @@ class MachineSnapshots:
             raise self._guard.error(text)
 
     def _restore_stream(self, reader: "Reader", description: str) -> None:
+        """Pass a streamed snapshot to `load_snapshot`.  The pieces are read from the disk as the machine asks."""
         if not self._abilities.streams:
             raise MalformedMessage("a streamed snapshot, but the state machine has no load_snapshot")
-        damage: list[RaftplugError] = []
+        read_errors: list[Exception] = []
         try:
             with self._guard.calling("load_snapshot", description):
-                pieces = _noting_damage(reader.stream(), damage)
+                pieces = _noting_errors(reader.stream(), read_errors)
                 self._machine.load_snapshot(reader.snapshot.index, reader.snapshot.term, pieces)
+                if read_errors:  # The machine has swallowed the error, and holds only a part of the state.
+                    raise read_errors[0]
         except MachineFailed:
-            if damage:  # The machine's input is damaged: that is no fault of the machine.
-                raise damage[0] from None
+            if read_errors and isinstance(read_errors[0], RaftplugError):
+                raise read_errors[0] from None  # The machine's input is damaged: that is no fault of the machine.
             raise
 
     def restore_own(self) -> OwnSnapshot | None:
@@ -136,10 +139,10 @@ class MachineSnapshots:
         return found
 
 
-def _noting_damage(pieces: Iterator[bytes], damage: list[RaftplugError]) -> Iterator[bytes]:
-    """Yield the pieces, and add an error in reading them to `damage`: the machine may raise another in its place."""
+def _noting_errors(pieces: Iterator[bytes], errors: list[Exception]) -> Iterator[bytes]:
+    """Yield the pieces, and add an error in reading them to `errors`: the machine may swallow or replace it."""
     try:
         yield from pieces
-    except RaftplugError as error:
-        damage.append(error)
+    except Exception as error:
+        errors.append(error)
         raise
