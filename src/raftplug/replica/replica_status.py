@@ -50,7 +50,12 @@ class ReplicaStatus:
         return status in self.statuses
 
     def change(self, status: Status, holds: bool, refusal: Any = None) -> None:
-        """Set whether a status holds.  `refusal` is a `Refusal` that explains it to callers."""
+        """Set whether a status holds.  Some statuses never end, and some end another one: see `statuses_after`.
+
+        Args:
+            refusal: a `Refusal` that explains the status to callers while it holds.  None keeps the one that was given
+                before, if any.
+        """
         if refusal is not None:
             self._refusals[status] = refusal
         if holds != (status in self.statuses):
@@ -74,7 +79,11 @@ class ReplicaStatus:
         return self.may_read or (self.may_answer and consistency == STALE)
 
     def refusal(self) -> RaftplugError:
-        """Return the error for a refused caller, or for a read that has waited in vain: that of the gravest status."""
+        """Return the error for a refused caller, or for a read that has waited in vain.
+
+        It is that of the gravest status for which `change` was given a `Refusal`.  Statuses that only make callers
+        wait, such as REPLAYING, have none; if only those hold, the error says that the read has timed out.
+        """
         for status in self.statuses:
             if status in self._refusals:
                 refusal: RaftplugError = self._refusals[status]()

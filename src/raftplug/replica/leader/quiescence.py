@@ -127,7 +127,7 @@ class Quiescence:
         last = raft.log.last_index
         body = _BODY.pack(raft.term, last)
         # A leader that hears no answers must not keep its followers quiesced: they would elect another too late.
-        recent = now - 2000 * self._settings.heartbeat_ms
+        recent = now - 2000 * self._settings.heartbeat_ms  # Two heartbeats ago, µs.
         for peer, progress in raft.progress.items():
             if progress.match == last and progress.contact >= recent and not self._is_distant(peer):
                 self._send(peer, QUIESCE, body)

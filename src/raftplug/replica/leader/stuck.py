@@ -56,6 +56,7 @@ class Stuck:
     @cython.ccall
     def begin_write(self, now: cython.longlong) -> None:
         """Start timing the write that is under way at `now`, µs, unless it is being timed already."""
+        # They differ if no write was being timed (-1), or if the disk has completed one since: that is progress.
         if self.stable != self._raft.stable:
             self.stable = self._raft.stable
             self.stable_us = now
@@ -91,6 +92,8 @@ class Stuck:
         if disk_is_stuck:  # A transfer would wait for this disk.
             raft.resign()
             return "disk"
+        # If this replica leads again during the same job, it waits until that has run twice as long as now.
+        # `working_since` is not None here; the `or 0` serves the type checker.
         self._machine_patience_us = 2 * (now - (working_since or 0))
         self._transfers += 1
         raft.transfer(others[self._transfers % len(others)])  # In rotation, in case one of them cannot take over.
