@@ -83,7 +83,7 @@ def make_driver(
     results = Results()
     identity = identity_of(machine)
     driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
-    half_heartbeat_us = 500 * settings.heartbeat_ms
+    half_heartbeat_us = 1000 * settings.heartbeat_ms // 2
     driver.applier = core.Applier(
         group=group,
         machine=machine,

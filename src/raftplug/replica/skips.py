@@ -33,6 +33,7 @@ _logger = logging.getLogger("raftplug")
 SKIP: Final = b"skip"
 KEEP: Final = b"keep"
 _DECISION: Final = Struct("<4sQ")  # SKIP or KEEP, and the entry.
+_ANNOUNCE_HEARTBEATS: Final = 2  # A replica that holds says so again after so many heartbeats.
 _HOLD: Final = Struct("<Q?")  # The entry, and whether the sender has executed it instead of holding there.
 
 
@@ -160,7 +161,8 @@ class Skips:
 
         An entry that is skipped has a job of its own.
         """
-        index = self.next = self._find_next()
+        self.next = self._find_next()
+        index = self.next
         if index > first:
             return min(end, index)
         if self._decided.get(index) == SKIP:
@@ -203,7 +205,7 @@ class Skips:
         """Tell the other members that this replica holds, and as the leader decide once all do."""
         if now < self.deadline():
             return
-        self._announce_at = now + 2000 * self._context.settings.heartbeat_ms
+        self._announce_at = now + 1000 * _ANNOUNCE_HEARTBEATS * self._context.settings.heartbeat_ms
         for id in self._members():
             if id != self._raft.id:
                 self._context.send(id, HOLD, _HOLD.pack(self.held, False))

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
 
 _MOST_MACHINE_PROBLEMS: Final = 10  # The state machine's own list could be endless.
+_SILENT_TIMEOUTS: Final = 2  # A leader misses a member that has not answered for so many election timeouts.
 
 
 class DriverView(NamedTuple):
@@ -235,7 +236,8 @@ def assess(
     members = raft.configuration
     missing = set(filter(misses, members.members() or _known_voters(driver)))
     if raft.role == LEADER and not raft.quiesced:  # A node is still heard after its replica has failed or was lost.
-        oldest = raft.now - 2000 * driver.settings.election_timeout_ms
+        timeout_us = 1000 * driver.settings.election_timeout_ms
+        oldest = raft.now - _SILENT_TIMEOUTS * timeout_us
         missing.update(id for id, progress in raft.progress.items() if progress.contact < oldest)
     codes = {id: set(disk_codes) for id, disk_codes in disks.items()}  # The codes of each node's known problems.
     codes.setdefault(driver.id, set()).update(problem.code for problem in problems)
@@ -246,7 +248,7 @@ def assess(
     obstacle = _obstacle(driver, missing, codes)
     up = acknowledging(members.voters, missing, codes)
     if raft.role != LEADER:
-        return Assessment(obstacle, up, None, [])
+        return Assessment(obstacle, up, survives=None, unacknowledging=[])
     survives = 0
     if obstacle is None:
         survives = failures_survived(members.voters, members.outgoing, members.witnesses, missing, codes, unheard)
@@ -329,16 +331,23 @@ def status(driver: Driver) -> dict[str, Any]:
     if role != LEADER and leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
 
-    more = driver.more_status(driver.group)
+    # What only the node knows: see `NodeLoop.more_status`.  It is empty for a replica that runs without a node.
+    node_fields = driver.more_status(driver.group)
+    peers = node_fields.get("peer_states", [])
+    awaits_creation = node_fields.get("waiting", False)  # The cluster does not have this group yet.
+    disks = node_fields.pop("disks", {})  # These two serve the assessment, and are no part of the row.
+    unheard = node_fields.pop("unheard", {})
+
     sizes = _sizes(driver)
-    problems = [*_problems(driver, sizes), *coded("transport", more.get("problems", []))]
-    if not (more.get("waiting") or has_failed):  # Otherwise "no leader" would be a symptom beside its cause.
-        problems += _connectivity(driver, more.get("peer_states", []))
-    missing = {peer["id"] for peer in more.get("peer_states", []) if not peer["reachable"]}
-    assessment = assess(driver, problems, missing.__contains__, more.pop("disks", {}), more.pop("unheard", {}))
+    problems = list(_problems(driver, sizes))
+    problems += coded("transport", node_fields.get("problems", []))  # A plain text gets the code "transport".
+    if not awaits_creation and not has_failed:  # Otherwise "no leader" would be a symptom beside its cause.
+        problems += _connectivity(driver, peers)
+    unreachable = {peer["id"] for peer in peers if not peer["reachable"]}
+    assessment = assess(driver, problems, misses=lambda id: id in unreachable, disks=disks, unheard=unheard)
     snapshot = driver.snapshots.current
     return {
-        **more,
+        **node_fields,
         "obstacle": assessment.obstacle and assessment.obstacle.plain(),
         "voters_up": len(assessment.up),
         "survives": assessment.survives,
@@ -369,10 +378,10 @@ def status(driver: Driver) -> dict[str, Any]:
         "witness": bool(driver.is_witness),
         "sizes": sizes,
         "backup_ms": driver.membership.backups.last_ms() or None,
-        **columns(fitted(problems, more)),
-        "notes": notes + more.get("notes", []),
+        **columns(fitted(problems, node_fields)),
+        "notes": notes + node_fields.get("notes", []),
         "metrics": {
-            **more.get("metrics", {}),
+            **node_fields.get("metrics", {}),
             "sessions": len(driver.applier.sessions),
             "waiting": len(driver.waits),
             "snapshot_index": snapshot.index if snapshot is not None else 0,

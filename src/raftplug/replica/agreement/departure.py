@@ -104,4 +104,8 @@ class Departure:
     def _has_early_leader(self) -> bool:
         """Return whether the leader is known to run release 0.4.0 or an earlier one."""
         leader = self._raft.leader
-        return leader is not None and 0 < self._context.node.protocol_of(leader) < HAS_SHAPES
+        if leader is None:
+            return False
+        version = self._context.node.protocol_of(leader)
+        is_known = version > 0
+        return is_known and version < HAS_SHAPES

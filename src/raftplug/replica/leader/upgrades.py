@@ -53,8 +53,10 @@ class Upgrades:
             NotLeader: nothing was appended.
         """
         raft = self._raft
-        if self._applier.sessions.protocol.version >= version or self._logged >= (raft.term, version):
+        if self._applier.sessions.protocol.version >= version:
             return True
+        if self._logged >= (raft.term, version):
+            return True  # This leader has appended that fence, or a higher one, in this term; it is not applied yet.
         if not self.is_known(version):
             return False
         fence = next(payload for payload, begun in FENCES.items() if begun == version)
@@ -122,7 +124,10 @@ class Upgrades:
         if not self._applier.abilities.tracks:
             return True
         version = self.common_rules()
-        return version > 0 and self.reach(version) and version == CLASS_RULES[-1]
+        if not version:
+            return False
+        is_reached = self.reach(version)  # Rules older than this release's are worth reaching too.
+        return is_reached and version == CLASS_RULES[-1]
 
     def common_rules(self) -> int:
         """Return the latest protocol version with new rules for classes that no member is known to lack, or 0."""

@@ -28,7 +28,7 @@ class Backups:
         self._started_us = self._clock() if self._limit_ms else 0
 
     def last_ms(self) -> int:
-        """Return the Unix time of the last recorded backup, or 0 if there is none."""
+        """Return the Unix time of the last recorded backup in ms, or 0 if there is none."""
         return description_of(self._raft.configuration).backup_ms
 
     def record(self) -> Description:
@@ -45,16 +45,22 @@ class Backups:
 
     def problem(self) -> Problem | None:
         """Return the problem to report if the last backup is too old."""
-        if not self._limit_ms or not self._raft.configuration.voters:
+        if not self._limit_ms:
             return None
+        if not self._raft.configuration.voters:
+            return None  # A joining replica has no configuration yet, and so does not know of any backup.
         last_ms = self.last_ms()
-        if last_ms:
+        if last_ms:  # Another node may have recorded it, so only the wall clock can tell its age.
             age_ms = self._wall_us() // 1000 - last_ms
             text = f"the last backup is {_duration(age_ms)} old"
-        else:  # A new cluster gets the time from the start of this process to make its first one.
+        else:
+            # There was none yet.  Count from the start of this replica, on the monotonic clock, so that a new cluster
+            # is not reported before it has had the time for its first backup.
             age_ms = (self._clock() - self._started_us) // 1000
             text = f"no backup was made in {_duration(age_ms)}"
-        return Problem("backup_old", text) if age_ms > self._limit_ms else None
+        if age_ms <= self._limit_ms:
+            return None
+        return Problem("backup_old", text)
 
 
 def _duration(ms: int) -> str:

@@ -45,7 +45,7 @@ class DirectoryIds:
         self.lost: dict[Id, int] = {}
         self._group = context.group
         self._raft = context.raft
-        self._bootstrap_wait_us = 500 * context.settings.election_timeout_ms
+        self._bootstrap_wait_us = 1000 * context.settings.election_timeout_ms // 2  # Half an election timeout.
         self._directory_id = context.node.directory_id
         self._cluster_identity = context.node.cluster_identity
         self._describe = context.node.describe

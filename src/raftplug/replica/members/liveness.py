@@ -7,10 +7,12 @@ continues the probe.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftplug._base.ids import Id
 from raftplug.replica.environment import Context
+
+_ABANDONED_TIMEOUTS: Final = 2  # A probe ends if its request is not repeated for so many election timeouts.
 
 
 class Probe(NamedTuple):
@@ -68,9 +70,11 @@ class Liveness(Probes):
         """Begin or continue a probe, and wake the group so that the members answer."""
         raft = self._raft
         # Probes end with the term, and when their requests cease.  A later request must not inherit their verdict.
-        stale_until = raft.now - 2 * self.timeout_us if raft.term == self._term else raft.now
-        self._term = raft.term
-        self._probes = {member: probe for member, probe in self._probes.items() if probe.asked > stale_until}
+        if raft.term != self._term:
+            self._term = raft.term
+            self._probes = {}
+        abandoned_until = raft.now - _ABANDONED_TIMEOUTS * self.timeout_us
+        self._probes = {member: probe for member, probe in self._probes.items() if probe.asked > abandoned_until}
         raft.unquiesce()
         return self.observe(id, raft.now, raft.commit)
 
@@ -82,6 +86,6 @@ class Liveness(Probes):
 
     def _is_known(self, id: Id) -> bool:
         """Return whether the node runs on the directory by which the group knows it, and has lost no entries."""
-        heard = self._directory_of(id)
-        expected = self._raft.configuration.directory_ids.get(id, heard)
-        return heard == expected and not self._raft.progress[id].lost
+        pinned = self._raft.configuration.directory_ids.get(id)
+        is_right_directory = pinned is None or pinned == self._directory_of(id)  # Until one is pinned, any will do.
+        return is_right_directory and not self._raft.progress[id].lost

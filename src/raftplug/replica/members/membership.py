@@ -222,7 +222,7 @@ class Membership:
         elif dry_run:
             _reply_with_members(caller, target, raft.configuration_index)
         elif target != now:
-            first_index = self._begin(target, {})
+            first_index = self._begin(target, directory_ids={})
             self.waiting.append((first_index, caller))
         elif raft.commit < raft.configuration_index:  # The target is logged, but may yet be rolled back.
             self.waiting.append((raft.configuration_index, caller))
@@ -246,7 +246,10 @@ class Membership:
     def _change_description(self, caller: RemoteCaller, wanted: Description, index: int) -> None:
         """Log another description, which is part of the configuration, and answer once it is committed."""
         now = self._raft.configuration
-        target = now.leave_joint() if wanted == description_of(now) else with_description(now, wanted)
+        if wanted == description_of(now):
+            target = now.leave_joint()  # Nothing is to change: aim at the present members.
+        else:
+            target = with_description(now, wanted)
         self._reach(caller, target, index)
 
     def _begin(self, target: Configuration, directory_ids: dict[Id, bytes]) -> int:
@@ -273,7 +276,7 @@ class Membership:
         step = self._replacement.join(caller.source, directory_id)
         if step.change is not None:
             target = plan(self._raft.configuration, step.change.action, step.change.ids)
-            self._begin(target, {caller.source: directory_id})
+            self._begin(target, directory_ids={caller.source: directory_id})
         caller.reply(OK, [step.state.value, step.reason])
 
     def _renew(self, caller: RemoteCaller, id: Id, index: int) -> None:
@@ -285,7 +288,7 @@ class Membership:
             _reply_with_members(caller, now, raft.configuration_index)
             return
         if step.change is not None and index == raft.configuration_index:
-            self._begin(plan(now, step.change.action, step.change.ids), {})
+            self._begin(plan(now, step.change.action, step.change.ids), directory_ids={})
         caller.reply(MOVED, step.reason)  # The client asks again.
 
     def apply(self, index: int) -> None:

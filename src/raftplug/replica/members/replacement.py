@@ -7,6 +7,8 @@ is removed, and added as a new member:
 2. That removal is committed: add the id as a learner.  Raft promotes it once it has caught up, if it was a voter.
 3. A committed configuration names the new directory: admit the node.  Until then it ignores the group.
 
+A directory is *pinned* once the configuration names it for its member (see `directory_ids`).
+
 The caller repeats its request, and each one takes at most one step from the committed configuration.  No other state
 is needed, so any process may crash at any step.
 """
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 REMOVED: Final = b"removed"
 """Marks a member in `Configuration.departed` that an operator has removed.  Other members have their `role_of`."""
+# The action that gives a departed member its `role_of` again.  Any other role is that of a learner.
 _RESTORING: Final = {b"add": Action.ADD, b"witness": Action.WITNESS}
 _SILENT_TIMEOUTS: Final = 3  # A directory counts as lost once it has not answered for so many election timeouts.
 
@@ -41,9 +44,8 @@ class Step(NamedTuple):
 
 
 _CHANGING: Final = Step(JoinState.WAITING, "a membership change is in progress")
-_PIN_DIRECTORY: Final = _CHANGING._replace(
-    change=Change(Action.ADD, ())
-)  # Adds nobody, but logs the caller's directory.
+# `Membership` pins the caller's directory with whatever change a join makes.  To do only that, add nobody.
+_PIN_DIRECTORY: Final = _CHANGING._replace(change=Change(Action.ADD, ids=()))
 _OBSERVING: Final = Step(JoinState.WAITING, "the leader checks whether the previous data directory still answers")
 
 
@@ -77,7 +79,9 @@ class Replacement:
         pinned = current.directory_ids.get(id)
         if pinned == directory_id:
             return Step(JoinState.ADMITTED)
-        if pinned is None and id in current.learners:  # An operator has added it.
+        if pinned is None and id in current.learners:
+            # An operator has added the id, and the first directory to turn up gets it.  Even if another process runs
+            # under this id, no quorum relies on it: a learner does not vote, and is promoted only once it is pinned.
             return _PIN_DIRECTORY
         # Another process may run under this id, and must not be displaced.  Wake the group, so that it would be heard.
         self._raft.unquiesce()

@@ -40,16 +40,24 @@ class WriteActivity:
         The caller takes that for proof that the cluster served users in the meantime.  So a transition that is only
         stored does not count, for it was never acknowledged.  Nor does one from before an outage, on which this replica
         merely catches up.
+
+        Only entries that are still in the log are seen, so `Compaction` calls this before it drops any.  Those that a
+        downloaded snapshot replaces are never seen: that is catching up too.
         """
         raft = self._raft
         log = raft.log
         committed = range(max(self._scanned_index, log.base_index) + 1, min(raft.commit, log.last_index) + 1)
-        first_new = bisect_left(committed, min(self._first_term, raft.term), key=log.term_at)
+        # Leave out the entries of old terms, which are at the front.  The present term always counts.
+        first_new_term = min(self._first_term, raft.term)
+        first_new = bisect_left(committed, first_new_term, key=log.term_at)
         new = committed[first_new:]
+        # `find` returns the index of the first entry of a kind from `new.start` on, which may lie beyond `new`.
         if new and any(log.find(kind, new.start) in new for kind in _TRANSITION_KINDS):
             self._count += 1
         self._scanned_index = min(max(self._scanned_index, raft.commit), log.last_index)
-        self._first_term = raft.term + 1 if raft.leader is None else raft.term
+        self._first_term = raft.term
+        if raft.leader is None:  # An outage: once a later term has begun, this term's entries count as old.
+            self._first_term += 1
         return self._count
 
     def is_empty(self) -> bool:
@@ -62,7 +70,10 @@ class WriteActivity:
         coming = self._installer.coming
         if coming is not None and coming.reader is not None:
             self._check_snapshot(coming.snapshot)  # Raft accepts a download before it becomes the current snapshot.
-        return log.base_index <= self._raft.snapshot_index == self._empty_index
+        snapshot_index = self._raft.snapshot_index
+        is_snapshot_empty = snapshot_index == self._empty_index  # Both are 0 while there is no snapshot.
+        covers_dropped_entries = log.base_index <= snapshot_index
+        return is_snapshot_empty and covers_dropped_entries
 
     def _check_snapshot(self, snapshot: StoredSnapshot) -> None:
         """Record it if `snapshot` is the one on which the log rests, and its header says that it has no data."""

@@ -35,7 +35,11 @@ _SHARE: Final = 8  # or the snapshot's size divided by this, if that is more.  T
 
 
 def has_skip(log: Any, since: int) -> bool:
-    """Return whether the log says to skip an entry after `since`.  Only a whole snapshot takes a replica past that."""
+    """Return whether the log says to skip an entry after `since`.  Only a whole snapshot takes a replica past that.
+
+    A decision that was compacted is not found, and a replica compacts its log soon after it has skipped an entry.  So
+    the source's check is not enough: the member that asked checks its own log too, before it fetches the patch.
+    """
     decisions = decisions_in(log, log.base_index + 1, log.last_index)
     return any(verdict == SKIP and index > since for _, verdict, index in decisions)
 
@@ -58,6 +62,9 @@ class PatchSource:
         """Answer a member that polls for a patch from the index `since` to `wanted` or further.
 
         Args:
+            member: the one that asks.
+            since: the last index at which its state was right.
+            wanted: the least index that the patch must reach.
             proven: the index up to which this replica's state is known to be right.
             can_save: whether it could make a new checkpoint of that state.
 
@@ -70,10 +77,7 @@ class PatchSource:
             wait_us = 1000 * _CHECKPOINT_WAIT_TIMEOUTS * self._context.settings.election_timeout_ms
             patch = Patch(since, wanted, waits_until=now + wait_us, used_us=now)
             self._store.patches[member] = patch
-            patch.is_refused = not (self._checkpoints.are_kept and wanted <= proven)
-            self._try_to_begin(patch)
-            if patch.is_waiting():  # The last checkpoint is too old, so it takes a new one.
-                patch.is_refused = not (can_save and self._compaction.want_checkpoint())
+            self._accept_or_refuse(patch, proven, can_save)
         patch.used_us = now
         making = patch.making
         is_unproven = making is not None and making.index > proven  # It could spread a wrong state.
@@ -83,6 +87,16 @@ class PatchSource:
         if making is None or not making.is_complete:
             return []
         return [since, *snapshot_transfer.fields_of(making.made())]
+
+    def _accept_or_refuse(self, patch: Patch, proven: int, can_save: bool) -> None:
+        """Begin a new patch from the last checkpoint, or else request a newer checkpoint for it, or else refuse it."""
+        if not self._checkpoints.are_kept or patch.wanted > proven:
+            patch.is_refused = True
+            return
+        self._try_to_begin(patch)
+        if patch.is_waiting():  # The last checkpoint is too old.  `turn` begins the patch once a new one is there.
+            is_checkpoint_coming = can_save and self._compaction.want_checkpoint()
+            patch.is_refused = not is_checkpoint_coming
 
     def _try_to_begin(self, patch: Patch) -> None:
         """Begin to make a waiting patch, if the last checkpoint reaches the wanted index."""

@@ -44,7 +44,7 @@ class SizePolicy:
         """Return the index at which to ask again, or one up to `applied` if the log calls for a snapshot now."""
         interval = self._settings.snapshot_entries
         last = self._raft.snapshot_index
-        if not isinstance(interval, DefaultEntries):
+        if not isinstance(interval, DefaultEntries):  # The user has set it.
             return last + interval if interval > 0 else NEVER  # 0 turns automatic snapshots off.
         size = self.snapshot_size()
         if self._checkpoints.are_kept:  # The state is on disk.
@@ -56,8 +56,8 @@ class SizePolicy:
             needed = max(size // _SHARE_ON_DISK, interleaved + _KEPT_BYTES)
         else:
             needed = max(size // _SHARE, min(size, _WHOLE_BYTES))
-        latest = NEVER
-        if applied < last + interval:
+        latest = NEVER  # The latest index at which to ask again.
+        if applied < last + interval:  # Fewer entries than the default interval call for a snapshot only if large.
             needed = max(needed, _LEAST_BYTES)
             latest = last + interval
         missing = needed - self._bytes_after(last, applied)
@@ -75,6 +75,7 @@ class SizePolicy:
         replica downloads an older snapshot: without the entries after that, it would have to begin again.
         """
         log = self._raft.log
+        # Of the indices after which the log could begin, drop those that would keep more than `_KEPT_BYTES`.
         bases = range(max(index - self._settings.keep_entries, log.base_index), index)
         too_early = bisect_left(bases, True, key=lambda base: self._bytes_after(base, index) <= _KEPT_BYTES)
         recent = len(bases) - too_early

@@ -62,7 +62,7 @@ class SnapshotWrites:
 
 @dataclass(slots=True)
 class Patch:
-    """The changed rows that one member has asked for in order to resynchronize: see `donor`.
+    """The changed rows that one member has asked for in order to resynchronize: see `patch_source`.
 
     Attributes:
         since: the index of the state to which the patch applies.
