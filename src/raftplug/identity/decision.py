@@ -18,6 +18,10 @@ A cluster's *address* (`names`) is a digest of its first groups and first voters
 leader, so a record with an id proves a bootstrapped cluster.  A *twin* is another process with this node's id.  A
 record outlives a killed process, so a conflict usually counts only once the record is seen to be renewed.  Until that
 is known, the verdict is `_WATCH`.
+
+A `Side` is a list of records of one cluster.  A *rival* is another cluster that serves one of this node's groups, and a
+*copy* is a cluster that was restored or recovered from another (see `lineage`).  The loser of two rivals *gives way*:
+its nodes stop.  A *lasting* refusal is stored in the data directory, which is then *barred* from this prefix.
 """
 
 from __future__ import annotations
@@ -130,6 +134,7 @@ def _try_bootstrap(declared: Declared, observed: Observed, bootstrapped: Side) -
         for node in rivals
         if node.id != id and (node.names == names or node.id in peers or node.claim.peers == peers_digest)
     ]
+    # The exception: another node has a cluster at this node's own address, so that is the one to belong to.
     has_cluster_here = any(node not in rivals and node.id != id for node in bootstrapped)
     if related and not has_cluster_here:
         return Wait(
@@ -195,7 +200,8 @@ def _check_twins(disk: Disk, declared: Declared, observed: Observed) -> Verdict 
         return _WATCH  # This may be the copy of a running node, whose record has yet to appear.
     # Only a directory that looks like the copy remembers the refusal.  The original must be able to start later.
     is_in_place = disk.place is Place.SAME and disk.arrival is Arrival.HOME
-    is_original = is_in_place and not (twins and is_copy([own], twins))
+    is_copy_of_twins = bool(twins) and is_copy([own], twins)
+    is_original = is_in_place and not is_copy_of_twins
     return _refuse_if_running(observed, twins, Refuse(_COPY.format(own.id), lasts=not is_original))
 
 
@@ -209,12 +215,15 @@ def _check_fork(away: RunHistory, declared: Declared, observed: Observed, same_c
     """
     left_ms = max(0, away.arrived_ms - SKEW_MS)
     if any(node.run_history.arrived_ms > left_ms for node in same_cluster):
-        return None
+        return None  # That node has come back since this one left, so it may have been in both quorums.
+    # When the cluster there elected its leader: at the end of its last outage, or by `led_ms` if that still lasts.
     elected_ms = min(away.resumed_ms, away.led_ms)
     stayed = [node for node in same_cluster if node.id not in observed.stalled]
     led = [node for node in stayed if node.claim.is_led]
-    # A node that is left behind believes in its leader for a few seconds, and its clock may differ.
-    went_on = [node for node in stayed if node.run_history.led_ms > elected_ms + (0 if node in led else SKEW_MS)]
+    # A node that is left behind believes in its leader for a few seconds, and its clock may differ.  So one that has no
+    # leader now counts only if it had one well after that election.
+    went_on = [node for node in led if node.run_history.led_ms > elected_ms]
+    went_on += [node for node in stayed if node not in led and node.run_history.led_ms > elected_ms + SKEW_MS]
     if (led or went_on) and observed.missing is Life.UNKNOWN:
         return _WATCH
     if observed.having(Life.RUNNING, led) or (went_on and not declared.take_over):
@@ -283,10 +292,10 @@ def _check_restored(disk: Disk, declared: Declared, observed: Observed, rivals: 
     """Keep a directory with entries, whose cluster has had no election yet, from starting a cluster beside a rival."""
     own = disk.own
     remedy = _remedy(own, rivals)
-    if own.run_history.taken_ms > max(
-        (node.run_history.taken_ms for node in rivals), default=0
-    ):  # It was told to take over.
-        return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
+    rivals_taken_ms = max((node.run_history.taken_ms for node in rivals), default=0)
+    if own.run_history.taken_ms > rivals_taken_ms:  # It was told to take over, and later than any rival.
+        are_all_down = observed.having(Life.SILENT, rivals) == rivals
+        return Restart(has_rivals=not are_all_down)
     outlived_by = [node for node in rivals if is_outlived([own], [node])]
     if outlived_by:  # The original has served since the restore, so it wins even while it is down.
         text = f"the cluster of {_ids_text(outlived_by)} claims {_groups_text(declared)}: {Ground.ORIGINAL}"
@@ -344,9 +353,10 @@ def _decide_member(disk: Disk, declared: Declared, observed: Observed) -> Verdic
             has_rivals = True
         elif running and not observed.having(Life.UNKNOWN, peers):
             # No rule decides, and the rival is senior, even with all nodes of this cluster accounted for.
-            return _already_served(declared, running, disk.stage, is_copy([own], theirs), _remedy(own, theirs))
+            lasts = is_copy([own], theirs)
+            return _already_served(declared, running, disk.stage, lasts=lasts, remedy=_remedy(own, theirs))
         else:
-            must_watch = True
+            must_watch = True  # It is not known yet whether the rival runs, or which nodes of this cluster do.
 
     if is_replaced(cluster, observed.recovered, observed.wall_ms):
         return _give_way(_RECOVERED, f"Start that node. {_JOIN}")
@@ -382,7 +392,9 @@ def _counts_without_renewal(disk: Disk, observed: Observed, theirs: Side, ground
         # A replaced cluster must not serve while its replacement is down.  But a record that is not recent may be of
         # another clock.  An old one counts once it is known to be silent, and one from the future never does.
         age_ms = observed.wall_ms - max(node.when_ms for node in theirs)
-        return age_ms > -SKEW_MS and (age_ms < SKEW_MS or not observed.having(Life.UNKNOWN, theirs))
+        is_recent = abs(age_ms) < SKEW_MS
+        is_old = age_ms >= SKEW_MS
+        return is_recent or (is_old and not observed.having(Life.UNKNOWN, theirs))
     # Nor does a copy start in the place of an original that has served since the copy was made.
     return disk.is_starting and ground in (Ground.NAME, Ground.ORIGINAL) and is_outlived([disk.own], theirs)
 

@@ -108,7 +108,10 @@ class Declared:
 
         The cluster's address cannot serve for that, because a new directory derives it from its groups too.
         """
-        return names_digest("", self.peers)[:8].hex() if self.peers else ""
+        if not self.peers:
+            return ""
+        no_groups = ""
+        return names_digest(no_groups, self.peers)[:8].hex()
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +122,8 @@ class Observed:
         nodes: their records, and whether each is being renewed.
         missing: what to assume of a node without a record.  It is SILENT once such a node would have announced itself.
         other_key: an explanation for the operator, if there are records that no key of this node has signed.
-        recovered: the ids of the clusters that recovered nodes, which have since stopped, say that they replace.
+        recovered: the clusters that are replaced by a recovered or restored one whose node has stopped.  These are
+            16-byte ids and marks, concatenated: see `lineage`.
         heard: the initial members whose frames arrive.
         founded: the nodes whose frames have a cluster id, which proves that a cluster was bootstrapped already.
         wall_ms: the observer's clock.

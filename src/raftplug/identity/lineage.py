@@ -7,7 +7,7 @@ evidence is in the nodes' discovery records:
 * `replaces` is a sequence of 16-byte items, the latest last.  A restore adds a *mark*: 10 bytes of a digest of the
   original's id, and 6 bytes for the time.  A recovery adds the original's id itself, and then a mark.
 * The *run history* (`RunHistory`) of the node's directory says when it had a leader and a write under the present
-prefix.
+  prefix.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def is_copy(copy: Side, other: Side) -> bool:
 
 def is_sibling(one: NodeRecord, other: NodeRecord) -> bool:
     """Return whether both are copies of one cluster with different addresses: from other backups, or other peers."""
-    last_digest = slice(-_ITEM_BYTES, -_TIME_BYTES)
+    last_digest = slice(-_ITEM_BYTES, -_TIME_BYTES)  # The last mark, without its time.
     has_same_original = bool(one.replaces) and one.replaces[last_digest] == other.replaces[last_digest]
     return has_same_original and one.names != other.names
 
@@ -87,7 +87,8 @@ def _made_ms(copy: Side, other: Side) -> int | None:
             return None
         at_ms = int.from_bytes(node.replaces[-_TIME_BYTES:])
     # Whatever the clock of the restoring host said, a copy is made before it runs.
-    return min(at_ms + node.skew_ms, since_ms(copy) or NEVER)
+    first_run_ms = since_ms(copy) or NEVER  # 0 is unknown, and so sets no limit.
+    return min(at_ms + node.skew_ms, first_run_ms)
 
 
 # -- what a cluster has done -------------------------------------------------------------------------------------------
@@ -149,7 +150,8 @@ def was_abandoned(copy: Side, original: Side) -> bool:
         return False
     if any(node.id in serving and not node.run_history.led_ms for node in copy):
         return True  # The node's own directory serves, so a spare copy of it was recovered.
-    # A directory of 0.4.0 does not say where it has had its elections.  It may have served here.
+    # A copy that has a cluster id has had an election.  If its run history shows none, and no other prefix, its
+    # directory is of release 0.4.0, which did not record that.  It may have served here.
     is_unplaced = all(node.cluster_id and not (node.run_history.led_ms or node.run_history.origin) for node in copy)
     # A recovery uses up the survivor's directory, so old nodes that elect a leader are no sign of going back.
     return not (_is_recovered(copy, original) or is_unplaced)
@@ -158,15 +160,16 @@ def was_abandoned(copy: Side, original: Side) -> bool:
 def is_replaced(side: Side, recovered: bytes, now_ms: int) -> bool:
     """Return whether a cluster must stay down because a recovered node, which has stopped since, replaces it.
 
-    Such a node leaves a note when it stops, and `recovered` has the items of those notes.  Without that, old nodes
-    could serve their stale state while the recovered cluster restarts.
+    Such a node leaves a *farewell* record with its `replaces` when it stops, and `recovered` has the items of all of
+    those.  Without that, old nodes could serve their stale state while the recovered cluster restarts.
     """
     if side[0].cluster_id not in split_ids(recovered):
         return False
     at_ms = _copied_ms(recovered, side) or 0
     is_dated = at_ms != NEVER
+    # An order to take over overrides an earlier recovery, and any recovery whose time is unknown.
     was_told_later = taken_ms(side) > (at_ms if is_dated else 0)
-    is_in_future = now_ms < at_ms < NEVER  # Then it is of another clock, and cannot be compared with anything.
+    is_in_future = is_dated and now_ms < at_ms  # Then it is of another clock, and cannot be compared with anything.
     return not (went_on(side, at_ms) or was_told_later or is_in_future)
 
 
@@ -181,6 +184,6 @@ def _has_removed(side: Side, nodes: Side) -> bool:
     informed = [node for node in others if node.claim.is_led] or others
     # A killed node's record goes on claiming a leader, so also ask those that had one later.  A starting node has not
     # read its logs yet.
-    informed_ms = max((node.run_history.led_ms for node in informed), default=0) or NEVER
+    informed_ms = max((node.run_history.led_ms for node in informed), default=0) or NEVER  # 0: nobody is later.
     later = [node for node in others if node.run_history.led_ms > informed_ms and not node.is_starting]
     return bool(informed) and all(ids.issubset(node.claim.removed) for node in informed + later)

@@ -6,6 +6,9 @@ renewed, and SILENT once a renewal is overdue.
 
 A renewal also shows how far the writer's clock is off, its *skew*.  The times in a record decide which of two clusters
 goes on, so a large skew is corrected before anyone sees the record.
+
+The directory may also hold *farewells*.  A node of a recovered or restored cluster leaves one when it stops, with the
+ids of the clusters that its own replaces, so that their nodes stay refused while it is down.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class Observer:
         self._keys = keys
         self._nonce = nonce
         self._interval_us = interval_us
-        self._began: int | None = None
+        self._began: int | None = None  # The time of the first reading.
         self._sightings: dict[tuple[bytes, Id], _Sighting] = {}  # By the cluster's address and the node's id.
 
     def read(self, directory: Iterable[Any], now: int, wall_ms: int) -> Observed:
@@ -70,11 +73,11 @@ class Observer:
         carried: dict[NodeRecord, set[str]] = {}
         stalled: set[Id] = set()
         key_problem = ""
-        recovered = b""
+        replaced_ids = b""  # Those of all farewells, concatenated: see `lineage.split_ids`.
         for record in directory:
             if not isinstance(record, dict) or not isinstance(record.get("groups"), list | tuple):
                 continue
-            recovered += read_farewell(record, self._groups, self._keys)
+            replaced_ids += read_farewell(record, self._groups, self._keys)
             groups = record["groups"]
             shared = [group for group in groups if isinstance(group, str) and group in self._groups]
             node = read_record(record, min(shared)) if shared else None
@@ -103,8 +106,9 @@ class Observer:
         self.carried = {_aligned(node, skews, wall_ms): groups for node, groups in carried.items()}
         if self._began is None:
             self._began = now
+        # A node without a record is judged like one whose record has not changed since the first reading.
         missing = self._aged(Life.UNKNOWN, now - self._began, self._groups)
-        return Observed(nodes, missing, key_problem, recovered, wall_ms=wall_ms, stalled=stalled)
+        return Observed(nodes, missing, other_key=key_problem, recovered=replaced_ids, wall_ms=wall_ms, stalled=stalled)
 
     def _sight(
         self, node: NodeRecord, groups: Collection[str], last: _Sighting | None, now: int, wall_ms: int
@@ -115,7 +119,8 @@ class Observer:
         if node.when_ms == last.when_ms:
             return last
         lag_ms = wall_ms - node.when_ms
-        skew_ms = int(lag_ms) if SKEW_MS < abs(lag_ms) < NEVER else 0
+        is_usable = abs(lag_ms) < NEVER  # A damaged record may have any time, even an infinite one.
+        skew_ms = int(lag_ms) if is_usable and abs(lag_ms) > SKEW_MS else 0
         if not node.when_ms > last.when_ms:  # Its clock may have been set back.  Only a later time is a sign of life.
             return last._replace(when_ms=node.when_ms, skew_ms=skew_ms)
         if self._is_delayed(node.when_ms - last.when_ms, now - last.seen_at, groups):
@@ -136,8 +141,9 @@ class Observer:
 
 
 def _lacks_leader(record: dict[str, Any], groups: Iterable[str]) -> bool:
+    """Return whether a record says that one of `groups` has no leader.  A record of many groups says nothing."""
     leaders = record.get("leader")
-    return isinstance(leaders, dict) and any(leaders.get(group, "") is None for group in groups)
+    return isinstance(leaders, dict) and any(group in leaders and leaders[group] is None for group in groups)
 
 
 def _aligned(node: NodeRecord, skews: dict[bytes, int], wall_ms: int) -> NodeRecord:
@@ -145,7 +151,10 @@ def _aligned(node: NodeRecord, skews: dict[bytes, int], wall_ms: int) -> NodeRec
 
     A cluster is judged by all its records together, so one uncorrected record could outweigh the corrected ones.
     """
-    skew_ms = skews.get(node.cluster_id, 0)
+    if node.skew_ms or node.cluster_id not in skews:
+        return node
+    skew_ms = skews[node.cluster_id]
     lag_ms = wall_ms - node.when_ms
-    is_explained = abs(lag_ms) > max(SKEW_MS, abs(lag_ms - skew_ms))
-    return node.shifted(skew_ms) if is_explained and not node.skew_ms else node
+    is_far_off = abs(lag_ms) > SKEW_MS
+    is_nearer_if_corrected = abs(lag_ms - skew_ms) < abs(lag_ms)
+    return node.shifted(skew_ms) if is_far_off and is_nearer_if_corrected else node

@@ -144,6 +144,8 @@ def _is_second_bootstrap(one: Side, rival: Side) -> bool:
         return False  # A restore or recovery explains the two clusters.
     size = max(node.claim.size for node in one)
     rival_size = max(node.claim.size for node in rival)
-    is_small = size == 1 or 0 < 2 * size < rival_size  # A size of 0 is unknown.
-    has_same_peers = any(ours.claim.peers == theirs.claim.peers != "" for ours in one for theirs in rival)
+    is_size_known = size > 0
+    is_small = size == 1 or (is_size_known and 2 * size < rival_size)
+    peers_digests = {node.claim.peers for node in one if node.claim.peers}  # It is empty without the option `peers`.
+    has_same_peers = any(node.claim.peers in peers_digests for node in rival)
     return is_small and (has_same_peers or one[0].names == rival[0].names)

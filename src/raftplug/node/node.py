@@ -163,7 +163,7 @@ class Node(forks.OfOneProcess):
         transport = None if isinstance(cluster, str) else cluster
         renamed = _checked_renames(renamed)
         self._url = transport_url(url, redis, transport)
-        if (data_dir is None) == (storage is None):
+        if (data_dir is None) == (storage is None):  # Neither, or both.
             raise InvalidArgument("give data_dir=, a data directory, or storage=: a node needs durable storage")
         groups = _checked_groups(groups, group, state_machine, machine)
 
@@ -332,7 +332,7 @@ class Node(forks.OfOneProcess):
         return self.start()
 
     def __exit__(self, kind: object, *_: object) -> None:
-        is_forked_child = self._refused is not None
+        is_forked_child = self._refused is not None  # `OfOneProcess` keeps there the error that a child's calls raise.
         if is_forked_child and kind is not None:
             return  # `stop` would raise there, and hide the error or the sys.exit by which the child ends.
         self.stop()
@@ -410,7 +410,7 @@ class Node(forks.OfOneProcess):
     ) -> Future:
         """Begin a read without waiting, and return a future of its result.  See `read` for arguments and errors."""
         if callable(query):
-            encoded = b""
+            encoded = b""  # A function counts as no bytes against the limits of the queues.
             run_query = _function_query(query)
         else:
             encoded = encode(query)
@@ -687,7 +687,7 @@ def _checked_groups(
 ) -> Mapping[str, Any]:
     """Return the state machine of each group, from `groups` or else from the three arguments for a single group."""
     if groups is None:
-        if (state_machine is None) == (machine is None):
+        if (state_machine is None) == (machine is None):  # Neither, or both.
             raise InvalidArgument(
                 "give either state_machine=, a state machine, or machine=, the name of an installed one"
             )

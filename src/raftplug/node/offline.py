@@ -26,7 +26,11 @@ _EVERY_US: Final = 500_000
 def report(
     drivers: Iterable[Driver], cluster: Cluster, propose: Callable[[Driver, bytes, Future, int], None], now: int
 ) -> int:
-    """If Redis is unreachable, propose `offline_transition` in the groups of one voter.  Return when to repeat, µs."""
+    """If Redis is unreachable, propose `offline_transition` in the groups of one voter.  Return when to repeat, µs.
+
+    `propose` takes a driver, a transition, the future for its result and a deadline.  If no group has both a single
+    voter and that method, the result is NEVER; the loop still calls this again with each of its announcements.
+    """
     sole_voters = [
         driver
         for driver in drivers
@@ -44,7 +48,10 @@ def report(
         try:
             transition = driver.machine.offline_transition()
             if transition is not None:
-                propose(driver, encode(transition), Future(), next_at)
+                # Nobody awaits the result.  The proposal expires when the next one is due, which makes up for it.
+                unawaited = Future()
+                deadline = next_at
+                propose(driver, encode(transition), unawaited, deadline)
         except Exception as error:  # This is the program's code, and its error must not end the node.
             log_raised(_logger, error, "offline_transition failed")
     return next_at

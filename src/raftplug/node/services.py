@@ -82,7 +82,7 @@ class _Service:
         The plugin's attribute `machines` lists the state machines that it can serve, by name or class, in the order of
         its preference.  Without that attribute it serves any.
         """
-        wanted = getattr(self.serve, "machines", object)
+        wanted = getattr(self.serve, "machines", object)  # Every machine is an `object`.
         kinds = list(wanted) if isinstance(wanted, list | tuple) else [wanted]
         scheme = urls.scheme_of(self.url)
         if not all(isinstance(kind, str | type) for kind in kinds):
@@ -183,7 +183,7 @@ class Services:
         standby_urls = [
             service.url for service in self._services if hasattr(service.serve, "standby") and not has_started
         ]
-        standby = Services(self._node, standby_urls, self._groups, self._plugins, set())
+        standby = Services(self._node, standby_urls, self._groups, self._plugins, reporters=set())
         self._standby = standby
         for service in standby._services:
             service.serve = partial(service.serve.standby, reason=reason)

@@ -99,7 +99,8 @@ class Shutdown:
 
     def _save(self, driver: Driver, last: int) -> bool:
         """Go on towards a group's snapshot at the entry `last`.  Return True once nothing more is to be done."""
-        if driver.group not in self._loop.drivers or driver.is_witness is not False:
+        is_witness_or_joining = driver.is_witness is not False  # It is None while the replica joins.
+        if driver.group not in self._loop.drivers or is_witness_or_joining:
             return True  # There is no state to save.
         if driver.diverged is not None:
             return not driver.compaction.is_at_work()  # Its state differs from the group's, and must not be saved.
@@ -118,7 +119,8 @@ class Shutdown:
                 driver.replica_status.change(Status.STOPPING, True)
                 return True
             driver.execution.freeze()
-        return driver.job.since is None and driver.compaction.is_saved(driver.applied)
+        is_machine_idle = driver.job.since is None
+        return is_machine_idle and driver.compaction.is_saved(driver.applied)
 
     def _catch_up(self, driver: Driver, last: int) -> bool:
         """Let a replica apply its log up to the entry `last`.  Return True once it has got as far as it can."""
@@ -130,12 +132,10 @@ class Shutdown:
 
         # The leader's notice of its commit index, or a *seal* (its checksum of the results), may be on its way.  That
         # is worth a wait of two heartbeats.
-        has_just_begun = self._loop.now - self._began < 2000 * driver.settings.heartbeat_ms
-        if (
-            has_just_begun
-            and raft.leader is not None
-            and (raft.applicable() < last or not driver.replica_status.may_save)
-        ):
+        heartbeat_us = 1000 * driver.settings.heartbeat_ms
+        has_just_begun = self._loop.now - self._began < 2 * heartbeat_us
+        needs_word_from_leader = raft.applicable() < last or not driver.replica_status.may_save
+        if has_just_begun and raft.leader is not None and needs_word_from_leader:
             return False
 
         last = min(last, raft.commit)

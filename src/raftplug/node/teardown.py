@@ -35,6 +35,7 @@ from raftplug.storage.interface import Storage
 _logger = logging.getLogger("raftplug")
 _POLL_S: Final = 0.002
 _POLL_S_PER_GROUP: Final = 0.00002  # A step of `Shutdown` examines every group, so many groups need longer pauses.
+_MARGIN_S: Final = 1  # Added to the limits of `Shutdown`, so that it gives up first, and can say why.
 _REDIRECT_S: Final = 0.1  # After a hand-over, requests that still arrive are answered with the new leader's id.
 
 
@@ -70,7 +71,7 @@ class Teardown:
                 with contextlib.suppress(RaftplugError):  # The replica does not lead, or has no successor.
                     if driver.leader == runtime.id:
                         loop.mark_ready(driver)
-                    driver.raft.transfer(None)
+                    driver.raft.transfer(None)  # Without a target, Raft chooses the successor.
                     transferring.append(driver)
             has_begun.set()
 
@@ -91,7 +92,7 @@ class Teardown:
         done = runtime.clock.event()
         # `Shutdown` limits the stop, but only while the loop runs.  This budget is for a loop that hangs, and each step
         # renews it.  It is spent by pauses, not by the clock: one call for a snapshot may hold the GIL for longer.
-        budget_s = LIMIT_US / 1e6 + 1
+        budget_s = LIMIT_US / 1e6 + _MARGIN_S
 
         def step() -> None:
             nonlocal budget_s
@@ -102,10 +103,10 @@ class Teardown:
                 self._shutdown = Shutdown(loop)
             if self._shutdown.step():
                 done.set()
-            budget_s = self._shutdown.patience_us / 1e6 + 1
+            budget_s = self._shutdown.patience_us / 1e6 + _MARGIN_S
 
         pause_s = _POLL_S + _POLL_S_PER_GROUP * len(runtime.machines)
-        while budget_s > 0 and not runtime.is_ending() and not thread.join(0):
+        while budget_s > 0 and not runtime.is_ending() and not thread.join(timeout_s=0):
             budget_s -= pause_s
             loop.call(None, step)
             if done.wait(pause_s):

@@ -176,7 +176,8 @@ class Subscription(OfOneProcess):
 
     def __exit__(self, kind: object, *_: object) -> None:
         # In a forked child `close` raises, which must not replace the error or `sys.exit` that ends the child.
-        if self._refused is None or kind is None:
+        is_forked_child = self._refused is not None  # `OfOneProcess` sets it.
+        if not is_forked_child or kind is None:
             self.close()
 
 

@@ -174,7 +174,8 @@ class Health:
         if self._is_read_only:
             yield Problem("disk_read_only", "the file system of the data directory is read-only")
         waited_us = self._disk_wait_us(now)
-        if waited_us >= 1000 * TIMEOUTS * self._settings.election_timeout_ms:
+        election_timeout_us = 1000 * self._settings.election_timeout_ms
+        if waited_us >= TIMEOUTS * election_timeout_us:
             yield Problem("disk_stuck", f"the disk has not answered for {waited_us / 1e6:.0f} s")
         disk = self._disk
         # At most a tenth of the disk is asked for, or a small volume would always be nearly full.

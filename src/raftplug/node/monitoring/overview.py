@@ -58,7 +58,7 @@ class Overview:
         self._problems = problems
         self._others = others
         self._unexamined: list[str] = []
-        self._absent: Mapping[str, tuple[str, str]] = {}
+        self._absent: Mapping[str, tuple[str, str]] = {}  # The result of `others` when this summary was begun.
         self._rows: list[GroupRow] = []
         self._counts: Counter[str] = Counter()
         self._asked_at = 0
@@ -100,7 +100,9 @@ class Overview:
         """Return a group's row; None if the group was removed."""
         driver = self._drivers.get(group)
         if driver is None:
-            machine, state = self._absent.get(group, ("", "removed"))
+            if group not in self._absent:
+                return None  # It was given to this node, and has been removed since.
+            machine, state = self._absent[group]
             return None if state == "removed" else GroupRow(group, state, machine)
 
         raft = driver.raft

@@ -75,7 +75,9 @@ class Balance:
             self._ask_for_share(eligible, led_by, now)
 
     def _is_joining(self, driver: Driver) -> bool:
-        return self._id in driver.raft.configuration.joining or driver.is_witness is None
+        """Return whether this node is on its way to becoming a voter of the group."""
+        is_role_unknown = driver.is_witness is None  # It is None while the replica has the status JOINING.
+        return self._id in driver.raft.configuration.joining or is_role_unknown
 
     def _could_lead(self, driver: Driver) -> bool:
         return driver.leader is not None and driver.raft.configuration.may_lead(self._id)
@@ -90,7 +92,7 @@ class Balance:
                 continue
             if led_by[driver.leader] <= led_by[self._id] + 1:
                 continue  # The transfer would only swap the two nodes' loads.
-            was_handed_over = driver.leadership.moves_until
+            was_handed_over = driver.leadership.moves_until > 0  # A transfer sets it, and it stays set.
             if driver.group in self._asked or was_handed_over:
                 continue
             self._steps_left = _IDLE_STEPS  # Also if the replica is not ready yet: it may be in a later step.
@@ -102,7 +104,9 @@ class Balance:
     def _ask(self, driver: Driver, now: int) -> None:
         self._asked.add(driver.group)
         self._mark_ready(driver)
-        driver.requester.ask(TransferLeadership(self._id, driver.raft.term, 0), Future(), now + self._timeout_us)
+        # The leader complies only if it has begun no other transfer in this term.  Nobody awaits the answer.
+        request = TransferLeadership(target=self._id, term=driver.raft.term, transfers=0)
+        driver.requester.ask(request, Future(), now + self._timeout_us)
 
 
 def _is_ready_to_lead(driver: Driver) -> bool:
@@ -112,5 +116,7 @@ def _is_ready_to_lead(driver: Driver) -> bool:
     has_caught_up = raft.leader_commit - driver.applied <= driver.settings.keep_entries and not raft.repairing
     leader_report = driver.agreement.reports.current().get(raft.leader)
     has_leaders_code = leader_report is not None and leader_report.code == verifier.code.id
+    # Under a *grant*, a log entry lets this node's code answer callers at once.
     computes_alike = verifier.trail.is_granted or has_leaders_code
-    return has_caught_up and computes_alike and driver.replica_status.statuses[0] is Status.SERVING
+    gravest_status = driver.replica_status.statuses[0]
+    return has_caught_up and computes_alike and gravest_status is Status.SERVING

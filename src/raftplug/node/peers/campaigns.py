@@ -83,10 +83,11 @@ class Campaigns:
         Pre-votes raise no term, so an outage does not count as failed elections.
         """
         if 2 * self.round_trip_us > self._timeout_us:  # The network is known to be slow: no need to fail first.
-            return min(3 * self.round_trip_us, 2 * self._timeout_us << _MAX_DOUBLINGS)
+            longest_us = (2 * self._timeout_us) << _MAX_DOUBLINGS
+            return min(3 * self.round_trip_us, longest_us)
         raft = driver.raft
         last_good_term = max(self._first_terms[driver.group], raft.log.term_at(raft.commit))
-        failed_terms = raft.term - last_good_term - 1
+        failed_terms = raft.term - last_good_term - 1  # The present term may still succeed.
         if failed_terms <= 0:
             return 0
         return self._timeout_us << min(failed_terms - 1, _MAX_DOUBLINGS)

@@ -8,6 +8,8 @@ nearest to zero counts.  So a slow link or a suspended process can never look li
 A clock that is set, which is a *step*, outdates what was measured.  Its node notices that by the monotonic clock and
 begins a new *era*.  Every note names the eras, so no measurement spans a step or a restart.
 
+A *note* is a message between nodes that may be lost.  This one is `["clock", nonce, steps, sent_us, echo, asks]`: the
+sender's era and time, the era and lead of the last note that it received, and whether it still lacks a measurement.
 The first note of an era is answered at once.  All others ride in heartbeats that are sent anyway.
 """
 
@@ -92,7 +94,7 @@ class Clocks:
         before = self._clock()
         wall_us = 1000 * self._wall_ms()
         after = self._clock()  # The thread may be suspended between any two readings, which is no step.
-        offset_us = _nearest(self._offset_us, wall_us - after, wall_us - before)
+        offset_us = _nearest(self._offset_us, low=wall_us - after, high=wall_us - before)
         step_us = offset_us - self._offset_us
         self._offset_us = offset_us
         if abs(step_us) > STEP_US and wall_us:  # A loop that was given no wall clock always reads 0.
@@ -117,7 +119,10 @@ class Clocks:
         return id not in self.differences and not self._is_old(id)
 
     def _is_old(self, id: Id) -> bool:
-        return 0 < self._protocol_of(id) < COMPARES_CLOCKS
+        """Return whether a peer is known to run a release that does not compare clocks."""
+        protocol = self._protocol_of(id)
+        is_known = protocol > 0
+        return is_known and protocol < COMPARES_CLOCKS
 
     def reachable(self) -> dict[Id, int]:
         """Return the differences of the peers that this node hears."""
@@ -152,21 +157,26 @@ class Clocks:
             wall_us = self.read()
             heard = self._heard.get(id)
             echo = None if heard is None else [*heard.era, heard.lead_us]
-            self._send(id, ["clock", *self._era, wall_us, echo, id not in self._measured])
+            asks = id not in self._measured
+            self._send(id, ["clock", *self._era, wall_us, echo, asks])
 
     def receive(self, source: Id, note: object) -> None:
         """Take a note of a peer; an invalid or unknown one is ignored."""
         match note:
             case ["clock", int(nonce), int(steps), int(sent_us), echo, bool(asks)] if abs(sent_us) < NEVER:
-                self._take(source, _Heard(_Era(nonce, steps), sent_us - self.read()), echo, asks)
+                heard = _Heard(_Era(nonce, steps), lead_us=sent_us - self.read())
+                self._take(source, heard, echo, asks)
 
     def _take(self, source: Id, heard: _Heard, echo: object, asks: bool) -> None:
+        """Measure with a peer's note if it echoes one of this node's present era, and answer it if it `asks`."""
         before = self._heard.get(source)
         if before is not None and before.era.nonce == heard.era.nonce and before.era.steps > heard.era.steps:
             return  # A note from after the peer's step has overtaken this one.
         self._heard[source] = heard
         is_new_era = before is None or before.era != heard.era
         if is_new_era:
+            # The peer has stepped or restarted, so measure again.  Until then its old difference stays: this node's
+            # clock has not changed, so that is still evidence of whether it is right.
             self._measured.discard(source)
         match echo:
             case [int(nonce), int(steps), int(own_lead_us)] if (nonce, steps) == self._era:
@@ -177,8 +187,12 @@ class Clocks:
             self._asking.add(source)  # Not at once: on a very slow link, two nodes would answer each other forever.
 
     def _measure(self, id: Id, least_us: int, most_us: int) -> None:
-        if abs(most_us - least_us) > self._longest_round_trip_us:
-            return  # A note has waited somewhere, and that could hide a difference.
+        """Record that a peer is ahead by at least `least_us` and at most `most_us`, unless that is too vague."""
+        # Each bound is off by the delay of one note, so the two are a round trip apart.  After a long one, as when a
+        # note has waited in Redis, they could enclose zero although the clocks disagree.
+        round_trip_us = abs(most_us - least_us)
+        if round_trip_us > self._longest_round_trip_us:
+            return
         self.differences[id] = _nearest(0, least_us, most_us)
         self.predictions.pop(id, None)
         self._measured.add(id)

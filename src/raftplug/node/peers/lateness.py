@@ -74,7 +74,7 @@ class Lateness:
         self._has_leases = settings.lease_ms > 0  # Leases rely on the full election timeout, so a check gains nothing.
         self._heartbeat_us = 1000 * settings.heartbeat_ms
         self._timeout_us = 1000 * settings.election_timeout_ms
-        self._late_us = self._timeout_us // 25
+        self._late_us = self._timeout_us // 25  # The shortest silence that makes a leader late.
         self._peers = peers
         self._received = received
         self._drivers = drivers
@@ -127,7 +127,7 @@ class Lateness:
             check_at = heard_at + activity.patience_us
         else:
             check_at = heard_at + self._heartbeat_us + self._late_us
-        if activity.checked_at > heard_at:
+        if activity.checked_at > heard_at:  # It was checked during this silence already.
             check_at = max(check_at, activity.next_check)
         if check_at > now:
             return check_at
@@ -151,7 +151,7 @@ class Lateness:
             del self._activities[id]
         for id in self._peers.heard:
             activity = self._activities[id]
-            total_frames = self._received[id][0]
+            total_frames, _bytes = self._received[id]
             frames = total_frames - activity.frames
             activity.frames = total_frames
             per_two_heartbeats = 2 * frames * self._heartbeat_us / elapsed_us

@@ -82,7 +82,7 @@ class Rest:
         self._announced: dict[Id, _Announcement] = {}  # Of the peers that are not BUSY.
         self._busy_at = 0  # When this node last needed heartbeats.
         self._beat_at = 0  # When the next heartbeat is due during a rest.
-        self._paused_at = 0  # The last tick since whose predecessor no group had work.
+        self._paused_at = 0  # The end of the last interval between two ticks in which no group had work.
         self._ticked_at = 0
 
     def is_resting(self) -> bool:
@@ -189,7 +189,7 @@ class Rest:
     def _needs_heartbeats(self, driver: Driver, now: int) -> bool:
         """Return whether a group that is awake, or has just had work, may be waiting for a silent node."""
         raft = driver.raft
-        recent = now - 3 * self._heartbeat_us // 2
+        recent = now - 3 * self._heartbeat_us // 2  # A member that was last heard before this has missed a heartbeat.
         if raft.role != LEADER:
             # A quiesced follower that was only asked for its status or a stale read waits for nobody.
             misses_leader = not raft.quiesced and raft.contact < recent
@@ -197,7 +197,9 @@ class Rest:
         if driver.ticks is not None and driver.ticks.required_at() < now + _TIMER_US:
             return True
         if driver.proposals.pending or (raft.commit == raft.log.last_index and not raft.is_idle()):
-            return True  # A write or a read waits.  Nobody waits for a seal, which is sent with a heartbeat.
+            # A write or a read waits.  An uncommitted entry alone does not count: it may be a *seal*, the leader's
+            # checksum of earlier results, which is sent with a heartbeat and for which nobody waits.
+            return True
         return not raft.quiesced and any(follower.contact < recent for follower in raft.progress.values())
 
     def _may_rest(self) -> bool:

@@ -135,7 +135,8 @@ class SlowLeader:
 
     def _candidates(self, driver: Driver, fast: set[Id], now: int) -> list[Id]:
         """Return the fast voters that are fit to lead the group, and of those the least reluctant."""
-        voters = heard(driver.raft, now - 1000 * self._settings.election_timeout_ms, driver.divergences.known)
+        timeout_us = 1000 * self._settings.election_timeout_ms
+        voters = heard(driver.raft, oldest=now - timeout_us, unfit=driver.divergences.known)
         fit = [id for id in voters if id in fast and self._answers[id].should_lead]
         least = min((self._answers[id].lead_reluctance for id in fit), default=0)
         return [id for id in fit if self._answers[id].lead_reluctance == least]
@@ -143,7 +144,7 @@ class SlowLeader:
     def _complete_transfers(self) -> None:
         """Ask each successor that has the whole log to campaign.
 
-        The rules would also wait until this disk has it, which may take longer than a transfer is allowed to.  The
+        `Raft` itself would also wait until this disk has it, which may take longer than a transfer is allowed to.  The
         successor needs neither this node's copy of the log nor its vote, since the fast voters are a quorum.
         """
         for driver, successor in list(self._successors.items()):

@@ -22,7 +22,7 @@ from raftplug.node.peers.lateness import Lateness
 from raftplug.node.peers.probes import Probes
 from raftplug.replica.driver import Driver
 
-_ROUNDS: Final = 3  # A voter refuses a pre-vote that arrives before it misses the leader itself.
+_ROUNDS: Final = 3  # One may not do: a voter refuses a pre-vote that arrives before it misses the leader itself.
 
 
 class _Schedule(NamedTuple):
@@ -67,6 +67,8 @@ class Succession:
         self._settings = settings
         self._timeout_us = 1000 * settings.election_timeout_ms
         self._probes = probes
+        self._least_step_us = self._timeout_us // 25  # The limits of the length of a voter's turn.
+        self._most_step_us = self._timeout_us // 2
         self._lateness = lateness
         self._drivers = drivers
         self._mark_ready = mark_ready
@@ -104,7 +106,7 @@ class Succession:
         """Take a note of a peer; an invalid or unknown one is ignored."""
         match note:
             case ["rounds", str(group), int(delay_us), int(step_us)] if group in self._drivers:
-                is_valid_step = self._timeout_us // 25 <= step_us <= self._timeout_us // 2
+                is_valid_step = self._least_step_us <= step_us <= self._most_step_us
                 if 0 <= delay_us <= self._timeout_us and is_valid_step:
                     self._schedules[group] = _Schedule(now + delay_us, step_us)
 
@@ -138,8 +140,9 @@ class Succession:
         if driver.id not in order or self._settings.lead_reluctance:
             return
         # One candidate needs the pre-vote's round trip, a write to its disk, and the way of its request for votes.
-        step_us = self._timeout_us // 25 + 2 * max(self._probes.round_trip_us(id) or 0 for id in order)
-        if step_us > self._timeout_us // 2:
+        longest_round_trip_us = max(self._probes.round_trip_us(id) or 0 for id in order)
+        step_us = self._least_step_us + 2 * longest_round_trip_us
+        if step_us > self._most_step_us:
             return  # On so slow a network, turns would be no faster than the random timers.
 
         schedule = self._schedules.pop(driver.group, None)
@@ -160,7 +163,7 @@ class Succession:
         round_us = voters * schedule.step_us
         first = schedule.origin + rank * schedule.step_us
         earliest = begin - schedule.step_us // 2  # A turn may be taken during its first half.
-        if first < earliest:
+        if first < earliest:  # That turn is over, so skip as many whole rounds as it takes.
             first = earliest + (first - earliest) % round_us
         margin_us = self._timeout_us // 250  # The voters do not notice the loss at exactly the same time.
         return [max(begin, first + number * round_us) + margin_us for number in range(_ROUNDS)]

@@ -9,6 +9,8 @@ A node is *outvoted* in a group if most voters agree on a time that is far from 
 | they outvote it                                   | hands over; if that fails, logs the majority's time   |
 | no majority agrees on any time                    | logs its own time, and `status` reports the problem   |
 
+A *step* is a jump of this node's wall clock, which outdates what `clocks` has measured.
+
 So clocks never stop a group for long.  An outvoted node still campaigns, since it may be the only one that can win.
 """
 
@@ -71,7 +73,7 @@ class Timekeeper:
         self._timeout_us = timeout_us
         self._mark_ready = mark_ready
         self._end_rest = end_rest
-        self._waiting: dict[str, None] = {}  # The groups that were refused a time since they were last woken.
+        self._waiting: dict[str, None] = {}  # An ordered set: the groups that were refused a time, until woken.
         self._pauses: dict[str, _Pause] = {}
 
     # -- the time ----------------------------------------------------------------------------------------------------
@@ -94,12 +96,14 @@ class Timekeeper:
         return own_us + _correction_us(opponents)
 
     def _may_be_outvoted(self, driver: Driver) -> bool:
+        """Return whether the clocks of most voters are far from this node's, or not measured yet."""
         clocks = self._clocks
         voters = driver.raft.configuration.voters
         doubtful = [id for id in voters if id != driver.id and (clocks.is_far(id) or clocks.is_awaited(id))]
         return 2 * len(doubtful) > len(voters)
 
     def _must_wait(self, driver: Driver, is_outvoted: bool) -> bool:
+        """Return whether a leader logs no time yet, because a hand-over or a measurement may still come in time."""
         raft = driver.raft
         driver.leadership.logged_us()  # Sets `elected_us` in the turn of the election.
         began = max(driver.leadership.elected_us, self._clocks.stepped_at)
@@ -118,7 +122,8 @@ class Timekeeper:
         voters = driver.raft.configuration.voters
         of_lost = {id: difference for id, difference in clocks.predictions.items() if id in self._peers.lost}
         known = of_lost | clocks.differences
-        far = {id: known[id] for id in voters if abs(known.get(id, 0)) > FAR_US}
+        far = {id: known[id] for id in voters if id in known and abs(known[id]) > FAR_US}
+        # Clocks agree if they lie within `FAR_US` of each other.  Try each one as the earliest of such a set.
         for earliest in far.values():
             agreeing = {id: difference for id, difference in far.items() if 0 <= difference - earliest <= FAR_US}
             # Predictions alone prove nothing: those clocks may have stepped as this one did.
@@ -161,7 +166,10 @@ class Timekeeper:
         before = self._clocks.differences.get(source)
         self._clocks.receive(source, note)
         after = self._clocks.differences.get(source)
-        if after is None or (before is not None and abs(after - before) <= STEP_US):
+        if after is None:
+            return
+        has_changed = before is None or abs(after - before) > STEP_US
+        if not has_changed:
             return
         self._wake_waiting()
         for driver in self._drivers.values():
@@ -222,10 +230,12 @@ class Timekeeper:
 
 
 def _correction_us(opponents: Mapping[Id, int]) -> int:
+    """Return what to add to this node's clock to get the time of the voters that outvote it."""
     return median_low(opponents.values()) if opponents else 0
 
 
 def _own(opponents: Mapping[Id, int]) -> str:
+    """Return the text that tells an operator how wrong this node's own clock is."""
     return f"this node's clock is {_distance(-_correction_us(opponents))} those of most voters"
 
 

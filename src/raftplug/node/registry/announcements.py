@@ -73,7 +73,7 @@ class Announcements:
         self._keys = keys
         self._wall_ms = wall_ms
         self.announced_at = _LONG_AGO
-        self._recent: deque[_RecordTime] = deque(maxlen=32)
+        self._recent: deque[_RecordTime] = deque(maxlen=32)  # For `is_listed`.
         self._problems: set[str] = set()  # Those that were logged, and have not ended.
 
     def announce_at_once(self) -> None:
@@ -139,8 +139,8 @@ class Announcements:
     def leave(self) -> None:
         """Before the node stops, leave a record that names the clusters which this one replaces, as after a recovery.
 
-        Without it, a node of such a cluster that returns while this one is down could not learn that it is replaced.  A
-        transport withdraws its last record when it closes, so the ordinary one is published again after the farewell.
+        Without this *farewell*, a node of such a cluster that returns while this one is down could not learn that it is
+        replaced.  A transport withdraws its last record when it closes, so the ordinary one is published again last.
         """
         if self._record.get("replaces") and not self._is_moved:
             self._cluster.announce(sign_record(farewell(self._record), self._keys))

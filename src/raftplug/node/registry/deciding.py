@@ -11,7 +11,8 @@ takes over in two steps:
    even if it is started again.
 2. Once all voters have reported the claim, and with it the groups that the old one has created, it takes the role.
 
-The functions here are pure, and `list_writer` applies them.  `nodes` has the profile of each node that runs.
+The functions here are pure, and `list_writer` applies them.  `nodes` has the *profile* of each node that runs: what it
+has told the others of its configuration and its disk (see `profiles`).
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def agreed_machine(group: str, members: Configuration, nodes: Nodes, is_allowed:
     """
     machines = {id: nodes[id].machines[group] for id in members.voters if id in nodes and group in nodes[id].machines}
     for machine in machines.values():
-        agreeing = {id for id, other in machines.items() if machine.matches(other, {})}
+        agreeing = {id for id, other in machines.items() if machine.matches(other, renamed={})}
         may_bootstrap = is_allowed or any(nodes[id].may_bootstrap for id in agreeing)
         if members.has_quorum(agreeing) and may_bootstrap:
             return str(machine)

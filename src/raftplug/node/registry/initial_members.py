@@ -70,16 +70,16 @@ def _retired_nodes(
 
 def encode_members(source: Configuration, departed: dict[str, bytes]) -> bytes:
     """Encode a group's members, without its description, as the first configuration of another group."""
-    outgoing = ()
-    first = type(source)(
+    configuration_class = type(source)  # Each of the two cores has its own.
+    first = configuration_class(
         source.voters,
-        outgoing,
-        source.learners,
-        source.joining,
-        source.directory_ids,
-        source.witnesses,
-        source.cluster_id,
-        departed,
+        outgoing=(),
+        learners=source.learners,
+        joining=source.joining,
+        directory_ids=source.directory_ids,
+        witnesses=source.witnesses,
+        cluster_id=source.cluster_id,
+        departed=departed,
     )
     return first.encode()
 

@@ -86,7 +86,7 @@ class KnownGroups:
         for group, entry in committed.groups.items():
             merged = self.entry(group).merged(entry)
             self.entries[group] = merged
-            if entry.founders not in (b"", merged.founders):
+            if entry.founders and entry.founders != merged.founders:
                 self.disputed.add(group)
 
     def update_cluster_holders(self) -> None:

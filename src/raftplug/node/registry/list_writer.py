@@ -4,6 +4,10 @@
 *deciding group* on if necessary (see `deciding`), and in the deciding group creates the groups that wait.
 `changed_description` serves `raftplug groups add` and `raftplug groups remove`.
 
+A `Decider` names the deciding group.  Its `epoch` is 0 while there is none, 1 for the first one, and rises with each
+succession.  Its `heir`, if set, is a group that has claimed the role.  A list entry's `removals` counts how often the
+group was removed or added again, so it is odd while the group is removed.
+
 Nothing here changes any state.  The leader logs the result if it differs from the stored description.
 """
 
@@ -43,7 +47,7 @@ def updated_description(
     # A group that was not started for a while may have lost the role, without a trace of that in its own log.
     is_deciding = decider.group == holder and deciding.is_confirmed(decider, configuration, known.nodes)
     if is_role_claimed:
-        decider = newest.passed_to(newest.heir)
+        decider = newest.passed_to(newest.heir)  # Another group has claimed the role while this one did not run.
     elif not is_deciding:
         decider = _takeover_step(known, holder, configuration, newest) or decider
     elif successor := _successor(known, holder, configuration, groups):
@@ -64,7 +68,7 @@ def _first_decider(known: KnownGroups, holder: str, groups: Mapping[str, GroupEn
     """
     newest = known.newest_local_decider()
     if newest.epoch == 1:
-        return newest
+        return newest  # Another holder on this disk has logged the first decider already.
     raft = known.drivers[holder].raft
     stored = description_of(raft.configuration)
     has_joined_without_list = raft.joined and stored.machine and not stored.groups  # Other groups hold it, then.

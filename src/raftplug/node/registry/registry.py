@@ -110,8 +110,9 @@ class Registry:
         Raises:
             WrongDirectory: the group has another machine, or the cluster another name.
         """
-        is_own_directory = configuration.directory_ids.get(self._id, self._directory_id) == self._directory_id
-        if not is_own_directory or self._id not in configuration.members():
+        pinned_directory = configuration.directory_ids.get(self._id)  # None until the group has pinned one.
+        is_other_directory = pinned_directory is not None and pinned_directory != self._directory_id
+        if is_other_directory or self._id not in configuration.members():
             return  # A node that joins also replays configurations from before its time, which may have former names.
         stored = description_of(configuration)
         if stored.cluster:
@@ -190,7 +191,7 @@ class Registry:
             return own if is_renamed_everywhere else stored
         if group in self._unproven:
             return None  # All nodes may be configured for the same wrong machine.
-        agreeing = {id for id, machine in reported.items() if own.matches(machine, {})}
+        agreeing = {id for id, machine in reported.items() if own.matches(machine, renamed={})}
         # Witnesses may name any machine, so without them even all replicas may be no quorum.
         if configuration.has_quorum(agreeing) or agreeing.issuperset(replicas):
             return own
@@ -232,7 +233,8 @@ class Registry:
         for driver in self._drivers.values():
             self.groups.notice(driver)
             log = driver.raft.log
-            is_unchecked = not log.base_index and description_of(driver.raft.configuration).machine is None
+            has_snapshot = log.base_index > 0
+            is_unchecked = not has_snapshot and description_of(driver.raft.configuration).machine is None
             if is_unchecked and (log.find(TRANSITION, 1) or log.find(SESSION_TRANSITION, 1)):
                 self._unproven[driver.group] = log.last_index
                 driver.versions.is_held = True  # A machine that may be the wrong one must not log an upgrade.

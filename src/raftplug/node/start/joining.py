@@ -203,6 +203,8 @@ class Joining:
     def tick(self, now: int, is_between_commits: bool) -> None:
         """Take the next steps towards membership.  Call it once a heartbeat.
 
+        A *commit* here is a write to the disk.  None may be under way when the node starts again with empty groups.
+
         Raises:
             ClusterFound: the node must start again.  That is raised only between two commits.
             RaftplugError: the node must stop.
@@ -251,8 +253,8 @@ class Joining:
             may_move = all(_is_as_new(driver, driver.group in self.renewable) for driver in drivers)
         stage = Stage.USED if has_data else Stage.BLANK
         disk = Disk(stage, own, past=self.past, founders=self._initial_members, may_move=may_move)
-        # Only `auto_join` requires `forget_founders` of a storage plugin.  Without that method, an initial member that
-        # is started with `join` stays an initial member.
+        # An initial member that joins instead must erase its first configuration, with `forget_founders`.  A storage
+        # plugin need not override that method, unless it is used with `auto_join`.  If it has not, ignore `join`.
         can_forget = type(self.storage).forget_founders is not Storage.forget_founders
         declared = self.declared if can_forget else replace(self.declared, join=False)
         self._verdict = decide(disk, declared, self._observed)
@@ -293,6 +295,7 @@ class Joining:
             candidate_has_entries = bool(driver.core.Message.decode(body).index)
             return candidate_has_entries or source in self._observed.founded
         if kind == PRE_VOTE_RESPONSE:
+            # Without granted pre-votes, this node's own empty log does not campaign.
             is_granted = driver.core.Message.decode(body).flag
             return not is_granted
         return True

@@ -8,6 +8,9 @@ file is rewritten with each announcement, but synced only for a new place or a r
 A move to another place may be a *slip*, such as a mistyped prefix, and that must not cost a cluster its standing.  So
 until a write is acknowledged at the new place, the file also keeps the earlier *stays*.  A directory that goes back
 resumes its old history, as if it had only been stopped.
+
+The file is one JSON list: `[cluster id, place, run history, refusals, *earlier stays]`.  The place and the history are
+those of the last stay, the refusals are places, and each earlier stay is `[place, run history]`, the oldest first.
 """
 
 from __future__ import annotations
@@ -58,6 +61,10 @@ class Stay(NamedTuple):
         return self.run_history.written_ms <= self.run_history.arrived_ms
 
 
+_NO_STAY: Final = Stay(place=[], run_history=RunHistory())
+"""Fills the fields of the last stay if the file has only refusals.  `_read_stay` drops it, since it has no place."""
+
+
 class LastLocation:
     """Keeps one data directory's run history and refusals up to date.  Only the thread that has the loop uses it.
 
@@ -77,13 +84,14 @@ class LastLocation:
 
     def __init__(self, wall_ms: Callable[[], int], path: str | None = None, place: list[str] | None = None) -> None:
         now = wall_ms()
-        self.run_history = RunHistory(now, outages=())
+        self.run_history = RunHistory(since_ms=now, outages=())
         self.arrival = Arrival.HOME
         self.away: RunHistory | None = None
         self._wall_ms = wall_ms
         self._path = path
         self._place = place or []
-        self._stored: list[Stay] | None = []  # The stays in the file, the latest last; None once the node runs here.
+        self._loaded: list[Stay] = []  # The stays that the file had before this start, the latest last.
+        self._has_settled = False  # Whether the start has succeeded, so that the stay here belongs in the file.
         self._earlier: list[Stay] = []  # The stays that the directory can resume.
         self._refusals: list[list[str]] = []  # The places at which it is refused.
         # As of the last call of `note`:
@@ -106,9 +114,10 @@ class LastLocation:
             is_copy: whether the cluster was restored or recovered.
         """
         stays = self._read(cluster_id)
-        self._stored = stays
+        self._loaded = stays
+        self._has_settled = False
         now = self._wall_ms()
-        self.run_history = RunHistory(now, name=name, outages=())
+        self.run_history = RunHistory(since_ms=now, name=name, outages=())
         if stays:
             last = stays[-1]
             if last.place == self._place:
@@ -126,7 +135,8 @@ class LastLocation:
         last = stays[-1]
         # Another URL may lead to the same server, but another prefix is certainly another place.
         has_other_prefix = _prefix_of(last.place) != _prefix_of(self._place)
-        was_led_after_move = last.run_history.led_ms > last.run_history.arrived_ms > 0
+        was_moved_there = last.run_history.arrived_ms > 0
+        was_led_after_move = was_moved_there and last.run_history.led_ms > last.run_history.arrived_ms
         if has_other_prefix and was_led_after_move:
             self.away = last.run_history
         elsewhere = [stay for stay in stays if stay.place != self._place]
@@ -177,16 +187,23 @@ class LastLocation:
         now = self._wall_ms()
         before = self._write_counts
         self._write_counts = {driver.group: driver.compaction.count_writes() for driver in drivers}
-        is_written = any(count > before.get(group, count) for group, count in self._write_counts.items())
-        # A long gap between two calls means that the process was suspended.  It then still believes in its leader, and
-        # the writes that it finds are from before the gap.  Neither may count as work during the gap.
-        is_on_time = 1000 * (now - self._noted_ms) < interval_us(len(drivers)) + LATE_US
+        # A group's first count is only the baseline: those writes are from earlier runs.
+        is_written = any(group in before and count > before[group] for group, count in self._write_counts.items())
+
+        # The node calls this at least with each announcement, which then has `LATE_US` to spare.
+        # A longer gap between two calls means that the process was suspended.  It then still believes in its leader,
+        # and the writes that it finds are from before the gap.  Neither may count as work during the gap.
+        gap_us = 1000 * (now - self._noted_ms)
+        is_on_time = gap_us < interval_us(len(drivers)) + LATE_US
         if is_written:
+            # The write is dated now only if the node was awake, and had a leader at either end of the gap.  Otherwise
+            # it gets the time of the last call, so that the directory claims no later work than it has done.
             is_recent = is_on_time and (is_led or self._was_led)
             self.run_history = self.run_history._replace(written_ms=now if is_recent else self._noted_ms)
+
         if is_on_time and self._was_led:
-            self._led_through_ms = now
-        elif is_led:  # An outage has just ended.
+            self._led_through_ms = now  # Even if the leader is gone now, that may have happened only a moment ago.
+        elif is_led:  # An outage has just ended: the last call saw no leader, or the process was suspended since.
             began_ms = max(self.run_history.led_ms, self._led_through_ms)
             self.run_history = _with_outage(self.run_history, began_ms, now)
         if is_led:
@@ -196,10 +213,9 @@ class LastLocation:
 
     def settle(self, cluster_id: bytes) -> None:
         """Record that the node has started here, which ends a refusal at this place."""
-        last = self._stored[-1] if self._stored else None
-        has_moved = last is not None and last.place != self._place
+        has_moved = bool(self._loaded) and self._loaded[-1].place != self._place
         was_barred = self.is_barred
-        self._stored = None
+        self._has_settled = True
         self._refusals = [place for place in self._refusals if place != self._place]
         self.save(cluster_id, durably=has_moved or was_barred)  # A plain restart does not pay for a sync.
 
@@ -213,22 +229,24 @@ class LastLocation:
         """Write the file.  Before `settle` only a refusal is written: a start that fails must not count as a move."""
         if self._path is None:
             return
-        if self._stored is None:
+        if self._has_settled:
             here = Stay(self._place, self.run_history)
+            # A write here has made the move final, so the earlier stays can no longer be resumed.
             stays = [*self._earlier, here] if here.is_slip else [here]
-        elif durably:
-            stays = self._stored or [Stay([], RunHistory())]
+        elif durably:  # This is `bar`, for a refused start.  The stays remain as they were.
+            stays = self._loaded or [_NO_STAY]
         else:
             return
-        *earlier, last = [[stay.place, stay.run_history.plain()] for stay in stays]
-        content = [cluster_id.hex(), *last, self._refusals[-_MOST_REFUSALS:], *earlier]
+        last = stays[-1]
+        earlier = [[stay.place, stay.run_history.plain()] for stay in stays[:-1]]
+        content = [cluster_id.hex(), last.place, last.run_history.plain(), self._refusals[-_MOST_REFUSALS:], *earlier]
         write_residence(self._path, json.dumps(content, separators=(",", ":")).encode(), durably)
 
 
 def _read_stay(plain: object) -> Stay | None:
     """Parse a stay from the file, or return None if it is invalid."""
     match plain:
-        case [[_, *_] as place, fields]:
+        case [[_, *_] as place, fields]:  # The place must not be empty.
             run_history = read_run_history(fields) or RunHistory()
             return Stay([str(digest) for digest in place], run_history._replace(outages=run_history.outages or ()))
     return None
@@ -251,7 +269,10 @@ def _with_outage(run_history: RunHistory, paused_ms: int, resumed_ms: int) -> Ru
         return (end - start) / max(1, paused_ms - start)
 
     outages = list(run_history.outages or ())
-    if 0 < run_history.paused_ms < run_history.resumed_ms < NEVER:
+    # The outage that was the last one so far joins the earlier ones, if there is one and it is over.
+    has_begun = run_history.paused_ms > 0
+    has_ended = run_history.paused_ms < run_history.resumed_ms < NEVER
+    if has_begun and has_ended:
         outages.append((run_history.paused_ms, run_history.resumed_ms))
     if len(outages) > MOST_OUTAGES:
         outages.remove(min(outages, key=length_per_age))

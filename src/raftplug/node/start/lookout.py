@@ -26,9 +26,8 @@ if TYPE_CHECKING:
     from raftplug.transport.cluster import Cluster
 
 _POLL_US: Final = 10_000
-_PARTIAL_US: Final = (
-    500_000  # A partial reading suffices after this: a long directory is called incomplete for seconds.
-)
+# A partial reading suffices after this: a transport may take seconds to read all of a long directory.
+_PARTIAL_US: Final = 500_000
 _FETCH_US: Final = 3_000_000  # The longest wait for fresh records.
 _WATCH_US: Final = 15_000_000  # The longest check, including the wait for a rival's next record.
 
@@ -91,7 +90,8 @@ class Lookout:
         announced_at = self._announcements.announced_at
         is_recent = now - announced_at < interval_us(len(self._turn.drivers))
         self._fresh_from = announced_at if is_recent else now
-        if not self._has_fresh_records(0):  # The last record may have been lost with the transport, so send another.
+        if not self._has_fresh_records(passed_us=0):
+            # The last record may have been lost with the transport, so send another.
             self._joining.read(now)  # Read first, because the own record overwrites that of a rival with this id.
             self._announce(now)
         self._turn.arm_timers(self.run(now))
@@ -117,7 +117,8 @@ class Lookout:
     def _has_fresh_records(self, passed_us: int) -> bool:
         """Return whether the transport's cached records were fetched after the node was last out of touch."""
         records = self._cluster.directory()
-        if not (self._cluster.directory_is_complete() or (records and passed_us >= _PARTIAL_US)):
+        is_read_enough = self._cluster.directory_is_complete() or (bool(records) and passed_us >= _PARTIAL_US)
+        if not is_read_enough:
             return False
         if self._phase is Phase.STARTING:
             return True  # A new transport has nothing stale in its cache.

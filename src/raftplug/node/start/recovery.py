@@ -92,7 +92,7 @@ def recover(
         for group in scope.groups:
             stored = _load(storage, group)
             write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)
-            tie_to_log(outcomes.of(group), stored.log(core), 0)
+            tie_to_log(outcomes.of(group), stored.log(core), repairs_to=0)
             writes.append(write)
             reports.append(report)
         commit(storage, writes, replaces=not scope.was_removed, wall_ms=time.time_ns() // 10**6)
@@ -138,7 +138,7 @@ def _tie_outcomes(storage: RecordStorage, outcomes: Outcomes, reports: Sequence[
     for report in reports:
         record = outcomes.of(report["group"])
         log = _load(storage, report["group"]).log(core)
-        record.chain = max(0, log.checksum_at(record.last))
+        record.chain = max(0, log.checksum_at(record.last))  # That is negative if the log lacks the entry.
     with contextlib.suppress(OSError):  # A record that does not fit the log is dropped at the start.
         outcomes.store(storage.identity.nonce)
 
@@ -215,7 +215,7 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
         description=before.description,
     ).encode()
     epoch = new_epoch(wall_us, restoring=False).encode()
-    if term > HIGHEST - _HIGHEST_REAL_TERM:
+    if term > HIGHEST - _HIGHEST_REAL_TERM:  # Too few terms are left for a lifetime of elections.
         return _with_low_terms(group, stored, log, epoch, alone), report
     new_term = term + _TERMS_AHEAD
     _append_recovery(log, new_term, epoch, alone)

@@ -38,7 +38,7 @@ from raftplug.wire.directory_record import Claim, NodeRecord, RunHistory
 
 _logger = logging.getLogger("raftplug")
 _FIND_S: Final = 5.0  # The longest wait for the discovery directory.
-_PARTIAL_S: Final = 0.3  # A partial reading suffices after this: a long directory is called incomplete for seconds.
+_PARTIAL_S: Final = 0.3  # A partial reading suffices after this: a long directory takes seconds to read in full.
 _WATCH_S: Final = 25.0  # The longest wait to see who renews a record: two announcements of the slowest node.
 _POLL_S: Final = 0.02
 
@@ -97,6 +97,7 @@ class StartupChecks:
                 return DirectoryStorage(path, id, begin=False, is_quick=True)
             # A directory that holds no group counts as new.  For any other, this raises the error again.
             DirectoryStorage(path, id, bootstrap=True, begin=False).close()
+        # A new directory has no address and no nonce yet.  No process has the nonce -1, so no record counts as its own.
         own = NodeRecord(NO_CLUSTER, cluster_id=b"", replaces=b"", id=id, leader=None, when_ms=0, nonce=-1)
         self.verdict, nodes = self._decide(Disk(Stage.NEW, own))
         assert not isinstance(self.verdict, Restart)
@@ -136,14 +137,14 @@ class StartupChecks:
         disk = Disk(
             stage,
             own,
-            place,
-            self.past,
+            place=place,
+            past=self.past,
             arrival=last_location.arrival,
             away=last_location.away,
             is_barred=last_location.is_barred,
         )
         try:
-            self.verdict, nodes = self._decide(disk, lambda: last_location.bar(cluster_id))
+            self.verdict, nodes = self._decide(disk, store_refusal=lambda: last_location.bar(cluster_id))
         except TransportError:
             # A plain restart goes on: opening the node's own transport will show whether the error matters.
             if disk.is_barred or disk.away or disk.arrival is not Arrival.HOME:
@@ -164,7 +165,8 @@ class StartupChecks:
             ClusterNotFound: the verdict is to wait, or a new directory cannot read the records.
             RaftplugError: the verdict is a refusal.
         """
-        # Connect as a client.  Under its own id, the node would take the messages of a running member with that id.
+        # Connect as a client, whose id begins with "~".  Under its own id, the node would take the messages of a
+        # running member with that id.
         cluster = self.given or self.connect("~" + os.urandom(8).hex(), NO_CLUSTER)
         with contextlib.nullcontext() if self.given else contextlib.closing(cluster):
             trust(cluster, self.keys)

@@ -13,6 +13,9 @@ that was silent longest, it raises a *floor*: from then on it accepts an unknown
 those of all forgotten clients, and sends it the number to use (RENEW).  So a recorded frame of a forgotten client is
 refused.  A new client seldom needs to be told, since it derives its number from the time (`renewal.first_boot`).
 
+The answers are items of a frame.  DISPLACED tells the process that it names to stop, INCARNATIONS_WANTED asks for the
+nonce of one boot, and INCARNATIONS lists nonces.
+
 Within an incarnation, `admission` drops the frames that were delivered before.
 """
 
@@ -56,7 +59,7 @@ class Verdict(NamedTuple):
     body: bytes = b""
 
 
-_BELIEVED = Verdict(True)
+_BELIEVED = Verdict(believed=True)
 
 
 class Incarnations:
@@ -106,19 +109,21 @@ class Incarnations:
     def _judge_client(self, frame: Frame) -> Verdict:
         last = self._clients.get((frame.source, frame.directory_id))
         # The upper bound keeps one forged frame from raising the floor so far that no numbers are left.
-        if last is None and not self._floor < frame.boot <= self._floor + BOOTS_AHEAD:
-            return Verdict(False, None, RENEW, RENEWAL.pack(frame.nonce, min(self._floor + 1, LIMIT - 1)))
+        is_boot_acceptable = self._floor < frame.boot <= self._floor + BOOTS_AHEAD
+        if last is None and not is_boot_acceptable:
+            boot_to_use = min(self._floor + 1, LIMIT - 1)
+            return Verdict(believed=False, kind=RENEW, body=RENEWAL.pack(frame.nonce, boot_to_use))
         last_boot, _ = last or (0, 0)
         if frame.boot < last_boot:
-            return Verdict(False)  # It was sent before a RENEW.
+            return Verdict(believed=False)  # It was sent before a RENEW.
         boot = self._remember(frame, self._clients, _CLIENTS_REMEMBERED)
-        if boot is not None:
+        if boot is not None:  # A client with this boot number was forgotten to make room.
             self._floor = max(self._floor, boot)
         return _BELIEVED
 
     def _judge_node(self, frame: Frame) -> Verdict:
         last = self._nodes.get((frame.source, frame.directory_id))
-        boot, nonce = last or (0, frame.nonce)
+        boot, nonce = last or (0, frame.nonce)  # A directory that was never heard counts as heard at boot 0.
         verdict = _BELIEVED
         if (frame.boot, frame.nonce) != (boot, nonce):
             if last is not None:  # A directory that was never heard has no past to contradict.
@@ -158,9 +163,9 @@ class Incarnations:
             listed = _listed_nonce(frame, boot)
             if listed == nonce:
                 # It is a successor.  If the directory was copied, the earlier process may still run, and must stop.
-                return Verdict(True, None, DISPLACED, incarnation(frame.directory_id, nonce))
+                return Verdict(believed=True, kind=DISPLACED, body=incarnation(frame.directory_id, nonce))
             if listed is None:
-                return Verdict(False, None, INCARNATIONS_WANTED, sender + _BOOT.pack(boot))
+                return Verdict(believed=False, kind=INCARNATIONS_WANTED, body=sender + _BOOT.pack(boot))
         # The sender must stop.  If this is merely an old frame, the present process ignores an item with that nonce.
         reason = f"a frame of an older or copied data directory of {frame.source!r}"
         return Verdict(False, reason, DISPLACED, sender)
