@@ -10,8 +10,9 @@ recorded here:
 
 A member that runs again therefore completes what a dead worker has begun, and repeats nothing.
 
-Chords are stored in `Values`.  A chord is a value whose note is a `Chord`.  Each member is a value too, and its note
-names the member that joined before it, so the members form a linked list.
+Chords are stored in `Values`.  A chord is a value whose `note`, a field for any plain data, is a `Chord`.  Each
+member is a value too, and its note names the member that joined before it, or is "" for the first one.  So the members
+form a linked list.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class Chords:
         return value.parts == (sending,)
 
     def resize(self, at: ApplyContext, key: str, size: int, add: int, ttl: int) -> None:
-        """Set the number of members, or add some to it."""
+        """Set the number of members unless `size` is 0, and add `add` further ones."""
         chord, _ = self._get(key)
         if not chord.is_finished:
             self._put(key, chord._replace(size=size or chord.size, added=chord.added + add), _expiry(at, ttl))

@@ -50,12 +50,18 @@ MAX_TUBES: Final = 10_000
 _SPARE_NAMES: Final = 10_000  # Further tubes and bindings for running tasks and for the control of workers.
 _MAX_WORK: Final = 900  # About how many jobs one entry may move.  A tick or the caller's next request does the rest.
 _RESULT_BYTES: Final = 1 << 20  # An entry reserves no further job once its result has this size.
+_NO_ID: Final = 0  # The id of a job until `_insert` stores it.
 _REFUSALS: Final = (ValueError, QuotaExceeded, Draining, LeaseExpired)
 _SAVED_COUNTERS: Final = ("last_id", "total", "timeouts", "burials", "is_draining", "wall_offset")
 
 
 class WorkQueue(QueueState, StateMachine):
-    """The state machine `queue`: tubes of jobs, which workers reserve under leases."""
+    """The state machine `queue`: tubes of jobs, which workers reserve under leases.
+
+    It inherits its data from `QueueState` (state.py): `store` has the jobs and tubes, `holders` the leases and waiters,
+    `routes` the bindings, `values` the results and the parts of large messages, and `chords` the chords.  The counters
+    and `agreed` are listed there too.  The public methods are those of raftplug's `StateMachine`.
+    """
 
     stable_transitions = True
     version = 3
@@ -162,7 +168,8 @@ class WorkQueue(QueueState, StateMachine):
         self._leave_state(job)
         if unused and was_counted:
             job.tries -= 1
-        is_out_of_attempts = 0 < job.attempts <= job.tries
+        has_limit = job.attempts > 0
+        is_out_of_attempts = has_limit and job.tries >= job.attempts
         if is_out_of_attempts or has_run_its_only_time:
             self._enter_state(job, BURIED)
         elif until:
@@ -175,7 +182,7 @@ class WorkQueue(QueueState, StateMachine):
         self._leave_state(job)
         self.store.remove(job)
         if job.flags & IN_PARTS:
-            self.values.refer(cast("str", job.key), -1)
+            self.values.refer(cast("str", job.key), -1)  # One job fewer refers to the parts.
         tube = self.store.tubes[job.tube]
         tube.deletes += 1
         if not tube.jobs:
@@ -198,7 +205,7 @@ class WorkQueue(QueueState, StateMachine):
         """Add a job and return its id.  If the tube has a job with this key already, return that one's id instead."""
         if key is not None and tube in self.store.tubes and key in self.store.tubes[tube].keys:
             return self.store.tubes[tube].keys[key]
-        job = Record(tube, body, key, 0, at.wall_us, delay, ttr, priority, attempts, crc32(body))
+        job = Record(tube, body, key, _NO_ID, at.wall_us, delay, ttr, priority, attempts, crc32(body))
         self._admit(at, [job], transient=False, **more)
         return job.id
 
@@ -221,16 +228,18 @@ class WorkQueue(QueueState, StateMachine):
             self._work += len(tubes) + self.routes.compared(exchange)
         checksum = crc32(body)
         ttr = TTR_S * SECOND
-        jobs = [Record(name, body, None, 0, at.wall_us, 0, ttr, priority, attempts, checksum) for name in tubes]
+        key = None
+        delay = 0
+        jobs = [Record(name, body, key, _NO_ID, at.wall_us, delay, ttr, priority, attempts, checksum) for name in tubes]
         if jobs:
             self._admit(at, jobs, transient, **more)
         for job in jobs:
-            if not job.id:
+            if job.id == _NO_ID:
                 continue  # The message was a repetition, and was not stored.
             # A temporary tube with a length limit drops its oldest job.
             ready_ids = self.store.tubes[job.tube].ready_ids
-            limit = self.routes.temporary.get(job.tube, 0)
-            if 0 < limit < len(ready_ids):
+            limit = self.routes.temporary.get(job.tube)  # None for a durable tube, and 0 for one without a limit.
+            if limit and len(ready_ids) > limit:
                 self._remove(self.store.at(ready_ids[0]))
         return len(tubes)
 
@@ -342,6 +351,7 @@ class WorkQueue(QueueState, StateMachine):
         value = self.values.get(key)
         if value is None:
             return
+        # The note of a result is a bool.  That of staged parts is the number of jobs that refer to them.
         is_result = type(value.note) is bool
         if is_result or not value.note:
             self.values.pop(key)
@@ -431,7 +441,7 @@ class WorkQueue(QueueState, StateMachine):
         """Return the most urgent ready job.  Among equals it is the oldest, or with `fair` that of the first tube."""
         best = None
         shift = ID_BITS if fair else 0  # An index entry is the priority, then the id.  The shift drops the id.
-        self._work += len(names) // 16
+        self._work += len(names) // 16  # A look at 16 tubes counts as one step.
         for name in names:
             tube = self.store.tubes.get(name)
             if tube is not None and tube.ready and not tube.paused_until:
@@ -442,6 +452,7 @@ class WorkQueue(QueueState, StateMachine):
 
     def _dispatch(self, at: ApplyContext) -> None:
         """Hand ready jobs to waiters, first come, first served."""
+        # The doubled limit lets waiters get jobs even in an entry whose request has used up `_MAX_WORK`.
         while self._tubes_to_dispatch and self._work < 2 * _MAX_WORK:
             name = next(iter(self._tubes_to_dispatch))
             if line := self.holders.lines.get(name):
@@ -460,7 +471,7 @@ class WorkQueue(QueueState, StateMachine):
         job = self.store.get(id)
         if job is None or job.state == RESERVED:
             return []
-        return [self._reserve(job, lease, ticket, 0, at)]
+        return [self._reserve(job, lease, ticket, mode=0, at=at)]
 
     def _held_job(self, id: int, lease: int, ticket: int, priority: int | None) -> Record | None:
         """Return a working copy of a job if this ticket holds it, with `priority` unless that is None."""
@@ -476,7 +487,7 @@ class WorkQueue(QueueState, StateMachine):
 
         With `once`, the job is buried, and not delivered again, if the worker is lost.
         """
-        job = self._held_job(id, lease, ticket, None)
+        job = self._held_job(id, lease, ticket, priority=None)
         if job is None:
             return False
         self.store.unlink(job)
@@ -502,7 +513,7 @@ class WorkQueue(QueueState, StateMachine):
             is_late = late and lease not in self.holders.leases
             if not (is_owner or is_late):
                 return False
-        elif lease and job.flags & HELD_BACK:
+        elif lease and job.flags & HELD_BACK:  # A request without a lease is no acknowledgement, and may delete it.
             return False  # The task has buried itself to be run again, so its worker's acknowledgement is ignored.
         self._remove(job)
         return True
@@ -560,7 +571,7 @@ class WorkQueue(QueueState, StateMachine):
 
     def _on_consume(self, at: ApplyContext, lease: int, ticket: int, tubes: list[str]) -> None:
         """Count a consumer for these tubes, in place of its earlier ones.  `ticket` identifies the consumer."""
-        self.holders.living(lease)
+        self.holders.living(lease)  # Raises if the lease has ended.
         if tubes:
             self.holders.require_room(len(tubes))
         self.holders.consume(lease, ticket, list(dict.fromkeys(tubes)))
@@ -720,7 +731,7 @@ class WorkQueue(QueueState, StateMachine):
         if self.agreed == 1:
             routes.bind(tube, binding)
         else:
-            routes.bind(tube, binding, self._is_idle, _SPARE_NAMES if lease else 0)
+            routes.bind(tube, binding, is_idle=self._is_idle, spare=_SPARE_NAMES if lease else 0)
             at.touch(views.bound_topic(exchange))
         self._tubes_to_purge.pop(tube, None)
         if holder is None or keeps_jobs:
@@ -771,6 +782,7 @@ class WorkQueue(QueueState, StateMachine):
     def due(self) -> int | None:
         if self._tubes_to_dispatch or self._tubes_to_purge or self.holders.ended:
             return 0  # An earlier entry has left work undone.
+        # An index entry has its time above the job's id.
         timer = self.store.timers[0] >> ID_BITS if self.store.timers else None
         pause = self._pauses[0][0] if self._pauses else None
         return min(filter(None, (timer, pause, self.holders.leases.due(), self.values.due())), default=None)

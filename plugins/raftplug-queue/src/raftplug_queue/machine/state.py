@@ -16,6 +16,11 @@ class QueueState:
     """The containers and counters of the queue.  Only its subclass `WorkQueue` changes them.
 
     Attributes:
+        store: the jobs, and the *tubes*, which are named queues.
+        holders: the workers' leases, and what each holds.  A lease *pins* a tube to keep it while it is empty.
+        routes: the bindings from exchanges to tubes.
+        values: task results, and the parts of large messages.
+        chords: Celery's chords, which are stored in `values`.
         agreed: the version of the machine that the whole group runs.
         last_id: the id of the newest job.
         total, timeouts, burials: how many jobs were ever put, ran out of time, and were buried.

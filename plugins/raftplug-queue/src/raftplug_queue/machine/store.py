@@ -65,7 +65,8 @@ class Record:
     flags: int = 0
 
 
-_ROW: Final = Struct("<4Q3IB3Q6IB")  # Stored without trailing zeros: half the row of a new job.
+# The fields of `Record` from `id` on, in their order.  A row is stored without trailing zeros: half that of a new job.
+_ROW: Final = Struct("<4Q3IB3Q6IB")
 _numbers: Final = attrgetter(*(field.name for field in fields(Record)[3:]))  # All but tube, body and key.
 
 
