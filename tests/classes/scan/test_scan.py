@@ -98,6 +98,30 @@ def test_a_change_of_a_constant_through_an_alias_fails_the_call_and_is_undone(lo
     assert shop.items == [] and sys.modules["scanned_shop"].TEMPLATE == {"tags": []}
 
 
+def with_table(value):
+    return HEAD.replace("TEMPLATE = ", f"import enum\nTABLE = {value}\nTEMPLATE = ", 1)
+
+
+@pytest.mark.parametrize("key", [object(), (1, object()), sys], ids=["object", "tuple", "uncopyable"])
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_a_constant_that_differs_from_its_copy_fails_no_call_and_others_stay_watched(load, key, is_added_later):
+    shop = load("self.items.append(len(TABLE))\nif order: dict(TEMPLATE)['tags'].append(1)", with_table("{}"))
+    table = sys.modules["scanned_shop"].TABLE
+    table[key] = 1
+    if not is_added_later:
+        shop = type(shop)()
+    shop.change("")
+    assert shop.items == [1] and table == {key: 1}
+    with pytest.raises(errors.ReadOnlyState, match="the call changed TEMPLATE"):
+        shop.change("a")
+
+
+def test_a_constant_whose_keys_are_members_of_an_enum_is_watched(load):
+    shop = load("dict(TABLE).popitem()[1].append(1)", with_table("{enum.Enum('Size', 'SMALL').SMALL: []}"))
+    with pytest.raises(errors.ReadOnlyState, match="the call changed TABLE"):
+        shop.change()
+
+
 def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
     with pytest.raises(errors.ReadOnlyState, match=r"Shop\.count belongs to the class"):
         load("type(self).count = 1").change()

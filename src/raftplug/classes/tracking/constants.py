@@ -11,11 +11,14 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any, Final
 
+from raftplug._machine.failures import stops
 from raftplug.errors import ReadOnlyState
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.types import ATOMS
 
-_MOST_ITEMS: Final = 200  # Of all containers together: they are compared in every call.
+# The bound for all containers together, since every call compares them.  An item counts once, and once more if it
+# is a scalar, so about 100 scalars fit.  The keys of a dict do not count.
+_MOST_ITEMS: Final = 200
 _IMMUTABLE: Final = frozenset({*ATOMS, *SCALARS})
 
 
@@ -27,23 +30,28 @@ class Constants:
     """
 
     def __init__(self, found: Iterable[tuple[str, Any]]) -> None:
-        self._names: list[str] = []
-        self.values: list[Any] = []
+        small = []
         room = _MOST_ITEMS
         for name, value in found:
             if type(value) not in (list, dict, set):
                 continue
             room_left = _room_after(value, room)
             if room_left >= 0:
-                self._names.append(name)
-                self.values.append(value)
+                small.append((name, value))
                 room = room_left
+        self._watch(small)
+
+    def _watch(self, containers: Iterable[tuple[str, Any]]) -> None:
+        """Watch the named containers that equal their copies.  Any other would seem changed by every call."""
+        comparable = [(name, value) for name, value in containers if _equals_its_copy(value)]
+        self._names = [name for name, _ in comparable]
+        self.values = [value for _, value in comparable]
         self._copies = deepcopy(self.values)
 
     def begin(self) -> None:
         """Refresh the copies before a call, so that it is not blamed for what other code has changed."""
         if self.values != self._copies:
-            self._copies = deepcopy(self.values)
+            self._watch(zip(self._names, self.values, strict=True))
 
     def end(self) -> None:
         """Undo the changes that a call has made to the containers.
@@ -65,8 +73,18 @@ class Constants:
         raise ReadOnlyState(f"the call changed {changed[0]}, which is outside the state: use copy.deepcopy on it first")
 
 
+def _equals_its_copy(container: Any) -> bool:
+    """Return whether a container equals its deep copy.  A dict with a key such as `object()` does not."""
+    try:
+        return bool(deepcopy(container) == container)
+    except Exception as raised:  # It holds something that cannot be copied, such as a lock.
+        if stops(raised):
+            raise
+        return False
+
+
 def _room_after(value: Any, room: int) -> int:
-    """Return `room` less the number of items in a value; negative if they do not fit.
+    """Return `room` less what a value counts for against `_MOST_ITEMS`; negative if it does not fit.
 
     It is also negative if the value holds objects of other classes, whose copies need not compare equal.
     """
