@@ -169,7 +169,7 @@ def _names_its_class(machine: type) -> bool:
                 return True
             if callable(member):
                 codes.append(getattr(inspect.unwrap(member), "__code__", None))
-    ways_to_class = {"type", "__class__", *(base.__name__ for base in machine.__mro__[:-1])}
+    ways_to_class = {"type", "__class__", *(base.__name__ for base in machine.__mro__ if base is not object)}
     for code in codes:  # It grows by the code of inner functions.
         if isinstance(code, CodeType) and code.co_filename != __file__:
             if ways_to_class.intersection((*code.co_names, *code.co_freevars)):

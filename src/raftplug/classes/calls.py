@@ -121,7 +121,7 @@ def arity_of(signature: inspect.Signature) -> range:
     Testing that range saves such a call the slow `Signature.bind`.
     """
     least = 0
-    end = 1
+    end = 1  # One more than the most.
     for parameter in signature.parameters.values():
         is_required = parameter.default is parameter.empty
         if parameter.kind is parameter.KEYWORD_ONLY and is_required:

@@ -95,7 +95,7 @@ class EvolvingState(State):
             if checks and not is_keyed:  # Keyed objects share one record of parameters, which `EditCheck` compares.
                 calls = timer_calls(self.timers.pending())
                 self.parameters = check_parameters(type(self.subject), calls, parameters)
-        self.effects = self.changes = 0
+        self.effects = self.changes = 0  # The checksums of recent changes: a load is no entry's change.
 
     def upgrading(self, schema: ClassSchema | None, time_us: int) -> AbstractContextManager[None]:
         """Return a context in which `migrate` runs on a copy of the state.  It puts the new version into effect."""

@@ -118,7 +118,7 @@ class FailedTimerSteps:
 
         A retried timer that fails again gets an id behind `last`, so it is not retried twice.
         """
-        rows, last = yield from self._page("", 1)
+        rows, last = yield from self._page(after="", limit=1)
         if not rows or last is None:
             return 0
         total = 0
@@ -144,4 +144,4 @@ def _id_of(timer: object) -> str:
 
 def _was_kept(id: str) -> bool:
     """Return False for a timer that an earlier release has dropped.  Its nodes may not know the requests."""
-    return not id.startswith("-")
+    return not id.startswith("-")  # `legacy.dropped_timer_rows` makes such ids.

@@ -58,18 +58,23 @@ _LARGEST_SCHEMA: Final = 1 << 20
 class ReplicatedMachine(Executor, Adapter):
     """Executes calls, timers and migrations, each atomically.
 
-    The version that it announces to its group is that of the class plus one.  Version 1 is left for the class without
-    the base class: a group stays at 1 as long as a member runs that, and its state stays untracked
-    (`legacy.BareState`).
+    Versions have two numberings.  The *class version* is the user's; `state.version` and schemas have it.  The *machine
+    version* is that plus one; `self.version` and `at.version` have it.  Machine version 1 is left for the class without
+    the base class `Replicated`: a group stays at 1 as long as a member runs that, and its state stays untracked.
+
+    `Executor` declares these attributes: `subject`, the user's object; `state`, which tracks its attributes and timers;
+    `ledger`, with the idempotency records, messages and failed timers; `_bare`, a `legacy.BareState` while the state
+    is untracked, and otherwise None; `_topic`, which wakes the reads that wait for the object; and `_quota` and
+    `_defers_publishing`, which belong to the present call.  `Adapter` supplies the constructor `of`.
 
     Attributes:
         is_attached: whether a replica drives it; otherwise the module `local` does.
-        local: the last entry of that module.
+        local: the last entry that the module `local` has made up, if any.
         store: holds the rows of the ledger.
         nesting: converts `Replicated` objects inside this one when the rules change.
     """
 
-    _shape: ClassSchema | None = None  # The schema of the present upgrade.
+    _shape: ClassSchema | None = None  # The schema with which `_upgrade` works; its caller sets it.
     _had_earlier_rules = False  # Whether this process has seen its group before protocol 5; see `_history_is_behind`.
 
     @classmethod
@@ -94,7 +99,7 @@ class ReplicatedMachine(Executor, Adapter):
         self.store = Store()
         self.ledger = legacy.new_ledger(self.store, self._count)
         self.local: ApplyContext | None = None
-        self._last_shape: tuple[int, ClassSchema | None] = 0, None  # The index of the last schema's entry, and that.
+        self._last_shape: tuple[int, ClassSchema | None] = 0, None  # The last schema applied, after its entry's index.
         self._bare = None
 
     @property
@@ -118,18 +123,22 @@ class ReplicatedMachine(Executor, Adapter):
 
     def _measure(self) -> None:
         """Measure a state that has been replaced, so that reports have its size before the next call."""
-        if not self._bare and here.key is None:
+        is_keyed = here.key is not None
+        if not self._bare and not is_keyed:
             self.state.measured()
 
     def _leave_untracked(self) -> None:
+        """Run the class as it ran without the base class, while the group is at machine version 1."""
         self._bare = legacy.BareState(self.state)
 
     def _needs_later_rules(self, raised: Exception) -> bool:
+        """Return whether a timer has failed only because the group's protocol has no timers on the wall clock yet."""
         return legacy.needs_alarms(raised)
 
     # Queries that wait
 
     def _wait(self, request: Any) -> Any:
+        """Answer a query that calls.py lists, or return a `Wait` until it can be answered.  Return OTHER for others."""
         match request:
             case {calls.VERSION: int(version)}:
                 return self.state.version >= version or Wait(*self._topics(), answer=False)
@@ -156,12 +165,12 @@ class ReplicatedMachine(Executor, Adapter):
 
     def due(self) -> int | None:
         """Return the logged time at which `tick` has work, or None."""
-        first = self.state.timers.first()
+        first = self.state.timers.first()  # Its time and its id.
         return self.ledger.due(None if first is None else first[0])
 
     def alarm(self) -> int | None:
         """Return the wall clock, in µs since 1970, at which `tick` has work, or None."""
-        first = self.state.timers.first_alarm() if self.state.rules.has_alarms else None
+        first = self.state.timers.first_alarm() if self.state.rules.has_alarms else None  # Its time and its id.
         return None if first is None else first[0]
 
     def tick(self, at: ApplyContext) -> None:
@@ -181,6 +190,7 @@ class ReplicatedMachine(Executor, Adapter):
         return self.state.types.encode([args, kwargs])
 
     def _timer_failures(self, page: Any) -> list[Any]:
+        """Return a page of failed timers, and the id of the latest failure; that is None before protocol 5."""
         match page:
             case [str(after), int(limit)] if limit > 0:
                 last = self.ledger.failed_timers.last_id if self.state.rules.keeps_failed_timers else None
@@ -240,8 +250,10 @@ class ReplicatedMachine(Executor, Adapter):
     def lacks_schema(self, has_values: bool = True) -> bool:
         """Return whether this code's schema must be logged.
 
-        Without `has_values`, ask only whether this code's calls need it: whether the state lacks one of its attributes,
-        fields or timers.  A replica then takes the schema by itself, before it decides the outcome of an older entry.
+        With `has_values`, any difference counts: also one in the methods, or in the defaults that the ledger's values
+        need.  Without it, ask only whether this code's calls need the schema: whether its version, attributes, fields
+        or timers differ from the state's.  A replica then takes the schema by itself, before it decides the outcome of
+        an older entry.
         """
         state = self.state
         if self._bare or not state.rules.has_schemas:
@@ -322,7 +334,8 @@ class ReplicatedMachine(Executor, Adapter):
             self._shape = self.state.shaper.own
         else:
             self._shape = None
-        migrates = self.state.version < at.version - 1
+        class_version = at.version - 1
+        migrates = self.state.version < class_version
         numbered = self._numbered(at) if migrates else nullcontext(at)
         with numbered as entry, self._watching_failed_timers():
             self._upgrade(entry)
@@ -334,6 +347,7 @@ class ReplicatedMachine(Executor, Adapter):
         So `logged.serial` increases in `migrate` too, and is the same for all keyed objects that migrate later.
         """
         entry = copy(at)
+        # An entry's serial number is its epoch plus its index.
         entry.epoch += self.ledger.next_serial(at) - at.serial
         yield entry
         if self.state.rules.has_serials and self.state.definition.migrates:
@@ -346,11 +360,11 @@ class ReplicatedMachine(Executor, Adapter):
             MigrationFailed: a step raised, or left a value that cannot be stored.
         """
         state = self.state
-        target = at.version - 1
+        target = at.version - 1  # The class version.
         outside = sys.exception()
         state.at = at
         state.random = None
-        old = state.version  # The version that the present step leaves.
+        old = state.version  # The class version that the present step leaves.
         try:
             with state.replacing():
                 if self._bare:

@@ -65,7 +65,9 @@ class Resolution:
                 sizes[failure.key] = _BYTES_AT_ONCE  # The timer stays kept, and must not hold up those behind it.
             if sum(sizes.values()) >= _BYTES_AT_ONCE:
                 break
-        return None if position == last else position
+        if position == last:
+            return None
+        return position  # It is still None if no failure was left.
 
     def _resolve(self, failure: Failure, at: ApplyContext) -> None:
         """Retry or discard one timer of the loaded object, and remove it from the index of failures."""

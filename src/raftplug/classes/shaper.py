@@ -13,6 +13,8 @@ The state and the running code may therefore differ in both directions:
 
 What the schema of a version adds before that version is in effect is *early*: stored, but not sent to callers.
 
+The *interface* of a state is the dict that describes its class; `evolution/schemas.py` lists the keys.
+
 Every change takes the same steps: reload the state from a snapshot of itself (`_read`), which is the only way to reach
 all of its objects, frozen ones included; add attributes and timers; and then `_fit_to_code`.
 """
@@ -95,8 +97,8 @@ class Shaper:
         """
         state = self._state
         old = state.interface
-        is_ahead = state.version < schema.version
-        if schema.is_outlined_in(old):
+        is_ahead = state.version < schema.version  # Its version is not in effect yet.
+        if schema.is_outlined_in(old):  # No stored value changes.
             if not is_ahead:  # The methods of a later version count only from its upgrade on.
                 state.interface = schemas.interface_described(old, schema)
             return
@@ -130,7 +132,8 @@ class Shaper:
         if checks:
             state.check_values(loader)
         state.count(new["shape"])
-        if "shape" not in old:  # Until now, each load could add to this replica's state without a checksum.
+        is_first_schema = "shape" not in old
+        if is_first_schema:  # Until now, each load could add to this replica's state without a checksum.
             self._count_whole_state()
 
     @contextmanager
@@ -151,7 +154,8 @@ class Shaper:
         loader = state.loader(state.capture())
         additions = Additions(self._types, old, are_hidden=False, is_edit=False)
         loader.completers = [self._fills(Use.SHOWN, loader, schema, defaults)]
-        self._read(loader, old, early_fields(self._types, {"early_fields": fields_to_reset}), additions)
+        withheld_fields = early_fields(self._types, {"early_fields": fields_to_reset})
+        self._read(loader, old, early=withheld_fields, additions=additions)
         self._fit_to_code(loader)
         new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=True)
 
@@ -279,7 +283,7 @@ class Shaper:
         declared = state.definition.interface["classes"]
         plain = history.plain_attributes(state.interface)
         # A result must be equal on all replicas, so it has only the fields of the version in effect.
-        unsent = {}
+        unsent = {}  # By class, the fields that results omit.
         for name, in_effect in state.interface["classes"].items():
             added = frozenset(declared.get(name, ())).difference(in_effect, plain.get(name, ()))
             if added:
@@ -301,6 +305,7 @@ class Shaper:
             self._hold_unknown_timers()
 
     def _add_provisional_attributes(self, loader: Loader) -> None:
+        """Give the object the attributes that only this code has, and keep them out of snapshots and checksums."""
         state = self._state
         had = schemas.attributes_of(state.interface).union(vars(state.subject))
         own = self.own
@@ -338,7 +343,8 @@ class Shaper:
     def _with_stored_timer_id(self, value: Any, stored_ids: dict[int, int], initial_timers: dict[int, Any]) -> Any:
         """Return an initial value; if it is the id of a timer that the state has under another id, return that id.
 
-        Otherwise a new attribute that remembers an old timer of `__init__` could not cancel it.
+        Otherwise a new attribute that remembers an old timer of `__init__` could not cancel it.  `stored_ids` has the
+        state's id for each id in the schema, and `initial_timers` has the schema's timers.
         """
         table = self._state.timers.table
         is_timer_id = type(value) is int and value in stored_ids and value in initial_timers
@@ -363,6 +369,7 @@ class Shaper:
         decoder.finish()
         # An earlier timer of `__init__` with the same call is another timer: the class may set two that are alike.
         earlier_ids = {timer.id for timer in timer_matching.known_timers(old)}.difference(ids)
+        # Key 0 of the table is no timer: it holds the last id that was given.
         already_set = [call_of(timer) for id, timer in table.items() if id and id not in earlier_ids]
         for id in ids:
             if id in timers and call_of(timers[id]) not in already_set:
@@ -396,6 +403,7 @@ class Shaper:
             # load, unless their method has further timers, which would stay.
             ids = timer_edits.ids_to_withdraw(state.members, state.initial_timers, interface.get("timers", {}), table)
             if ids:
+                # Key 0 of the table is no timer.
                 staying = {method_called_by(timer) for id, timer in table.items() if id and id not in ids}
                 held.update({method_called_by(table[id]) for id in ids} - staying)
         state.timers = Timers(table, held)

@@ -86,7 +86,7 @@ class _OutboxSteps(FailedTimerSteps):
             value = tolerant(types, substitutes=False).decode(codec.decode(body))
             return Message(id, attempt, key, _utc_time(wall_us), lambda: value)
         # This code may lack a class.  If the nodes have it, a newer worker will get the message; if not, none will.
-        awaited = None
+        awaited = None  # The fields of the nodes' classes, if they tell.
         with suppress(RaftplugError):  # Nodes of release 0.5.0 do not know the query.
             awaited = yield from self._group.read({calls.CLASSES: None})
         reader = tolerant(types, substitutes=awaited is not None, awaited=awaited)
@@ -129,7 +129,7 @@ class _OutboxSteps(FailedTimerSteps):
         """Return the number and the size of the unacknowledged messages, and the oldest one."""
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
         message = None
-        if oldest:
+        if oldest:  # A list of at most one delivery.
             message = yield from self._message(*oldest[0])
         return OutboxBacklog(messages, leased, size, message)
 

@@ -23,7 +23,7 @@ MUTANTS = (
         "refactoring: a start loads no keyed object after a record has changed its kind",
         "classes/keyed/edit_check.py",
         "EditCheck.needs_objects",
-        "own_kinds.get(name, kind) != kind",
+        "name in own_kinds and own_kinds[name] != kind",
         "False",
         deployments="refactorings",
     ),

@@ -65,7 +65,8 @@ class Additions:
         if missing:
             if record is not None and shape.has_extra and self._is_edit:
                 self._with_extra.append((record, missing))
-            accepts = self._is_pure if self.calls_factories or record is None else is_constant
+            is_frozen = record is None
+            accepts = self._is_pure if self.calls_factories or is_frozen else is_constant
             hidden: set[str] = set()
             if self._are_hidden:
                 hidden = set(missing).difference(self._early.get(shape.kind, ()))
@@ -141,6 +142,7 @@ def _fields_given(types: Types, stored: dict[str, Any]) -> dict[type, set[str]]:
 
 def field_tag(holder_tag: int | None, name: str) -> int:
     """Return the tag that identifies the value of a new field in checksums: its holder's, with the name in the path."""
+    # The lowest 32 bits of a tag are a checksum of a path, and the others are its origin; see `Tracked`.
     origin, path = divmod(holder_tag or 0, MASK + 1)
     return origin << 32 | crc32(name.encode(), path)
 

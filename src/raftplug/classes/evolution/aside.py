@@ -73,7 +73,7 @@ class Aside:
                 # An inherited field is one field: if `migrate` assigns it in one subclass, that counts for all.
                 owner = next(base for base in reversed(kind.__mro__) if name in self._withheld.get(base, ()))
                 places[instance_id, name] = (owner, name)
-                for part_id in reached([fields.get(name)], ()):
+                for part_id in reached([fields.get(name)], skipped=()):
                     places[part_id] = (owner, name)
         return places
 

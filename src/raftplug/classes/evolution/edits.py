@@ -101,7 +101,7 @@ class _InterfaceCheck:
             self.refusals[layout.kind] = InvalidArgument(text)
             return
 
-        defaults = layout.defaults({}, old_fields, is_pure)
+        defaults = layout.defaults(fields={}, skipped=old_fields, accepts=is_pure)
         without_default = [name for name in added if name not in defaults]
         migrate_can_assign = self._is_newer and self._definition.migrates and not layout.is_frozen
         if without_default and not migrate_can_assign:
@@ -117,7 +117,7 @@ class _InterfaceCheck:
 
         Most such classes are internal to a library and never stored, and they change with its releases.
         """
-        own_types = self._definition.types.narrower
+        own_types = self._definition.types.narrower  # Without the classes that only other packages name.
         if own_types is None or own_types.name_of(kind) is not None:
             raise error
         self.refusals[kind] = error
@@ -142,6 +142,7 @@ def check_inner(title: str, kind: type, had: list[str], names: list[str]) -> Non
 
 
 def _check_renaming(owner: str, removed: list[str], added: list[str]) -> None:
+    """Refuse an edit that both removes and adds names in one class."""
     if removed and added:
         raise InvalidArgument(
             f"the state has {owner}.{removed[0]}, and the class has {added[0]} instead, which would start empty: keep "
@@ -153,7 +154,7 @@ def timer_calls(timers: Iterable[Any]) -> set[TimerCall]:
     """Return the method, the number of positional arguments and the keywords of each of these stored timers."""
     calls = set()
     for timer in timers:
-        method, args, kwargs = timer[1:4]
+        _due, method, args, kwargs, *_ = timer
         count = len(args)
         if method == TIMER:
             count -= 2  # The timer of a nested object passes that object and the name of the real method first.

@@ -97,7 +97,7 @@ class EditGuard:
         subject = self._state.subject
         hidden = [name for name in losses.hidden_methods(subject, schema.interface) if name in schema.methods]
         for kind, name in losses.fields_turned_methods(self._code.layouts, schema.interface, self._state.interface):
-            stored_objects = reached([vars(subject)], ()).values()
+            stored_objects = reached([vars(subject)], skipped=()).values()
             if any(isinstance(stored, kind) and name in vars(stored) for stored in stored_objects):
                 hidden.append(f"{kind.__name__}.{name}")
         if hidden:

@@ -4,7 +4,8 @@ An edit that adds `accounts`, and a later one that drops `balances`, are harmles
 rename that never moved the values.  `losses.py` can refuse that only if the state knows when each name came and went.
 
 A *place* is where values are stored: "Row.note" for a field, and ".balance" for an attribute of the machine's object.
-Two keys of the interface hold the record.  Schemas before protocol 5 have neither.
+Two keys of the interface hold the record.  Schemas before protocol 5 have neither.  (`schemas.py` lists the other keys.
+An interface has "shape" once its state has had a schema.)
 
 usage    describes the code of a schema:
          assigned  the names that its methods assign
@@ -37,7 +38,7 @@ USAGE: Final = "usage"
 HISTORY: Final = "history"
 MACHINE_OWNER: Final = ""
 """The owner in a place of the machine's own object."""
-_MOST_EARLIER: Final = 8
+_MOST_EARLIER: Final = 8  # The schemas to which a return is recognized as a rollback.
 
 
 def place_of(owner: str, field: str) -> str:
@@ -124,7 +125,7 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
     if not is_upgrade:
         dropped.update(history["dropped"])
         if not is_rollback(old, new):
-            dropped.update(since)
+            dropped.update(since)  # All earlier places; those that remain are subtracted below.
 
     earlier = history["earlier"]
     if had_schema and identity(old) != identity(new):

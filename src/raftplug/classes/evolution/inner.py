@@ -113,11 +113,12 @@ class InnerClass:
         """Return the attributes that are equal for all values of these parameters; None if that cannot be found out."""
         construct = partial(self._construct, unknown_parameters)
         try:
+            # At first, no parameter gets None.
             objects = all_results(partial(construct, None))
         except NeedsValue:
             return None
         if not objects:
-            return None
+            return None  # `__init__` raises on every path.
         # `argument is None` is the one test that an unknown value cannot notice.
         for parameter in unknown_parameters:
             with suppress(NeedsValue):
@@ -194,7 +195,7 @@ def _unshared(attributes: dict[str, Any]) -> dict[str, Any]:
     """Leave out attributes that share a mutable object: each default is a copy, which would not follow the other."""
     mutable_ids = {}
     for name, value in attributes.items():
-        mutable_ids[name] = [id for id, part in reached([value], ()).items() if type(part).__hash__ is None]
+        mutable_ids[name] = [id for id, part in reached([value], skipped=()).items() if type(part).__hash__ is None]
     holders = Counter(id for ids in mutable_ids.values() for id in ids)
     return {name: value for name, value in attributes.items() if all(holders[id] == 1 for id in mutable_ids[name])}
 

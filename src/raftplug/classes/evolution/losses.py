@@ -14,6 +14,9 @@ A *place* is where values are stored: "Row.note" for a field, and ".balance" for
 2. During the load, it notes which fields the stored objects really have.
 3. It judges each place that holds a value.  One that this code neither declares nor mentions is *abandoned*, and is
    refused if some other place may have been meant to replace it.
+
+`schemas.py` explains the keys of an interface, such as "shape" and "unused", and `history.py` those of a history, such
+as "since", "moved" and "dropped".
 """
 
 from __future__ import annotations
@@ -109,7 +112,8 @@ class LossCheck:
     def could_refuse(self, nested: Mapping[str, InnerClass], may_be_migrated: bool) -> bool:
         """Return whether a state would be refused that held a value in every place which the stored class could fill.
 
-        If not, a start with edited code need not load millions of keyed objects to check them.
+        If not, a start with edited code need not load millions of keyed objects to check them.  This takes the place of
+        a load, so the same `LossCheck` cannot watch a real one afterwards.
         """
         if not self.is_needed():
             return False
@@ -121,7 +125,7 @@ class LossCheck:
         for owner in self._classes:
             self._held[owner] = self._was_assigned | {name_of(place) for place in places if owner_of(place) == owner}
         try:
-            self.finish(set())
+            self.finish(attributes=set())
             self.require_defaults(nested)
         except InvalidArgument:
             return True
@@ -223,7 +227,9 @@ class LossCheck:
         name = name_of(place)
         if place in self._removed:  # This very edit removes it.
             is_constant = self._member(place) is not _ABSENT and not self._is_computed(place)
-            return not (is_constant and self._usage.uses(name))  # The stored value takes precedence over a constant.
+            # Methods that read a constant of the class get the stored value instead, which takes precedence.
+            is_still_read = is_constant and self._usage.uses(name)
+            return not is_still_read
 
         was_assigned = name in (self._was_assigned or ())
         if place not in self._history["dropped"]:
@@ -258,7 +264,8 @@ class LossCheck:
             related = [new for new in self._added if _are_related(place, new)]
             is_moved = self._is_newer and place in self._history["moved"] and place in self._removed
             if related or not is_moved:
-                raise self._renamed(place, (related or self._added)[0])
+                candidates = related or self._added
+                raise self._renamed(place, candidates[0])
         if self._is_computed(place):
             # A stored attribute hides a method for ever, whereas a property merely replaces it.
             is_property = inspect.isdatadescriptor(self._member(place))
@@ -345,10 +352,12 @@ def check_steps(title: str, own: ClassSchema, stored: Interface, stored_version:
     Raises:
         InvalidArgument: the state has met the code of that version, whose `migrate` did more than this one.
     """
-    if own.version <= stored_version + 1:
+    skips_a_version = own.version > stored_version + 1
+    if not skips_a_version:
         return
     declared = history.places_of(own.interface)
     untouched = [place for place in declared if place not in own.interface[USAGE]["migrated"]]
+    # If the state awaits no version, no step is known that could have been lost.
     version, migrated = history.history_of(stored).get("awaited", (own.version, ()))
     for place in untouched:
         if version < own.version and place in migrated:
@@ -379,7 +388,7 @@ def check_flags(own: Interface, stored: Interface) -> None:
         else:
             had = _automatic_numbers(stored["classes"].get(name, []), numbers)
         for member, number in had.items():
-            if numbers.get(member, number) != number:
+            if member in numbers and numbers[member] != number:
                 raise InvalidArgument(
                     f"{name}.{member} was stored as {number}, and is {numbers[member]} now, so stored flags would "
                     "change their meaning: keep the order and the numbers of the members, and add new ones at the end"

@@ -101,7 +101,7 @@ class OwnCode:
 
         known_timers = self._describe_timers()
         late_body = self._dump_for_running_state(known_timers)
-        late_ids = state.initial_timers
+        late_ids = state.initial_timers  # By key, those from the run of `__init__` that has just been dumped.
 
         attributes, timers = state.initial()
         state.begin(attributes, state.definition.version, timers)
@@ -120,12 +120,12 @@ class OwnCode:
 
     def _dump_defaults(self, name: str, layout: Shape) -> dict[str, bytes]:
         """Return the defaults of one class that are equal on every replica, by their `field_names`."""
-        values = layout.defaults({}, (), is_pure)
+        values = layout.defaults(fields={}, accepts=is_pure)
         values.pop(UNSET, None)  # It differs between objects, so `Fills` computes it.
         for key in (EXTRA, PRIVATE):
             if key in schemas.field_names(layout):
                 values[key] = {}
-        for attribute, value in layout.private_defaults((), is_pure).items():
+        for attribute, value in layout.private_defaults(skipped=(), accepts=is_pure).items():
             values[f"~{attribute}"] = value
         if name in self.nested:
             values.update(self._nested_defaults(name))
@@ -138,7 +138,7 @@ class OwnCode:
         return self._earlier_defaults(self.layouts[name].kind, self._types)
 
     def _dump_value(self, value: Any) -> bytes:
-        """Return the body of a snapshot whose only attribute is this value, or nothing if it cannot be stored.
+        """Return the body of a snapshot whose only attribute is this value, or b"" if it cannot be stored.
 
         Such a default is no error, since calls may always pass another value.
         """

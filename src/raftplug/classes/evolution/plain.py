@@ -51,7 +51,7 @@ def slots_of(kind: type) -> set[str]:
 
 def _assigned_to_self(method: FunctionType) -> set[str]:
     """Return the attributes that a method assigns to its first parameter."""
-    receiver = method.__code__.co_varnames[:1]
+    receiver = method.__code__.co_varnames[:1]  # A tuple with the name of `self`, or an empty one.
     instructions = [step for step in dis.get_instructions(method) if step.opname != "EXTENDED_ARG"]
     names = set()
     for load, store in pairwise(instructions):
@@ -59,7 +59,7 @@ def _assigned_to_self(method: FunctionType) -> set[str]:
         if loads_variable and store.opname == "STORE_ATTR":
             # Since Python 3.13, one instruction may handle two variables.
             variables = load.argval if isinstance(load.argval, tuple) else (load.argval,)
-            if variables[-1:] == receiver:
+            if variables[-1:] == receiver:  # The last variable loaded is the object that gets the attribute.
                 names.add(store.argval)
     return names
 

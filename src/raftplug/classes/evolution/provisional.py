@@ -65,14 +65,14 @@ def reset(constants: set[int], record: Any, layout: Shape, names: frozenset[str]
     if id(record) in constants:
         return fields
     stored = without(fields, names)
-    defaults = layout.defaults(stored, (), is_pure)
+    defaults = layout.defaults(stored, accepts=is_pure)
     return rejoined(stored, fields | defaults, names)
 
 
 def answer(subject: Any, hidden: frozenset[str], read: Callable[[], T]) -> T:
     """Make a read without the provisional attributes `hidden`, as all other replicas do; if that fails, with them."""
     attributes = vars(subject)
-    stored = TrackedDict.empty(None)
+    stored = TrackedDict.empty(None)  # Without a tag, it enters no checksum.
     stored._fill_({name: value for name, value in attributes.items() if name not in hidden})
     object.__setattr__(subject, "__dict__", stored)
     try:

@@ -12,7 +12,7 @@ fields          by class, the `field_names` of that schema.  Classes that only e
                 an unused attribute may still hold their objects
 attributes      those of the version in effect
 timers          by the key of each timer of an `__init__` that the state has had, whether the present one sets it
-calls           a `lineage.KnownTimer` for each of those timers
+calls           a `timer_matching.KnownTimer` for each of those timers
 early, early_fields   the attributes and fields that a version has added which is not in effect
 is_ahead        whether the state has had the schema of such a version
 unused, held    the attributes, and the methods of pending timers, that the state has and the schema lacks
@@ -33,7 +33,7 @@ from raftplug.typed.types import Types
 
 Interface = dict[str, Any]
 Defaults = dict[str, dict[str, bytes]]
-"""By the name of a class and of a field, a snapshot's body whose only attribute is the default."""
+"""By the name of a class and of a field, a snapshot's body whose only attribute, named "", is the default."""
 
 PRIVATE_PREFIX: Final = "~_"
 """How the private attributes of a pydantic model begin in `field_names`: a "~", and then their own underscore."""

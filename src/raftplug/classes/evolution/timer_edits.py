@@ -44,7 +44,7 @@ def counted_from(timer: Timer, time_us: int) -> Timer:
 
 def ids_to_start(kind: type, schema: ClassSchema, old: Interface, timers: Timers, is_upgrade: bool) -> list[int]:
     """Return the ids, in `schema.late`, of the timers that are new to a state with the interface `old`."""
-    if "calls" in old:
+    if "calls" in old:  # The state has recorded each timer's arguments and delay, not only its key.
         matched = timer_matching.match(old, schema.interface, schema.timer_ids)
         keys = _surely_new(kind, matched, timers)
     else:
@@ -60,6 +60,7 @@ def _surely_new(kind: type, matched: timer_matching.TimerMatch, timers: Timers) 
     for method in sorted(gained.keys() & matched.dropped):
         warn("cannot tell which timer %s.%s of __init__ is new, if any: set it in migrate", kind.__name__, method)
     others = [key for key in matched.added if method_of(key) not in matched.dropped]
+    # A method that has lost more timers than it has gained may live on under the name of one of the others.
     may_be_renamed = bool(Counter(matched.dropped) - gained)
     if may_be_renamed:
         _warn_of_doubt(kind, others, timers)

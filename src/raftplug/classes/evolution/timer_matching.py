@@ -85,14 +85,18 @@ def id_texts(timers: list[KnownTimer]) -> list[str]:
 
 
 def match(old: dict[str, Any], new: dict[str, Any], timer_ids: dict[str, list[int]]) -> TimerMatch:
-    """Match the timers in the interface of a state with those in the interface and the `timer_ids` of a schema."""
+    """Match the timers in the interface of a state with those in the interface and the `timer_ids` of a schema.
+
+    A timer that the state has had keeps its id.  Any other gets its late id: the one for joining a running state.
+    """
     wanted = dict(zip(timer_ids, known_timers(new), strict=True))
     if "calls" in old:
         matched_ids, former = _match_by_content(wanted, known_timers(old))
     else:  # The state has recorded only keys, or nothing at all.  Then it seems to have had every timer.
         had = old.get("timers", wanted)
         matched_ids = {key: timer.id for key, timer in wanted.items() if key in had}
-        former = [KnownTimer(method_of(key), None, 0, 0, False) for key in sorted(had) if key not in wanted]
+        former_methods = [method_of(key) for key in sorted(had) if key not in wanted]
+        former = [KnownTimer(method, arguments=None, time=0, id=0, is_set=False) for method in former_methods]
     timers = []
     for key, timer in wanted.items():
         _, late_id = timer_ids[key]

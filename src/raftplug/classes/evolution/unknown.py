@@ -107,7 +107,7 @@ def all_results(function: Callable[[Unknown], T]) -> list[T]:
         else:
             if unknown._was_printed:
                 raise NeedsValue
-        # The next path gives the other answer to the last test that has had only one.
+        # The next path answers True to the last test that has only had False, and begins the later tests anew.
         while answers and answers[-1]:
             answers.pop()
         if not answers:

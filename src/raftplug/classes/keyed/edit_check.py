@@ -49,13 +49,22 @@ def record_kinds(types: Types) -> dict[str, list[bool]]:
 
 
 class EditCheck:
-    """Compares the code of a machine with the rows of a snapshot that it loads.  Each check raises to refuse it."""
+    """Compares the code of a machine with the rows of a snapshot that it loads.  Each check raises to refuse it.
+
+    A check that loads an object leaves it in the machine's state, in place of the one that was there.
+    """
 
     def __init__(self, machine: KeyedMachine) -> None:
         self._machine = machine
         self._group = machine._group
         self._steps = machine._steps
         self._schema_versions = machine._schema_versions
+
+    def _version_of_new_objects(self) -> int:
+        """Return the number of the schema version with which new objects start."""
+        number: int
+        number, _body = self._group.initial
+        return number
 
     def needs_objects(self, in_use: list[int], kinds: dict[str, list[bool]]) -> bool:
         """Return whether the verdict on this edit depends on what the objects hold, so that all must be loaded.
@@ -67,7 +76,7 @@ class EditCheck:
         state = self._machine.state
         steps = self._steps
         own_kinds = record_kinds(state.definition.types)
-        if any(own_kinds.get(name, kind) != kind for name, kind in kinds.items()):
+        if any(name in own_kinds and own_kinds[name] != kind for name, kind in kinds.items()):
             return True  # For example, a class is frozen now.  That matters only if some row has an object of it.
         if self._schema_versions.is_anything_dropped():
             return True
@@ -75,7 +84,7 @@ class EditCheck:
             return False  # Before the first schema, loads of keyed objects are not checked for lost values.
         # A row has what its schema version and its pending steps give it, and what the last schema's methods assign.
         usage = {USAGE: steps.common[USAGE]} if USAGE in steps.common else {}
-        headers = map(self._schema_versions.header, [self._group.initial[0], *in_use])
+        headers = map(self._schema_versions.header, [self._version_of_new_objects(), *in_use])
         stored = [(header["version"], header["interface"] | usage) for header in headers]
         stored += [(step.schema.version, step.schema.interface) for step in steps.after(0)]
         return any(state.shaper.guard.could_lose_values(version, interface) for version, interface in stored)
@@ -83,10 +92,11 @@ class EditCheck:
     def check_schema_versions(self, in_use: list[int]) -> None:
         """Refuse what is wrong for all objects of a schema version alike, such as a new field without a default."""
         # Rows that lack a step have the interface of a new object once they have caught up.
-        numbers = [self._group.initial[0], *in_use] if self._steps.count else in_use
+        numbers = [self._version_of_new_objects(), *in_use] if self._steps.count else in_use
         for number in numbers:
             header = self._schema_versions.header(number)
-            if header["steps"] == self._steps.count and header["version"] == self._group.version:
+            is_up_to_date = header["steps"] == self._steps.count and header["version"] == self._group.version
+            if is_up_to_date:
                 self._schema_versions.check_header(number)
 
     def check_timers(self, keys: Iterable[str], stored: Parameters | None) -> Parameters:
@@ -115,7 +125,7 @@ class EditCheck:
         schema = self._steps.schema
         if schema is not None:
             return schema.interface
-        interface: dict[str, Any] = self._schema_versions.header(self._group.initial[0])["interface"]
+        interface: dict[str, Any] = self._schema_versions.header(self._version_of_new_objects())["interface"]
         return interface
 
     def check_object(self, key: str, parameters: Parameters | None = None) -> None:
@@ -145,12 +155,13 @@ class EditCheck:
         """
         machine = self._machine
         number, body = self._group.initial if row is None else (row.tag, row.body)
-        if not self._steps.count:
-            self._schema_versions.load(number, 0, body[PREFIX.size :])
+        if not self._steps.count:  # The group has had no schema.
+            self._schema_versions.load(number, chain=0, body=body[PREFIX.size :])  # The prefix holds the checksum.
             return
         with suppress(MigrationFailed):
-            machine._load(key, row, 0)
+            machine._load(key, row, time_us=0)
             return
+        # The migration has failed.  Load the row again, and apply only the schemas before its first upgrade.
         machine._read_body(number, body)
         if not self._group.upgrades:
             steps = self._steps.after(self._schema_versions.header(number)["steps"])
@@ -196,7 +207,9 @@ class EditCheck:
             if not step.upgrade or step.schema.version <= old_version:
                 continue
             for name, fields in step.schema.interface["classes"].items():
-                dropped = used.intersection(fields).difference(classes.get(name, fields))
+                if name not in classes:
+                    continue  # Only the fields of a class that remains are checked here.
+                dropped = used.intersection(fields).difference(classes[name])
                 if dropped:
                     raise InvalidArgument(
                         f"some objects are not migrated yet, and {type_name(machine)}.migrate uses "

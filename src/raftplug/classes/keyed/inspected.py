@@ -32,13 +32,13 @@ class InspectedMachine(KeyedMachine):
         outer_key = here.key
         here.key = key
         try:
-            self._load(key, self._table.get(key), 0)
+            self._load(key, self._table.get(key), time_us=0)
             self._schema_versions.check_loaded()
             schema = self.state.shaper.own
             if schema is not None and self.state.has_schema():  # In a rollout, the new leader would have logged it.
                 self.state.shaper.apply_schema(schema, at.time_us)
                 self._shape = schema
-            self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, b"", self.version)
+            self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, seed=b"", version=self.version)
             yield
         finally:
             here.key = outer_key
@@ -50,11 +50,11 @@ class InspectedMachine(KeyedMachine):
 
     def copy(self, key: str, at: ApplyContext) -> Any:
         """Return a migrated copy of an object, which no replica drives."""
-        machine = ReplicatedMachine.around(type(self.subject), (), {})
+        machine = ReplicatedMachine.around(type(self.subject), args=(), kwargs={})
         with self._migrated(key, at):
             # To analyze the class again would cost several times as much as the copy.
             machine.state.shaper.code.reuse(self.state.shaper.code)
-            machine.load_snapshot(at.index, 0, self.state.capture())
+            machine.load_snapshot(at.index, term=0, pieces=self.state.capture())
         machine.detach(at)
         local_keys.assign(machine.subject, key)
         return machine.subject

@@ -109,7 +109,8 @@ def _parsed(function: FunctionType) -> ast.FunctionDef | None:
     try:
         source = inspect.getsource(function)
         # A method is indented.  Removing that would also change its multi-line strings.
-        module = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
+        is_indented = source[:1].isspace()
+        module = ast.parse(f"if True:\n{source}" if is_indented else source)
     except (OSError, SyntaxError):
         return None
     for node in ast.walk(module):
@@ -121,7 +122,7 @@ def _parsed(function: FunctionType) -> ast.FunctionDef | None:
 def _step_of(migrate: ast.FunctionDef, old_version: int) -> list[ast.stmt]:
     """Return the statements of `migrate` that can run for this version."""
     parameters = [*migrate.args.posonlyargs, *migrate.args.args]
-    version_parameter = parameters[1].arg if len(parameters) > 1 else ""
+    version_parameter = parameters[1].arg if len(parameters) > 1 else ""  # It follows `self`; "" matches no name.
     specialized = _Specializer(version_parameter, old_version).visit(deepcopy(migrate))
     statements = []
     for statement in _without_idle(specialized.body):
@@ -177,6 +178,6 @@ class _Specializer(ast.NodeTransformer):
                         return case.body
                 case ast.match_case(ast.MatchAs(None, None), None):
                     return case.body
-                case _:
+                case _:  # A guard or another pattern, which is not evaluated here.
                     return node
-        return []
+        return []  # No case matches.

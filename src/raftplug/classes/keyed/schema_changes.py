@@ -1,7 +1,7 @@
 """Applies the log entries that change the class of all keyed objects: a new schema, or a new version.
 
 Such an entry rewrites no row.  It records a step for the rows to go through later (see steps.py), schedules a sweep,
-and computes the state from which new objects start.  It takes effect whole or not at all.
+and computes the *template*: the state from which new objects start.  It takes effect whole or not at all.
 
 During a rollout, the schema of the next version is logged before that version is in effect.  New objects then start
 from `Steps.base`, the initial state of the version in effect, with the additions of the logged schema.
@@ -41,7 +41,7 @@ class SchemaChange:
     def adopt_schema(self, schema: ClassSchema, at: ApplyContext) -> None:
         """Make a logged schema the group's.  Raise, and change nothing, if this code could not run a new object."""
         with self._all_or_nothing():
-            if not self._steps.base:
+            if not self._steps.base:  # This is the group's first schema.
                 self._steps.base = self._group.initial
             if self._steps.changes_objects(schema):
                 self._add_step(Step(schema, at.time_us))
@@ -63,7 +63,8 @@ class SchemaChange:
             self._try_migration(schema, upgrade)
             # A replica that replays its log may pass versions older than its code.  Nothing gives the initial state
             # of such a version, so the template for new objects is migrated like a stored object.
-            is_latest_version = new_version == (schema or definition).version
+            latest_version = definition.version if schema is None else schema.version
+            is_latest_version = new_version == latest_version
             if not is_latest_version:
                 self._migrate_template(schema, upgrade)
             group.version = new_version
@@ -107,17 +108,17 @@ class SchemaChange:
         """
         machine = self._machine
         bytes_left = sweep.BYTES_PER_ENTRY
-        for key in machine._table.keys("", "", sweep.OBJECTS_PER_ENTRY):
+        for key in machine._table.keys(prefix="", after="", limit=sweep.OBJECTS_PER_ENTRY):
             if bytes_left <= 0:
                 break
             here.key = key
-            bytes_left -= machine._load_checked(key, machine._table.get(key), 0).size
+            bytes_left -= machine._load_checked(key, machine._table.get(key), time_us=0).size
             machine._migrate_with(schema, key, upgrade)
 
     def _migrate_template(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Leave the template for new objects in the flyweight, migrated to the new version."""
         here.key = _NEW_OBJECT
-        self._machine._load(_NEW_OBJECT, None, 0)
+        self._machine._load(_NEW_OBJECT, row=None, time_us=0)
         # The template's timers count from 0: each new object adds the time of its creation to them.
         self._machine._migrate_with(schema, _NEW_OBJECT, upgrade._replace(time_us=0))
 
@@ -147,7 +148,7 @@ class SchemaChange:
         if group.sweep_due is None:
             group.sweep_cursor = ""
         due = step.time_us + sweep.PAUSE_US
-        group.sweep_due = min(due, group.sweep_due or due)
+        group.sweep_due = min(due, group.sweep_due or due)  # A batch that is due sooner is not put off.
 
     def _start_objects_with(self, schema: ClassSchema) -> None:
         """Make the template for new objects from a logged schema, so that it does not depend on this replica's code."""
@@ -157,7 +158,7 @@ class SchemaChange:
         steps = self._steps
         known_fields = steps.common.get("fields", {})
         if schema.version == group.version:
-            interface = interface_at({"fields": known_fields}, schema, False)
+            interface = interface_at({"fields": known_fields}, schema, keeps_ahead=False)
             body = PREFIX.pack(schema.chain) + schema.initial
             group.initial = [machine._schema_versions.number(schema.version, interface), body]
             steps.base = group.initial
@@ -165,7 +166,7 @@ class SchemaChange:
             # The schema's version is not in effect yet.  New objects will be migrated, so they start like old ones.
             here.key = _NEW_OBJECT
             machine._read_body(*steps.base)
-            state.shaper.apply_schema(schema, 0)
+            state.shaper.apply_schema(schema, time_us=0)
             interface = state.interface | {"fields": known_fields | state.interface["fields"]}
             group.initial = machine._dump_as_template()
         steps.set_latest(schema, interface)

@@ -61,7 +61,8 @@ class Steps:
         count_at_sweep_start: `count` when the present sweep began.  It takes every row at least that far.
         schema: the latest schema, which may have needed no step.
         common: the parts of the interface that are equal for all objects.
-        base: the schema version and the body of a new object, without what a later version of the class adds.
+        base: the schema version and the body of a new object, without what a later version of the class adds; empty
+            before the first schema.
         failed_key: the key of the object whose failed migration is reported.
         full_sweep_at_us: until this logged time the sweep retries only that object.
     """
@@ -75,7 +76,7 @@ class Steps:
     full_sweep_at_us: int
 
     def __init__(self, plain: list[Any] | None = None) -> None:
-        self.restore(plain or [0, 0, None, {}, [], [], None, 0])
+        self.restore(plain or [0, 0, None, {}, [], [], None, 0])  # `restore` names these parts.
 
     def restore(self, plain: list[Any]) -> None:
         """Return to the state that the method `plain` has described."""

@@ -42,7 +42,7 @@ class Sweep:
         """Convert the next batch of objects, and schedule the one after it."""
         group = self._group
         steps = self._steps
-        if not group.sweep_cursor:
+        if not group.sweep_cursor:  # A pass over all rows is about to begin.
             if steps.failed_key is not None and at.time_us < steps.full_sweep_at_us:
                 # To retry one object is cheap, and tells soon after a deployment that the cause is corrected.
                 # If it succeeds, the machine calls `resolve_failure`.
@@ -64,7 +64,7 @@ class Sweep:
         """Convert the objects after the cursor, as many as one entry may.  Return whether more may follow."""
         group = self._group
         bytes_left = BYTES_PER_ENTRY
-        keys = self._machine._table.keys("", group.sweep_cursor, OBJECTS_PER_ENTRY)
+        keys = self._machine._table.keys(prefix="", after=group.sweep_cursor, limit=OBJECTS_PER_ENTRY)
         for key in keys:
             group.sweep_cursor = key
             try:
@@ -82,7 +82,7 @@ class Sweep:
         group = self._group
         group.sweep_cursor = ""
         group.sweep_failures = 0
-        if self._steps.count:
+        if self._steps.count:  # Only a group with a schema remembers the failed object, and can retry it alone.
             self._steps.full_sweep_at_us = at.time_us + _REPEAT_SWEEP_US
             group.sweep_due = at.time_us + _RETRY_OBJECT_US
         else:

@@ -114,7 +114,7 @@ class Transaction:
         """Put the saved rows back, and drop the changed objects from the cache."""
         for key, row in self._saved_rows.items():
             self._machine._cache.remove(key)
-            self._machine.ledger.alarms.remove(key)
+            self._machine.ledger.alarms.remove(key)  # `set` can only make an alarm earlier.
             self._machine.ledger.alarms.set(key, self._saved_alarms[key])
             if row is None:
                 self._machine._table.delete(key)

@@ -62,6 +62,7 @@ class Backlog:
         self._table = Table(store, "messages")
         self._count = count
         self._history = history
+        # `_free_number` is the lowest number that the next message may get.
         self.messages, self.size, self.limit, self._free_number, leases = plain
         self.leases = Leases()
         self.leases.restore(leases)
@@ -100,7 +101,7 @@ class Backlog:
         """Return the size up to which the present call may fill the outbox."""
         if self._handled is None:
             return limit
-        has_newer = self._table.keys("", self._handled, 1)
+        has_newer = self._table.keys(prefix="", after=self._handled, limit=1)
         percent = _HANDLERS_PERCENT if has_newer else _NEWEST_PERCENT
         return limit * percent // 100
 
@@ -199,6 +200,7 @@ class Backlog:
             at.touch(TOPIC)
 
     def _reschedule(self, id: str, due: int | None, new_deliveries: int) -> None:
+        """Set the time from which a message may be received, or None while it is leased, and count its deliveries."""
         row = self._table.get(id)
         assert row is not None
         self._table.put(id, due, row.tag + new_deliveries, row.size, row.body)
@@ -209,7 +211,7 @@ class Backlog:
     def bodies(self) -> Iterator[tuple[str, Any]]:
         """Yield the id and the plain data of each message, the oldest first.  The caller may acknowledge meanwhile."""
         id = ""
-        while page := self.peek(1, id):
+        while page := self.peek(limit=1, after=id):
             id, *_, body = page[0]
             yield id, codec.decode(body)
 
@@ -217,9 +219,10 @@ class Backlog:
         """Return the oldest messages behind an id: [id, deliveries, object's key, wall clock in µs, encoded data]."""
         if not self.messages:
             return []
-        return [self._delivery(id) for id in self._table.keys("", after, limit)]
+        return [self._delivery(id) for id in self._table.keys(prefix="", after=after, limit=limit)]
 
     def _delivery(self, id: str) -> list[Any]:
+        """Return a stored message in the form of `peek`."""
         row = self._table.get(id)
         assert row is not None
         owner, wall_us, body = codec.decode(row.body)

@@ -27,14 +27,15 @@ def describe(state: State, schema: ClassSchema) -> bytes:
     `schema` is the schema of that code.
     """
     types = state.definition.types
-    classes = {name: SentClass(names, {}, False) for name, names in types.known().items()}
+    # Enums and classes without fields keep this entry, which has only names.
+    classes = {name: SentClass(names, defaults={}, is_model=False) for name, names in types.known().items()}
     for name, kind in types.classes().items():
         if issubclass(kind, enum.Enum):
             continue
         layout = declared_shape(kind)
         if layout.names:
             fields = list(layout.names)
-            defaults = layout.defaults({}, (), is_pure)  # Only those that are equal for all objects.
+            defaults = layout.defaults(fields={}, accepts=is_pure)  # Only those that are equal for all objects.
         elif name in schema.interface["fields"]:  # Only the schema knows the attributes of a nested `Replicated` class.
             fields = schema.interface["fields"][name]
             defaults = _loaded_defaults(state, schema.defaults.get(name, {}))
@@ -42,7 +43,10 @@ def describe(state: State, schema: ClassSchema) -> bytes:
             continue
         classes[name] = SentClass(fields, _encoded_defaults(types, fields, defaults), is_model(kind))
         if issubclass(kind, Exception):
-            classes.setdefault(kind.__name__, classes[name])  # An idempotency record has an exception under this name.
+            # An idempotency record has only the `__name__` of an exception's class, which may not be its declared name.
+            # So it cannot tell two classes of one `__name__` apart.  Both get the defaults of the class that is
+            # declared under that name, or else of the first.
+            classes.setdefault(kind.__name__, classes[name])
     return codec.encode({name: [*classes[name]] for name in sorted(classes)})
 
 
@@ -53,6 +57,7 @@ def has_exception_defaults(types: Types) -> bool:
 
 
 def _encoded_defaults(types: Types, fields: list[str], defaults: dict[str, Any]) -> dict[str, bytes]:
+    """Return the encoded plain data of each of these fields' defaults that can be sent."""
     encoded = {}
     for field in fields:
         if field in defaults:
@@ -68,7 +73,7 @@ def _loaded_defaults(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
     loader = state.part_loader()
     values = {}
     for field, body in bodies.items():
-        attributes, _ = loader.part(body, state.subject, None)
+        attributes, _ = loader.part(body, state.subject, tag=None)
         values[field] = attributes[""]  # A default is stored like a state with one nameless attribute.
     loader.finish()
     return values

@@ -86,8 +86,9 @@ class FailedTimers:
         """Record that a timer has failed.  This is never refused, so it may take the state above its quota."""
         self._last_number = max(self._last_number + 1, at.serial)  # Serial numbers also increase across a restore.
         size = _RECORD_BYTES + 2 * len(key.encode())
-        self._table.put(_BY_ID + self.last_id, None, 0, size, codec.encode([key, timer, method, error, at.wall_us]))
-        self._table.put(_timer_row(key, timer), None, 0, 0, self.last_id.encode())
+        description = codec.encode([key, timer, method, error, at.wall_us])
+        self._table.put(_BY_ID + self.last_id, due=None, tag=0, size=size, body=description)
+        self._table.put(_timer_row(key, timer), due=None, tag=0, size=0, body=self.last_id.encode())
         self.count += 1
         self.total += 1
         self.size += size

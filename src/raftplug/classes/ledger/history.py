@@ -3,6 +3,9 @@
 Kept outcomes and waiting messages are too many to rewrite at an edit.  So the group remembers the default that each
 field had when it was added, and puts it into an older value on delivery.  A later change of that default then changes
 nothing that was stored.  The defaults come from the log, so all replicas deliver the same, whatever code they run.
+
+Values are plain data, in which an object of a declared class is {"~object": [the class's name, its fields]}.  Among the
+fields, keys that begin with "~" are bookkeeping, such as EXTRA (undeclared attributes) and UNSET (fields never set).
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class FieldHistory:
         plain: the result of `plain`.
     """
 
-    _description: bytes  # That of the last edit.
+    _description: bytes  # That of the last edit; empty if no edit is recorded.
     _classes: dict[str, SentClass]  # The same, decoded.
     _additions: list[tuple[str, _Addition]]  # With the name of the class, in the order of the log.
     _by_class: dict[str, dict[str, list[_Addition]]]  # Those of the present fields, by class and field.
@@ -124,7 +127,7 @@ class FieldHistory:
                 is_recorded = field in recorded and field in self._by_class.get(name, ())
                 if is_recorded:
                     continue  # It keeps the default with which it was added.
-                rivals = None
+                rivals = None  # Unknown, unless this very edit adds the field.
                 if before and field not in before:
                     # Without a migration, only a field that this edit removes can have been renamed.
                     rivals = sorted(old for old in before if is_new_version or old not in sent.names)
@@ -213,9 +216,12 @@ class FieldHistory:
                 continue
             # A field may have been added twice, around a rollback.  And until its version takes effect, even newer
             # values lack it.
+            # So take the first addition after the value, or else the last one.
             addition = next(filter(is_later, additions), additions[-1])
             # A default must not take the place of a value that the object has under an earlier name.
-            earlier_names = dropped if addition.rivals is None else dropped.intersection(addition.rivals)
+            earlier_names = dropped
+            if addition.rivals is not None:
+                earlier_names = dropped.intersection(addition.rivals)
             if not earlier_names:
                 found.append(addition)
         return found

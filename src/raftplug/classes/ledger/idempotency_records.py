@@ -89,10 +89,12 @@ class IdempotencyRecords:
         # All that could refuse the record comes before the call, whose changes could no longer be undone.
         request.check()
         fingerprints = request.fingerprints_to_keep()
+        # A record identifies its call either by fingerprints or, before protocol 4, by a digest.
         digest = next(self._digests(request)) if fingerprints is None else b""
         serial = [at.serial] if request.rules.has_field_history else []
 
         def keep(kind: int, outcome: bytes, outcome_size: int) -> None:
+            """Store the record, in place of the expired one if there is any.  `kind` is `_RESULT` or `_ERROR`."""
             end_us = at.time_us + round(request.ttl * 1e6)
             size = outcome_size + len(name) + _ROW_BYTES + request.size
             if digest:

@@ -73,6 +73,7 @@ class Ledger:
         digests: idempotency_records.Digests,
     ) -> None:
         records, backlog, dropped_total, dropped_notes, *optional = plain or _EMPTY
+        # `plain` omits the last four parts as far as they are None.
         alarm_due, serial, failed_timers, history = [*optional, None, None, None, None][:4]
         self._count = count
         self.alarms = Alarms(store, alarm_due)
@@ -111,7 +112,8 @@ class Ledger:
             self.history.record(description, had, is_new_version, position)
             self._count(description)
         else:
-            self.history.clear()  # No value needs it any more, or it would have a gap.
+            # Either no value needs the history any more, or this edit has no description and would be missing in it.
+            self.history.clear()
 
     def next_serial(self, at: ApplyContext) -> int:
         """Return the serial number of the present call.  An entry with several calls runs ahead of its own number."""
@@ -144,7 +146,7 @@ class Ledger:
             case {calls.READY: None}:
                 return backlog.has_ready or Wait(TOPIC, answer=False)
             case {calls.BACKLOG: None}:
-                return [backlog.messages, len(backlog.leases), backlog.size, backlog.peek(1)]
+                return [backlog.messages, len(backlog.leases), backlog.size, backlog.peek(limit=1)]
             case {calls.CLASSES: None}:
                 return self.history.known()
             case {calls.FAILED_TIMERS: None}:
@@ -197,7 +199,7 @@ class Ledger:
         """Yield the metrics of the parts that the group has ever used."""
         if self.backlog.limit:
             age: float = 0
-            for _id, _deliveries, _key, wall_us, _body in self.backlog.peek(1):
+            for _id, _deliveries, _key, wall_us, _body in self.backlog.peek(limit=1):
                 age = max(0, time.time() - wall_us / 1e6)
             yield Gauge("outbox_messages", self.backlog.messages, help="Messages that no worker has acknowledged.")
             yield Gauge("outbox_oldest_seconds", age, help="Age of the oldest unacknowledged message.")

@@ -36,7 +36,7 @@ class IdempotentRequest:
         self.ttl = finite(ttl, "ttl")
         self.definition = definition
         self.rules = rules
-        self._keeps_bugs = not options  # The only option is False.
+        self._keeps_bugs = not options  # The only option is False, for `keep_bugs=False`.
         self.fingerprints: list[Fingerprint] | None = None
         self.size = 0
         if rules.has_fingerprints:
@@ -53,9 +53,10 @@ class IdempotentRequest:
         That error must not be kept as the outcome: the same call may succeed once the nodes run the caller's code.
         """
         for _, call in calls_in(self.request, self.definition):
-            if call is None:
+            if call is None:  # A deletion.
                 continue
             name, args, kwargs = call
+            # `bind` raises the error.  It is skipped if the number of arguments shows that they fit.
             if kwargs or len(args) not in self.definition.arities[name]:
                 self.definition.writes[name].bind(*args, **kwargs)
 

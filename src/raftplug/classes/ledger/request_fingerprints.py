@@ -49,8 +49,8 @@ MOST_BYTES: Final = 16 << 10
 _HASH_BYTES: Final = 8
 _UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})  # Tags of values whose order is irrelevant.
 _HAS_EQUAL_FORMS: Final = frozenset({"~decimal", "~datetime"})  # Tags of values that can be written in several ways.
-_MOST_DIGITS: Final = 1_000
-_MOST_METHODS: Final = 1_000
+_MOST_DIGITS: Final = 1_000  # Of a Decimal that is compared by its value.
+_MOST_METHODS: Final = 1_000  # Whose parameters are cached.
 _PLAIN: Final = Types()
 
 # In place of an encoded default.  No encoded value equals either.
@@ -93,7 +93,7 @@ def fingerprints_of(request: Any, definition: Definition) -> list[Fingerprint]:
     fingerprints: list[Fingerprint] = []
     for key, call in calls_in(request, definition):
         if call is None:
-            fingerprints.append([[key, None], [], {}])
+            fingerprints.append([[key, None], [], {}])  # A deletion has no method and no parameters.
         else:
             fingerprints.append(_fingerprint(definition, key, *call))
     return fingerprints
@@ -179,7 +179,7 @@ def _entry(values: _SlotValues) -> bytes:
     has_given = False
     for origin, value in values:
         everything.append(value)
-        if origin:
+        if origin is not _Origin.DEFAULT:
             non_defaults.append(value)
             has_given |= origin is _Origin.GIVEN
     first_hash = _hash(everything)
@@ -225,7 +225,7 @@ def bounded(fingerprint: Fingerprint) -> Fingerprint | bytes:
 
 def _summary(fingerprint: Fingerprint) -> bytes:
     """Return one hash of all slots, and one of those that hold more than defaults."""
-    only_defaults = _entry([])[_HASH_BYTES:]
+    only_defaults = _entry([])[_HASH_BYTES:]  # How the entry of a slot ends if all its values are defaults.
     everything = []
     non_defaults = []
     try:
@@ -263,7 +263,7 @@ def is_same_call(kept: Fingerprint | bytes, sent: Fingerprint) -> bool:
 def _agree(old: Any, new: Any) -> bool:
     """Return whether two entries of a slot, or two summaries, can belong to one call.  None is a missing slot."""
     if old is None or new is None:
-        has_given = (old or new)[-1]
+        has_given = (old or new)[-1]  # The last byte of the entry that exists.
         return not has_given
     return bool(old[:_HASH_BYTES] == new[:_HASH_BYTES] or old[_HASH_BYTES:] == new[_HASH_BYTES:])
 
@@ -276,7 +276,8 @@ def canonical(plain: Any) -> Any:
 
     The fields of objects and the items of dicts and sets are sorted.  Equal numbers and equal instants get one form.
     """
-    if type(plain) is float or (type(plain) is dict and len(plain) == 1 and not _HAS_EQUAL_FORMS.isdisjoint(plain)):
+    is_decimal_or_datetime = type(plain) is dict and len(plain) == 1 and not _HAS_EQUAL_FORMS.isdisjoint(plain)
+    if type(plain) is float or is_decimal_or_datetime:
         with suppress(ArithmeticError, TypeError, ValueError):  # It is not finite, or the call will refuse it.
             return _canonical_scalar(plain)
     if type(plain) in (list, tuple):

@@ -199,7 +199,7 @@ class Code:
             if shared is not None:
                 return shared
         if name == "__dict__" and not is_of_self:  # A change of a record's dict would go past the tracking.
-            self._outside[step.start] = self._text, {}
+            self._outside[step.start] = self._text, {}  # Any dict will do: only its being a container counts.
         return UNKNOWN
 
     # Values that only the thorough scan knows, from the operands
@@ -257,7 +257,7 @@ class Code:
             return found if isinstance(found, (*CONTAINERS, frozenset, BuiltinFunctionType)) else UNKNOWN
         found = self._class_member(owner, name)
         if isinstance(found, property):
-            return self._scan.result(found.fget, [], {})
+            return self._scan.result(found.fget, arguments=[], keywords={})
         return found if type(found) is frozenset and name.isupper() else UNKNOWN
 
     def _class_member(self, owner: Step, name: str) -> Any:
@@ -410,7 +410,7 @@ def _imported(name: str) -> Any:
 
 def _resolved(lazy: Any) -> Any:
     """Return the value of a `lazy import`, if that loads nothing of the application's."""
-    name = repr(lazy).split("'")[1]
+    name = repr(lazy).split("'")[1]  # Its `repr` has the name in quotes.
     if name in sys.modules or name.partition(".")[0] in sys.stdlib_module_names:
         with suppress(ImportError):
             return lazy.resolve()

@@ -138,8 +138,9 @@ class Scan:
             try:
                 self._unread.popleft().read()
             except Exception:
+                # A scan that follows other packages goes on: an odd object there must not keep a class from running.
                 if self._follows is None:
-                    raise  # Otherwise, an odd object in another package must not keep a class from running.
+                    raise
         if self.is_thorough:
             self._read_distant()
 
@@ -150,7 +151,10 @@ class Scan:
         self.findings[Finding(*place, what, advice)] = None
 
     def use(self, value: Any, place: Place, what: str, within: Code | None = None) -> None:
-        """Judge a value that the code at `place` uses under the name `what`, and follow it if it is harmless."""
+        """Judge a value that the code at `place` uses under the name `what`, and follow it if it is harmless.
+
+        `within` is the reader of that code; None for a value that was reached through another value or a class.
+        """
         if within is not None and within.caller is not None:
             self._use_in_library(value, what, within.caller)
             return
@@ -267,7 +271,7 @@ class Scan:
                     self.use(member, place, f"{owner.__name__}.{name}")
         if _is_record(kind):
             layout = shape_of(kind)
-            for name, default in {**layout.defaults({}), **layout.factories}.items():
+            for name, default in {**layout.defaults(fields={}), **layout.factories}.items():
                 self.use(default, place, f"the default of {kind.__name__}.{name}")
 
     # Functions and other values
@@ -315,6 +319,7 @@ class Scan:
         return [inspect.getattr_static(value, "__wrapped__", None)]
 
     def _queue_function(self, function: FunctionType, caller: Caller) -> None:
+        """Queue an own function for a full reading, and one of a library for its clocks and randomness."""
         if self._is_own(function):
             if self._may_read(function):
                 self._unread.append(Code.of(self, function))

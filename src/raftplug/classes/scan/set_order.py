@@ -83,6 +83,7 @@ class SetOrder:
         if step.inputs and step.opname in (*ELEMENTS, "YIELD_VALUE", "BINARY_SUBSCR"):
             self._settle(step)
         if _discards_order(step, role):
+            # Take back the uses within this expression.  `SETTLED` precedes every start, so those stay.
             self.uses = [use for use in self.uses if use.start < step.start]
         self._note_uses(step, role, takes_set)
         # These pick or number items by their position.

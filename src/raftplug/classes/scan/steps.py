@@ -23,7 +23,11 @@ ELEMENTS: Final = ("LIST_APPEND", "SET_ADD", "MAP_ADD")  # These add an element 
 COMPREHENSIONS: Final = ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
 
 Start = tuple[int, Any]
-"""Identifies and orders expressions.  A call, an attribute and an operation start where their first part does."""
+"""Identifies and orders expressions.  A call, an attribute and an operation start where their first part does.
+
+From `compiled` it is a line and a column, which may be None.  From `linked` it is the position of an instruction, and
+the number of the part within a fused one.
+"""
 
 _SKIPPED: Final = frozenset({"PUSH_NULL", "PRECALL", "EXTENDED_ARG", "NOP", "COPY", "POP_TOP", "NOT_TAKEN"})
 _RENAMED: Final = {  # The instructions of later Pythons, and the ones that the scan takes them for.
@@ -96,7 +100,7 @@ def linked(code: CodeType) -> Iterator[Step]:
     linker = _Linker(code)
     for decoded in _unoptimized(code):
         yield from linker.take(decoded)
-    yield Step("NOP", 0, (0, 0))  # The reader looks one step ahead, and would miss the last real one.
+    yield Step("NOP", line=0, start=(0, 0))  # The reader looks one step ahead, and would miss the last real one.
 
 
 class _Linker:
@@ -144,7 +148,7 @@ class _Linker:
         jumped = self._stacks_at.pop(offset, [])
         missing = max(0, len(jumped) - len(stack))
         stack[:0] = jumped[:missing]
-        if jumped and jumped[-1] is not stack[-1]:
+        if jumped and jumped[-1] is not stack[-1]:  # The branches have left different values on top.
             stack[-1] = replace(placeholder, opname="EITHER", start=stack[-1].start, inputs=[jumped[-1], stack[-1]])
             yield stack[-1]
 

@@ -57,7 +57,8 @@ class _Collector:
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
         """Time each full collection, and freeze the survivors of a slow one."""
-        if info["generation"] < 2:
+        is_full_collection = info["generation"] >= 2
+        if not is_full_collection:
             return
         # The thread's CPU time does not count the pauses of a loaded host, against which freezing would not help.
         if phase == "start":

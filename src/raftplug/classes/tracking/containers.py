@@ -154,6 +154,7 @@ def roll_back(log: list[Entry]) -> None:
     """Undo the changes of a call."""
     deleted: dict[int, tuple[Associative, set[Any]]] = {}  # By id: a container, and the keys that return to it.
     for target, place, old in reversed(log):
+        # A key that had a value before this change, and has none after it, was deleted by it.
         if old is not GONE and isinstance(target, Associative) and target._get(place, GONE) is GONE:
             _, keys = deleted.setdefault(id(target), (target, set()))
             keys.add(place)
@@ -191,7 +192,7 @@ class _Mapping(Associative):
         if not self:
             raise KeyError("popitem(): dictionary is empty")
         key = next(reversed(self))
-        return key, self._remove(key, True)
+        return key, self._remove(key, is_last=True)
 
     def setdefault(self: Any, key: Any, default: Any = None) -> Any:
         if key not in self:
@@ -335,7 +336,7 @@ class TrackedSet(Associative, SortedSet):
 
     def pop(self) -> Any:
         for key in reversed(self._items):
-            self._remove(key, True)
+            self._remove(key, is_last=True)
             return key
         raise KeyError("pop from an empty set")
 
