@@ -33,6 +33,11 @@ if TYPE_CHECKING:
     from raftplug.core import Configuration
 
 _HOLDERS_PER_NODE: Final = 4
+"""How many of a node's groups hold the list.  No rule depends on the exact number.
+
+A holder logs the whole list at each change, so if all groups held it, the cost would grow with the square of their
+number.  With only one, the list could not change while that group has no leader, or is no longer started.
+"""
 
 
 class GroupList:

@@ -158,7 +158,13 @@ class Resync:
         """Return the other code that made a snapshot which did not load; None if the replica must stop instead."""
         if error.__cause__ is None or stops(error):
             return None  # The machine did not reject the content: the fault is local, such as a lack of memory.
-        if self._applier.abilities.on_disk or self._context.settings.accept_changed_outcomes:
+        if self._applier.abilities.on_disk:
+            # To go on, the replica would count the snapshot's entries as applied, and do without a state.  But this
+            # machine keeps its own state and applied index, in files that the failed load may have partly replaced.
+            return None
+        if self._context.settings.accept_changed_outcomes:
+            # The operator wants this code's outcomes, but without a state it has none.  If it went on, its reports
+            # could make the leader waive sealed outcomes, and it would still have no state.
             return None
         match reader.agreement:  # See `Verifier.plain`.
             case [_, bytes(id), str(label), *_] if self.is_possible():

@@ -383,7 +383,10 @@ class Verifier:
             # Equal code may vary in its results, as long as the states are equal.  For a `Replicated` class, however,
             # this checksum is that of the state's changes.
             results_are_state = self._applier.abilities.tracks and self._context.settings.digest_entries > 0
-            differs = other_results and (results_are_state or first <= self.seals.waived)
+            # A waiver makes all replicas take the leader's new state.  One that has executed these entries before may
+            # hold the outcomes that were given up, although its fingerprint is equal, and must not keep them.
+            follows_waiver = first <= self.seals.waived
+            differs = other_results and (results_are_state or follows_waiver)
         else:
             # An edit may change only the order of a result.  That counts, unless the order varies without an edit too.
             differs = other_results or (other_order and not self.seals.is_unordered)
