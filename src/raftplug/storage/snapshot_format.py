@@ -1,8 +1,13 @@
 """The bytes of a snapshot: how they are made, read and verified.
 
-The bytes of a snapshot are, one after the other: plain data [format, kind, configuration], plain data of the session
-table, and what the machine gave: plain data (`create_snapshot`), or bytes of its own (`stream_snapshot`).  That of a
-witness, which has no state, ends after an empty session table; it is never offered.
+A snapshot is one stream of bytes, which is stored and sent in *pieces*, so that it need not fit into memory.  It has:
+
+1. the *head*, as plain data: [format, kind, configuration], and further fields in later formats;
+2. the session table, as plain data;
+3. the machine's state, according to the kind.  PLAIN is plain data (`create_snapshot`), and STREAM is bytes of the
+   machine's own (`stream_snapshot`).  A WITNESS has no state and an empty session table; its snapshot is never offered.
+
+A snapshot gets the lowest format that can hold it, so that earlier releases can read it during an upgrade.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftplug import codec
 from raftplug._base.constants import HIGHEST
@@ -21,9 +26,6 @@ from raftplug.storage.interface import PLAIN as PLAIN
 from raftplug.storage.interface import STREAM as STREAM
 from raftplug.storage.interface import WITNESS as WITNESS
 from raftplug.storage.interface import Piece, StoredSnapshot
-
-if TYPE_CHECKING:
-    pass
 
 FORMAT: Final = 2
 FORMAT_WITH_PROTOCOL: Final = 3
@@ -38,17 +40,17 @@ _END: Final = object()
 
 
 def digest(index: int, term: int, checksum: int) -> Any:
-    """A BLAKE2b hash of a snapshot's place, to be fed its bytes: no two snapshots have the same."""
+    """Return a hasher for a snapshot's bytes.  It covers the snapshot's place in the log, so no two have one digest."""
     return hashlib.blake2b(
         _PLACE.pack(index, term, checksum), digest_size=_DIGEST_BYTES, person=b"raftplug snap", usedforsecurity=False
     )
 
 
 def checked(snapshot: StoredSnapshot) -> StoredSnapshot:
-    """Return `snapshot` if there can be one like it.
+    """Return a snapshot's description that came from another process, after checking that its numbers are possible.
 
     Raises:
-        MalformedMessage: there cannot.
+        MalformedMessage: a field is out of range, or the size does not fit the number of pieces.
     """
     if (
         not 0 < snapshot.index <= HIGHEST
@@ -69,7 +71,7 @@ def contents(
     agreement: Any = None,
     is_empty: bool = False,
 ) -> Iterator[bytes]:
-    """The bytes of a snapshot.
+    """Yield the bytes of a snapshot, in parts of any size.
 
     Args:
         configuration, sessions, agreement: as of its index, plain data.
@@ -78,9 +80,13 @@ def contents(
         is_empty: whether the group has never had a transition.  Layouts without `agreement` cannot record it.
     """
     if agreement is not None:
-        yield codec.encode([FORMAT_WITH_SEALS, kind, configuration, agreement] + [True] * is_empty)
+        head = [FORMAT_WITH_SEALS, kind, configuration, agreement]
+        if is_empty:
+            head.append(True)
     else:
-        yield codec.encode([FORMAT_WITH_PROTOCOL if len(sessions) > 5 else FORMAT, kind, configuration])
+        has_protocol = len(sessions) > 5
+        head = [FORMAT_WITH_PROTOCOL if has_protocol else FORMAT, kind, configuration]
+    yield codec.encode(head)
     yield from codec.encode_in_parts(sessions)
     yield from machine
 
@@ -89,7 +95,7 @@ class Reader:
     """Reads a snapshot from its pieces.
 
     Args:
-        snapshot: which.
+        snapshot: its description.
         read: gives a piece by its number.
 
     Attributes:
@@ -109,13 +115,14 @@ class Reader:
         layout = head[0] if isinstance(head, list) and head and type(head[0]) is int else 0
         if layout > FORMAT_WITH_SEALS:
             raise MalformedMessage(f"snapshot layout {layout} is newer than this version reads: upgrade raftplug")
-        self.is_empty: bool = layout == FORMAT_WITH_SEALS and head[4:] == [True]
-        fields = 3 + (layout == FORMAT_WITH_SEALS) + self.is_empty
+        has_agreement = layout == FORMAT_WITH_SEALS
+        self.is_empty: bool = has_agreement and head[4:] == [True]
+        fields = 3 + int(has_agreement) + int(self.is_empty)
         if layout < FORMAT or len(head) != fields or head[1] not in (PLAIN, STREAM, WITNESS):
             raise MalformedMessage("not a snapshot of this version")
         self.kind: int = head[1]
         self.configuration: list[Any] = head[2]
-        self.agreement = head[3] if layout == FORMAT_WITH_SEALS else None
+        self.agreement = head[3] if has_agreement else None
         self.sessions = Sessions.restore(self._decoder.next())
 
     @property
@@ -127,15 +134,15 @@ class Reader:
         return ""
 
     def pieces(self) -> Iterator[bytes]:
-        """All of its bytes."""
+        """Return all bytes of the snapshot, piece by piece."""
         return (self._read(number) for number in range(self.snapshot.count))
 
     def data(self) -> Any:
-        """The plain data of a PLAIN one."""
+        """Return the machine's state in a snapshot of kind PLAIN.  Call it once."""
         return self._decoder.next()
 
     def stream(self) -> Iterator[bytes]:
-        """The machine's own bytes of a STREAM one."""
+        """Yield the machine's bytes in a snapshot of kind STREAM: all that follows the session table."""
         skip = self._decoder.position()
         for piece in self.pieces():
             if skip < len(piece):
@@ -144,12 +151,13 @@ class Reader:
 
 
 def verify(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[None]:
-    """Compare bytes with what they should be, with a stop after each piece.
+    """Check pieces against a snapshot's size and digest.  It yields after each, so that the caller can do other work.
 
     Raises:
-        MalformedMessage: at the end: they are others.
+        MalformedMessage: after the last piece, if they do not match.
     """
-    hasher, size = digest(snapshot.index, snapshot.term, snapshot.checksum), 0
+    hasher = digest(snapshot.index, snapshot.term, snapshot.checksum)
+    size = 0
     for piece in pieces:
         hasher.update(piece)
         size += len(piece)
@@ -168,15 +176,19 @@ class _Bytes:
     def read(self, count: int, /) -> bytes:
         if not self._left:
             self._left = next(self._pieces, b"")
-        given, self._left = self._left[:count], self._left[count:]
+        given = self._left[:count]
+        self._left = self._left[count:]
         return given
 
 
 class SnapshotBuilder:
-    """A snapshot that is being made, piece by piece, of what a machine gave.
+    """Cuts the bytes of a new snapshot into pieces of equal size, and computes its digest.
+
+    A large snapshot is made in steps, so that the group can work in between.  `step` may run in the machine's thread;
+    the loop's thread then passes its pieces to `hand_over`, and writes them from `ready`.
 
     Args:
-        index, term, checksum: its place.
+        index, term, checksum: of the last entry that it covers.
         slot: where its pieces go.
         stream: its bytes, in parts of any size.
         piece_bytes: how large the pieces are.
@@ -207,14 +219,14 @@ class SnapshotBuilder:
         self.paused_until = 0
 
     def next(self) -> Piece | None:
-        """The next piece, or None when all were given; raises whatever the machine does."""
+        """Return the next piece, or None after the last.  It raises whatever the machine does."""
         piece = None
         while piece is None and not self._ended:
             piece = self._advance()
         return piece
 
     def step(self, is_over: Callable[[], bool]) -> Iterator[Piece]:
-        """The pieces until `is_over`, which is asked after each part, even an empty one.  Any one thread."""
+        """Yield pieces until `is_over`.  That is asked after each part, so a machine can pause with an empty one."""
         while not self._ended:
             piece = self._advance()
             if piece is not None:
@@ -223,7 +235,7 @@ class SnapshotBuilder:
                 return
 
     def hand_over(self, pieces: Iterable[Piece]) -> None:
-        """Give the pieces of a step to the next write.  The loop's thread."""
+        """Queue the pieces of a step for the next write.  Only the loop's thread calls it."""
         self.ready += pieces
         self.is_complete = self._ended
 
@@ -246,7 +258,8 @@ class SnapshotBuilder:
         buffer += self._rest[:count]
         self._rest = self._rest[count:]
         self.taken += count
-        if len(buffer) < (1 if self._ended else self._piece_bytes):
+        least_bytes = 1 if self._ended else self._piece_bytes  # Only the last piece may be short.
+        if len(buffer) < least_bytes:
             return None
         data = bytes(buffer)
         buffer.clear()
@@ -255,5 +268,5 @@ class SnapshotBuilder:
         return Piece(self.slot, self.count - 1, data)
 
     def made(self) -> StoredSnapshot:
-        """The finished snapshot, after the last piece."""
+        """Return the description of the finished snapshot.  Call it after the last piece."""
         return StoredSnapshot(*self._place, self.taken, self.count, self._hasher.digest(), self.slot)

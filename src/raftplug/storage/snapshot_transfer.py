@@ -1,16 +1,16 @@
 """The transfer of a snapshot to a replica or a client: its messages, and the download.
 
-**The follower fetches.**  What the rules call a snapshot message is an *offer*: place, size and digest, no data.
+**The follower fetches.**  Raft's SNAPSHOT message is only an *offer*: it has index, size and digest, but no data.
 A replica that needs the snapshot asks for its pieces, several at a time (`snapshot_window_bytes`), asks again for lost
 ones, and stores each at once; so the sender keeps no state per receiver.  Only when all pieces are on its own disk and
-their digest is right does it hand the snapshot to the rules.  The stored pieces survive a lost frame, another leader
+their digest is right does it hand the snapshot to `Raft`.  The stored pieces survive a lost frame, another leader
 and a restart.
 """
 
 from __future__ import annotations
 
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug._base.constants import NEVER
@@ -31,32 +31,33 @@ NO_ROOM: Final = "there is no room for"
 """Begins the refusal of a snapshot that does not fit on the node's disk."""
 _HERE: Final = 1
 _GONE: Final = 0
+_MOST_BACKOFF: Final = 8  # The longest timeout, as a multiple of the first.
 
 
 def encode_offer(snapshot: StoredSnapshot) -> bytes:
-    """The data of a SNAPSHOT message."""
+    """Return the data of a SNAPSHOT message."""
     return _OFFER.pack(snapshot.size, snapshot.count, snapshot.digest)
 
 
 def decode_offer(message: Message) -> StoredSnapshot:
-    """The snapshot that a SNAPSHOT message offers; it has no slot yet.
+    """Return the snapshot that a SNAPSHOT message offers; it has no slot yet.
 
     Raises:
-        MalformedMessage: it cannot be.
+        MalformedMessage: the offer has a wrong length, or impossible numbers.
     """
     if len(message.data) != _OFFER.size:
         raise MalformedMessage("a snapshot offer with a wrong length")
-    size, count, found = _OFFER.unpack(message.data)
-    return checked(StoredSnapshot(message.index, message.log_term, message.hint, size, count, found))
+    size, count, digest = _OFFER.unpack(message.data)
+    return checked(StoredSnapshot(message.index, message.log_term, message.hint, size, count, digest))
 
 
 def fields_of(snapshot: StoredSnapshot) -> tuple[int, int, int, int, int, bytes]:
-    """The fields of a snapshot in a reply: the arguments of another StoredSnapshot."""
+    """Return the fields of a snapshot in a reply: the arguments of another StoredSnapshot."""
     return snapshot.index, snapshot.term, snapshot.checksum, snapshot.size, snapshot.count, snapshot.digest
 
 
 def from_fields(fields: Any) -> StoredSnapshot:
-    """The snapshot that `fields_of` was given; it has no slot.
+    """Return the snapshot that `fields_of` was given; it has no slot.
 
     Raises:
         MalformedMessage: there can be no such snapshot.
@@ -68,12 +69,12 @@ def from_fields(fields: Any) -> StoredSnapshot:
 
 
 def encode_request(snapshot: StoredSnapshot, number: int) -> bytes:
-    """The body of a PIECE_REQUEST."""
+    """Return the body of a PIECE_REQUEST."""
     return _REQUEST.pack(snapshot.digest, number)
 
 
 def encode_end(snapshot: StoredSnapshot) -> bytes:
-    """The body of a PIECE_REQUEST that asks for nothing: the sender fetches the snapshot no more."""
+    """Return the body of a PIECE_REQUEST that asks for nothing: the sender fetches the snapshot no more."""
     return _REQUEST.pack(snapshot.digest, END_NUMBER)
 
 
@@ -89,33 +90,42 @@ def decode_request(body: bytes) -> tuple[bytes, int]:
 
 
 def decode_piece(body: bytes) -> tuple[bytes, int, bytes | None]:
-    """Digest of the snapshot, number and data of a PIECE; no data if the snapshot is gone.
+    """Return the snapshot's digest, the number and the data in a PIECE.  The data is None if the snapshot is gone.
 
     Raises:
-        MalformedMessage: it is not one, or damaged.
+        MalformedMessage: the piece is truncated or damaged.
     """
     if len(body) < _ANSWER.size:
         raise MalformedMessage("a truncated snapshot piece")
-    found, number, here, checksum = _ANSWER.unpack_from(body)
+    digest, number, here, checksum = _ANSWER.unpack_from(body)
     data = body[_ANSWER.size :]
-    if here > _HERE or len(data) > LARGEST_PIECE or crc32(data, number) != checksum or bool(data) is not bool(here):
+    has_valid_flag = here == (_HERE if data else _GONE)
+    if not has_valid_flag or len(data) > LARGEST_PIECE or crc32(data, number) != checksum:
         raise MalformedMessage("a damaged snapshot piece")
-    return found, number, data if here else None
+    return digest, number, data if here else None
 
 
-def encode_piece(found: bytes, number: int, data: bytes) -> bytes:
-    """The body of a PIECE: digest of the snapshot, number and data; no data if the snapshot is gone."""
-    return _ANSWER.pack(found, number, _HERE if data else _GONE, crc32(data, number)) + data
+def encode_piece(digest: bytes, number: int, data: bytes) -> bytes:
+    """Return the body of a PIECE: digest of the snapshot, number and data; no data if the snapshot is gone."""
+    return _ANSWER.pack(digest, number, _HERE if data else _GONE, crc32(data, number)) + data
+
+
+class _Request(NamedTuple):
+    """A request for a piece that has not arrived yet."""
+
+    asked_us: int
+    flight_bytes: int  # What was in flight with it; 0 for a retry.
 
 
 class SnapshotDownload:
-    """A snapshot that is being fetched: which pieces to ask for, and which can be stored.
+    """Decides which pieces of a snapshot to ask for, and which can be stored.  The caller sends and writes.
 
-    Pieces are stored in their order, so their number gives the next one.  As many are asked for as the link carries
-    (`Window`), and none a second time while data arrives.
+    Pieces are stored in their order, so after a restart their count tells where to go on.  Only as many are asked for
+    as the link carries (`Window`): more would queue up ahead of heartbeats.  None is asked for again while data
+    arrives, since a slow link would then carry it twice.
 
     Args:
-        snapshot: which; its slot is this disk's.
+        snapshot: its description, with the slot on this node's disk.
         source: the process that has it.
         have: so many pieces are stored already.
         window_bytes: how much may be asked for and not stored yet.
@@ -130,55 +140,60 @@ class SnapshotDownload:
         """Whether the source has deleted it."""
         self.heard_us: int | None = None
         """When the source last gave something, or was first asked."""
-        self._window = max(1, window_bytes * snapshot.count // snapshot.size)
+        self._window_pieces = max(1, window_bytes * snapshot.count // snapshot.size)
         self._piece_bytes = max(1, snapshot.size // snapshot.count)
         self._link = Window(window_bytes, patience_us)
-        self._patience_us = self._timeout_us = patience_us
-        self._measured_us = patience_us  # The timeout without backoff.
+        self._patience_us = patience_us
+        self._longest_timeout_us = _MOST_BACKOFF * patience_us
+        self._measured_us = patience_us  # The timeout that the round trips suggest.
+        self._timeout_us = patience_us  # The same, doubled for each retry since the last piece.
         self._retry_at = NEVER
-        self._asked: set[int] = set()
-        self._flying: dict[int, tuple[int, int]] = {}  # When each was asked for, and the bytes in flight; 0 if retried.
-        self._arrived: dict[int, bytes] = {}
+        self._asked: set[int] = set()  # The pieces that this source was asked for, and that are not stored yet.
+        self._flying: dict[int, _Request] = {}  # The requests that have neither been answered nor timed out.
+        self._arrived: dict[int, bytes] = {}  # The pieces that wait for `storable`.
 
     def is_complete(self) -> bool:
         """Whether nothing more need be asked for."""
         return self.have == self.snapshot.count
 
     def wanted(self, now: int) -> list[int]:
-        """The pieces to ask for now; to be called again at `deadline`, and after every `take`."""
+        """Return the pieces to ask for now; to be called again at `deadline`, and after every `take`."""
         if self.gone:
             return []
         if self.heard_us is None:
             self.heard_us = now
         if now >= self.deadline():
-            self._flying.clear()
-            self._timeout_us = min(2 * self._timeout_us, 8 * self._patience_us)
+            self._flying.clear()  # They count as lost, and are asked for again below.
+            self._timeout_us = min(2 * self._timeout_us, self._longest_timeout_us)
         if not self._flying:
             self._retry_at = now + self._timeout_us
         due = []
-        for number in range(self.have, min(self.have + self._window, self.snapshot.count)):
+        for number in range(self.have, min(self.have + self._window_pieces, self.snapshot.count)):
             flight = (len(self._flying) + 1) * self._piece_bytes
-            if self._flying and flight > self._link.size:
+            if self._flying and flight > self._link.size:  # One request is always allowed, however large a piece is.
                 break
             if number not in self._arrived and number not in self._flying:
-                self._flying[number] = now, 0 if number in self._asked else flight
+                is_retry = number in self._asked
+                self._flying[number] = _Request(now, 0 if is_retry else flight)
                 due.append(number)
         self._asked.update(due)
         return due
 
     def deadline(self) -> int:
-        """When a piece is to be asked for again: microseconds."""
+        """Return when missing pieces are to be asked for again, µs."""
         return NEVER if self.gone or not self._flying else self._retry_at
 
     def on_progress(self, source: Id, now: int) -> None:
-        """A piece, or a fragment of one, has arrived."""
+        """Postpone the next retry: a piece, or a fragment of one, has arrived."""
         if source == self.source:
             self.heard_us = now
             self._retry_at = now + self._timeout_us
 
     def turn_to(self, source: Id) -> None:
         """Ask another process from now on, which offers the same snapshot."""
-        self.source, self.gone, self.heard_us = source, False, None
+        self.source = source
+        self.gone = False
+        self.heard_us = None
         self._timeout_us = self._patience_us
         self._asked.clear()
         self._flying.clear()
@@ -186,27 +201,30 @@ class SnapshotDownload:
     def take(self, number: int, data: bytes | None, now: int) -> None:
         """Take a piece, or the answer that the snapshot is gone.  A piece that was not asked for is ignored."""
         if number < self.have and data is not None:  # A duplicate: a retry came too early.
-            self._timeout_us = self._measured_us = min(2 * self._measured_us, 8 * self._patience_us)
+            self._measured_us = min(2 * self._measured_us, self._longest_timeout_us)
+            self._timeout_us = self._measured_us
             self.on_progress(self.source, now)
         if number not in self._asked:
             return
         if data is None:
             self.gone = True
-        else:
-            asked_us, flight = self._flying.pop(number, (0, 0))
-            if flight:  # The answer to a retry measures nothing: it may be to either request.
-                self._link.measure(flight, now - asked_us)
-                self._measured_us = min(max(self._patience_us, 2 * (now - asked_us)), 8 * self._patience_us)
-            self._timeout_us = self._measured_us
-            self.on_progress(self.source, now)
-            self._arrived.setdefault(number, data)
+            return
+        request = self._flying.pop(number, None)
+        # The answer to a retry measures nothing: it may be to either request.
+        if request is not None and request.flight_bytes:
+            round_trip_us = now - request.asked_us
+            self._link.measure(request.flight_bytes, round_trip_us)
+            self._measured_us = min(max(self._patience_us, 2 * round_trip_us), self._longest_timeout_us)
+        self._timeout_us = self._measured_us
+        self.on_progress(self.source, now)
+        self._arrived.setdefault(number, data)
 
     def storable(self) -> list[Piece]:
-        """The pieces to store now, in order; they count as stored from now on."""
+        """Return the pieces to store now, in order; they count as stored from now on."""
         pieces = []
         while self.have in self._arrived:
             pieces.append(Piece(self.snapshot.slot, self.have, self._arrived.pop(self.have)))
-            self._asked.discard(self.have)  # It may have come before `turn_to`.
+            self._asked.discard(self.have)  # It is missing there if it came before `turn_to`.
             self.have += 1
         return pieces
 

@@ -1,7 +1,13 @@
 """Decodes results and messages that were kept since before an edit of their classes.
 
-A value arrives as an instance of its class if that class can show it truly.  Otherwise a *stand-in* keeps the value:
-a `SimpleNamespace` with the original fields, the name of an Enum's member, or the stored form of any other class.
+The result of an idempotent call, or a message in the outbox, may be read long after it was encoded.  By then its class
+may have other fields, or be gone.  The call has taken effect, so the reader must get the value rather than an error.
+
+A value arrives as an instance of its class if that instance would show what was stored.  Otherwise a *stand-in* keeps
+the value: a `SimpleNamespace` with the original fields, the name of an Enum's member, or the stored form of any other
+class.
+
+In encoded data, tags and keys that begin with "~" are the codec's own; other keys are names of fields.
 """
 
 from __future__ import annotations
@@ -17,11 +23,11 @@ from raftplug.errors import InvalidTransition
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, VALUE, AttrsShape, Shape, is_model, needs_arguments, shape_of
 from raftplug.typed.types import Known, Types
 
-_HASHING: Final = frozenset({"~set", "~frozenset", "~dict", "~counter", "~ordereddict", "~defaultdict"})
+_HASHED_CONTAINERS: Final = frozenset({"~set", "~frozenset", "~dict", "~counter", "~ordereddict", "~defaultdict"})
 _CACHED_HASH: Final = "_attrs_cached_hash"
 
 
-class _Tolerant(Types):
+class _TolerantTypes(Types):
     """Types that give an object the fields that its class has gained, or else make a stand-in.
 
     Attributes:
@@ -34,11 +40,13 @@ class _Tolerant(Types):
     awaited: Known | None
 
     def _is_awaited(self, name: str, member: object = None) -> bool:
+        """Return whether it is an error that this code lacks a class, or a member of that Enum."""
         if self.awaited is None:
             return True
         return name in self.awaited and (type(member) is not str or member in self.awaited[name])
 
     def factory(self, name: str | None) -> Any:
+        """Return the factory of a `defaultdict`; None if it is gone, so that the items still arrive."""
         if name is None or self._is_awaited(name):
             return super().factory(name)
         with suppress(InvalidTransition):
@@ -50,10 +58,12 @@ class _Tolerant(Types):
             return super()._decode_tagged(tag, body, known)
         except (InvalidTransition, LookupError, TypeError, ValueError) as error:
             if tag == "~enum" and not self._is_awaited(*body):
-                return body[1]
-            if tag not in _HASHING or type(error) is not TypeError or self.needs_hashes:
+                _, member_name = body
+                return member_name
+            may_be_unhashable = tag in _HASHED_CONTAINERS and type(error) is TypeError
+            if not may_be_unhashable or self.needs_hashes:
                 raise
-        # The class of a set's item or a dict's key has become unhashable.
+        # The class of a set's item or a dict's key has become unhashable.  Try again with stand-ins, which have a hash.
         hashing = copy(self)
         hashing.needs_hashes = True
         return hashing._decode_tagged(tag, body, known)
@@ -62,22 +72,30 @@ class _Tolerant(Types):
         kind: Any = self.classes().get(name)
         has_class = kind is not None and not issubclass(kind, BaseException)
         if self._stored_as(name):
+            # The class is stored as one value, not by its fields.  That decoder fits only data that was stored so too.
             with suppress(InvalidTransition, LookupError, TypeError, ValueError):
                 if VALUE in plain or all(key.startswith("~") for key in plain):
                     return super()._decode_object(name, plain, known)
         elif not has_class and self._is_awaited(name):
             return super()._decode_object(name, plain, known)  # It raises, with advice.
         fields = {key: self.decode(value, known) for key, value in plain.items()}
-        if has_class and not issubclass(kind, enum.Enum) and not (self.needs_hashes and kind.__hash__ is None):
-            instance = _instance(declared_shape(kind), fields)
+        if has_class and self._may_instantiate(kind):
+            instance = _faithful_instance(declared_shape(kind), fields)
             if instance is not None:
                 return instance
-        return fields[VALUE] if VALUE in fields else _namespace(name)(**_attributes(fields))
+        if VALUE in fields:
+            return fields[VALUE]
+        return _stand_in_class(name)(**_attributes(fields))
+
+    def _may_instantiate(self, kind: Any) -> bool:
+        """Return whether a class can take stored fields here: an Enum has only its members, and a key needs a hash."""
+        lacks_hash = self.needs_hashes and kind.__hash__ is None
+        return not issubclass(kind, enum.Enum) and not lacks_hash
 
 
 @cache
 def declared_shape(kind: type) -> Shape:
-    """Return the shape of a class, with fields also for a mutable attrs class, which is stored as a plain one."""
+    """Return the layout of a class, with fields also for a mutable attrs class, which is stored as a plain one."""
     shape = shape_of(kind)
     return AttrsShape(kind) if hasattr(kind, "__attrs_attrs__") and not shape.names else shape
 
@@ -88,17 +106,17 @@ def _attributes(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in attributes.items() if not name.startswith("~") and name != _CACHED_HASH}
 
 
-def _instance(shape: Shape, fields: dict[str, Any]) -> Any:
+def _faithful_instance(shape: Shape, fields: dict[str, Any]) -> Any:
     """Return an instance with these fields; None if it would show anything else in place of a stored value."""
     if (VALUE in fields) != (VALUE in shape.names):
-        return None
+        return None  # One is stored as a single value, and the other by its fields.
     attributes = _attributes(fields)
     # A plain class has sent all of its attributes as extra ones.
     declared = [name for name in fields if not name.startswith("~")] or [*attributes]
     dropped = [name for name in declared if name in attributes and name not in shape.names]
     lacking = [name for name in shape.names if name not in attributes and name not in fields]
     if dropped and lacking:
-        return None  # A field may have been renamed.
+        return None  # A field may have been renamed, and would show its default instead of the stored value.
     if is_model(shape.kind):
         given = _model_fields(shape, fields)
     else:
@@ -108,9 +126,10 @@ def _instance(shape: Shape, fields: dict[str, Any]) -> Any:
     except Exception:  # A factory that needs `logged`, which works only in a call.
         return None
     if issubclass(shape.kind, tuple) and any(name not in given for name in shape.names):
-        return None
+        return None  # A named tuple cannot lack a field.
     instance = shape.build(given)
-    shadowed = [name for name in dropped if hasattr(shape.kind, name)]  # As by a property that computes it now.
+    # A property may have replaced a dropped field, and compute another value than the stored one.
+    shadowed = [name for name in dropped if hasattr(shape.kind, name)]
     return instance if all(_shows(instance, name, attributes[name]) for name in shadowed) else None
 
 
@@ -133,6 +152,7 @@ def _takes_no_arguments(factory: Any) -> bool:
 
 
 def _shows(instance: Any, name: str, value: Any) -> bool:
+    """Return whether reading an attribute gives this value."""
     try:
         shown = getattr(instance, name)
         return shown is value or bool(shown == value)
@@ -141,8 +161,9 @@ def _shows(instance: Any, name: str, value: Any) -> bool:
 
 
 @cache
-def _namespace(name: str) -> type:
-    return type(name, (SimpleNamespace,), {"__hash__": lambda self: hash(name)})  # It may be in a set.
+def _stand_in_class(name: str) -> type:
+    """Return a `SimpleNamespace` with the name of the stored class.  It has a hash, since it may be in a set."""
+    return type(name, (SimpleNamespace,), {"__hash__": lambda self: hash(name)})
 
 
 def tolerant(types: Types, *, substitutes: bool, awaited: Known | None = None) -> Types:
@@ -154,7 +175,7 @@ def tolerant(types: Types, *, substitutes: bool, awaited: Known | None = None) -
         awaited: the classes and members that are an error in any case, because a newer reader will have them.
     """
     types.classes()
-    reader = object.__new__(_Tolerant)
+    reader = object.__new__(_TolerantTypes)
     vars(reader).update(vars(types))
     reader.awaited = (awaited or {}) if substitutes else None
     return reader

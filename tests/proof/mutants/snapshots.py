@@ -168,8 +168,8 @@ MUTANTS = (
         "who turned to another source asks nothing",
         "storage/snapshot_transfer.py",
         "SnapshotDownload.turn_to",
-        "source, False, None",
-        "source, self.gone, None",
+        "self.gone = False",
+        "pass",
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more",
         ),

@@ -1,4 +1,10 @@
-"""`Barrier`, `DoubleBarrier`, and the same for asyncio: clients wait for a permission, or for each other."""
+"""`Barrier`, `DoubleBarrier`, and the same for asyncio: clients wait for a permission, or for each other.
+
+The state machine has no operations for a plain barrier: it is a map that is closed while it has an item.  A double
+barrier is a resource like a lock, which is granted to `count` clients at once, with one token for all of them.
+
+Each method is written once, as a generator; `raftplug.facade` makes the blocking and the asyncio form from it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from raftplug_primitives.requests import answered, bounded, end_of, left_until, 
 
 
 class _Gate(Items):
-    """A barrier.
+    """The methods of `Barrier` and `AsyncBarrier`.  The barrier exists while its map has the key "".
 
     Args:
         client: a client of a group that runs the state machine "primitives".
@@ -28,11 +34,13 @@ class _Gate(Items):
 
     def _create(self) -> Steps[bool]:
         """Create the barrier, so that `wait` blocks.  Return False if it existed.  Raises the errors of `Map.put`."""
-        return (yield from self._store({"": None}, expect=[[""]]))[0]
+        was_absent, _ = yield from self._store({"": None}, expect=[[""]])  # A key without a value must be absent.
+        return was_absent
 
     def _remove(self) -> Steps[bool]:
         """Remove the barrier, releasing all waiters.  Return False if it did not exist.  Raises as `create` does."""
-        return bool((yield from self._store(remove=[""]))[1])
+        _, removed = yield from self._store(remove=[""])
+        return bool(removed)
 
     def _wait(self, timeout: float | None = None) -> Steps[bool]:
         """Wait until there is no barrier of this name.
@@ -43,10 +51,10 @@ class _Gate(Items):
         Returns:
             False on timeout.
         """
-        until, query = end_of(self._client, seconds_of(timeout)), {"op": "map", "name": self._place}
-        return (
-            yield from _wait_for(self._client, query, lambda items: not items, until, limit_of(self._client, until))
-        )
+        until = end_of(self._client, seconds_of(timeout))
+        limit = limit_of(self._client, until)
+        query = {"op": "map", "name": self._place}
+        return (yield from _wait_for(self._client, query, lambda items: not items, until, limit))
 
 
 class Barrier(_Gate):
@@ -71,7 +79,7 @@ class AsyncBarrier(_Gate):
 
 
 class _Meeting(Contender):
-    """A barrier.
+    """The methods of `DoubleBarrier` and `AsyncDoubleBarrier`.  To enter is to acquire, and to leave is to release.
 
     Args:
         client: a client of a group that runs the state machine "primitives".
@@ -111,13 +119,15 @@ class _Meeting(Contender):
         Raises:
             NotHeld: this object has not entered.
         """
-        until, token = end_of(self._client, seconds_of(timeout)), self.token
+        until = end_of(self._client, seconds_of(timeout))
+        token = self.token
         limit = limit_of(self._client, until)
         yield from self._give(self._hold, limit=limit)
         query = {"op": "holders", "kind": self._kind, "name": self.name}
 
         def have_left(holders: list[dict[str, Any]]) -> bool:
-            return token not in [each["token"] for each in holders]
+            # The next clients may have entered already.  They have another token.
+            return all(holder["token"] != token for holder in holders)
 
         return (yield from _wait_for(self._client, query, have_left, until, limit))
 
@@ -147,9 +157,16 @@ class AsyncDoubleBarrier(_Meeting):
 def _wait_for(
     client: Client, query: dict[str, Any], is_over: Callable[[Any], bool], until: float, limit: float
 ) -> Steps[bool]:
-    """Watch a part of the state until `is_over` holds for it.  Returns False if it does not before `until`."""
-    asked = client.wait_async({**query, "cursor": None}, left_until(client, until))
-    answer = yield from answered(client, bounded(client, asked, limit))
-    while answer is not None and not is_over(answer[1]):
-        answer = yield from waited(client, {**query, "cursor": answer[0]}, until, limit, None)
-    return answer is not None
+    """Watch a part of the state until `is_over` holds for it.  Return False if it does not before `until`.
+
+    `limit` is the later time at which it stops waiting for a reply, so that even a timeout of 0 gets one answer.
+    """
+    # A query without a cursor is answered at once.  One with a cursor waits until the state differs from it.
+    request = client.wait_async({**query, "cursor": None}, left_until(client, until))
+    answer = yield from answered(client, bounded(client, request, limit))
+    while answer is not None:
+        cursor, state = answer[:2]
+        if is_over(state):
+            return True
+        answer = yield from waited(client, {**query, "cursor": cursor}, until, limit, None)
+    return False

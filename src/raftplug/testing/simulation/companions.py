@@ -1,8 +1,14 @@
-"""More groups on the same nodes: they have little load, so they quiesce."""
+"""Simulates *companions*: further groups on the nodes of the main group.
+
+They get so little load that they quiesce between proposals.  That tests what groups share, such as the group commit and
+node heartbeats, and that an idle group wakes up.  Each transition adds 1 to the group's counter.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
+from typing import Any
 
 from raftplug import codec
 from raftplug._base.constants import LEADER
@@ -15,13 +21,14 @@ from raftplug.testing.simulation.world import Component, World
 
 
 class Companions(Component):
-    """Proposes a little to these groups, and checks the main invariants."""
+    """Proposes to the companion groups now and then, and checks Raft's main invariants for them."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._leaders: dict[tuple[str, int], Id] = {}  # By group and term.
         self._committed: dict[tuple[str, int], int] = {}  # Of each entry by group and index: its checksum.
-        self._adds: Counter[tuple[str, str]] = Counter()  # Of each: begun and acknowledged.
+        self._proposed: Counter[str] = Counter()  # Additions, by group.
+        self._acknowledged: Counter[str] = Counter()
 
     def check(self, process: NodeProcess, group: str, raft: Raft) -> None:
         """Check that there is one leader per term and one committed entry per index."""
@@ -32,49 +39,56 @@ class Companions(Component):
             raise Violation(f"state machine safety: {process.id} committed another entry {raft.commit} of {group}")
 
     def next(self) -> None:
-        """Propose a transition now and then."""
+        """Propose to a random group on a random node, and schedule the next proposal."""
         if self.world.quiet:
             return
         self.world.after(self.random.choice((30, 300, 3_000)) * MS, self.next)
-        process, group = self.world.some_node(), self.random.choice(self.plan.companions)
+        process = self.world.some_node()
+        group = self.random.choice(self.plan.companions)
         if process is not None and self.world.now >= self.world.silent_until:
             self.add(process, group)
 
     def add(self, process: NodeProcess, group: str) -> Future:
         """Propose a transition to a group, as a caller in the node's process."""
-        node, future = process.node, Future()
+        node = process.node
+        future = Future()
         if node is None:
             return future
-        counts = self._adds
-        counts[group, "begun"] += 1
+        self._proposed[group] += 1
 
         def ended(_: Future) -> None:
-            counts[group, "acknowledged"] += future.exception(0) is None
+            if future.exception(0) is None:
+                self._acknowledged[group] += 1
 
         future.add_done_callback(ended)
-        transition, deadline = codec.encode({"op": "add", "key": "c0", "value": 1}), process.clock() + 2_000 * MS
+        transition = codec.encode({"op": "add", "key": "c0", "value": 1})
+        deadline = process.clock() + 2_000 * MS
         process.deadlines.add(f"a proposal to {group}", future, deadline)
         node.propose(node.drivers[group], transition, future, deadline)
         process.wake()
         return future
 
     def check_counters(self) -> None:
-        """Exactly once: a counter is between the acknowledged and the proposed additions."""
+        """Check that no addition was lost or repeated: a counter lies between the acknowledged and proposed ones."""
         for group in self.plan.companions:
             # The node that acknowledged an addition may be the only one that knows it to be committed.
-            machines = [
-                each.node.drivers[group].machine for each in self.world.processes.values() if each.node is not None
-            ]
-            value = max(machine.values.get("c0", 0) for machine in machines)
-            low, high = (self._adds[group, what] for what in ("acknowledged", "begun"))
+            drivers = _running_drivers(self.world.processes.values(), group)
+            value = max(driver.machine.values.get("c0", 0) for driver in drivers)
+            low = self._acknowledged[group]
+            high = self._proposed[group]
             if not low <= value <= high:
                 raise Violation(f"exactly once: {group} counts {value}, acknowledged {low} of {high}")
 
     def agree(self, chosen: list[NodeProcess], group: str, add: Future) -> bool:
         """Whether an addition is done, and these nodes have applied all that is committed in its group."""
-        drivers = [each.node.drivers[group] for each in chosen if each.node is not None]
-        running = [each.node.drivers[group] for each in self.world.processes.values() if each.node is not None]
-        commit = max(driver.raft.commit for driver in running)
-        return add.done() and {(driver.applied, driver.machine.history) for driver in drivers} == {
-            (commit, drivers[0].machine.history)
-        }
+        commit = max(driver.raft.commit for driver in _running_drivers(self.world.processes.values(), group))
+        if not add.done():
+            return False
+        drivers = _running_drivers(chosen, group)
+        states = {(driver.applied, driver.machine.history) for driver in drivers}
+        return states == {(commit, drivers[0].machine.history)}
+
+
+def _running_drivers(processes: Iterable[NodeProcess], group: str) -> list[Any]:
+    """Return the group's replicas in those of the processes that run."""
+    return [process.node.drivers[group] for process in processes if process.node is not None]

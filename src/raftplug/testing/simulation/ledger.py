@@ -1,4 +1,4 @@
-"""The outcome of each transition, compared with the answer to each call that proposed it.
+"""Checks that each transition is executed at most once, and that no caller is told anything untrue about it.
 
 Each transition carries a unique id, which the machines report when they execute it.  At the end every answer is
 checked: a result is the machine's; TransitionFailed holds the exception that the machine raised; OutcomeUnknown claims
@@ -28,13 +28,13 @@ class _Call:
         who: the caller.
         id: of the transition.
         future: its answer.
-        known: whether an earlier call had received the outcome: the cluster need not keep the result after that.
+        was_answered: whether an earlier call had received the outcome.  The cluster may then forget the result.
     """
 
     who: Id
     id: int
     future: Future
-    known: bool = False
+    was_answered: bool = False
 
 
 class Ledger:
@@ -46,18 +46,19 @@ class Ledger:
 
     def __init__(self, world: Run) -> None:
         self.world = world
-        self._names = 0
+        self._last_id = 0
         self._histories: dict[int, int] = {0: 0}  # The checksum of all transitions up to a number.
         self._outcomes: dict[int, Any] = {}  # Of each executed transition, by id.
-        self._in_sessions: dict[int, bool] = {}  # By id, in named sessions: whether a caller got the outcome.
-        self._again: set[int] = set()  # Of these, the ones that several calls proposed …
-        self._repeated: set[int] = set()  # … and the ones that were executed again after their session had expired.
+        # Transitions in named sessions, which a caller may propose again after its restart.  All are by id.
+        self._is_answered: dict[int, bool] = {}  # Whether a caller has got the outcome.
+        self._retried: set[int] = set()  # Those that several calls proposed.
+        self._executed_twice: set[int] = set()  # Those that were executed again after their session had expired.
         self._calls: list[_Call] = []
 
     def named(self, transition: dict[str, Any]) -> dict[str, Any]:
-        """The transition with a unique id."""
-        self._names = number = self._names + 1
-        return {**transition, "id": number}
+        """Return the transition with a unique id."""
+        self._last_id += 1
+        return {**transition, "id": self._last_id}
 
     def encode(self, who: Id, transition: dict[str, Any], future: Future) -> bytes:
         """Record a transition that one call proposes; returns it with its id, encoded."""
@@ -66,36 +67,39 @@ class Ledger:
         return codec.encode(named)
 
     def propose(self, who: Id, transition: dict[str, Any], future: Future, *, again: bool | None = None) -> None:
-        """Record a proposal: see `_Call`.  In a named session, `again` says whether another call proposed it before."""
-        id, heard = transition["id"], self._in_sessions
+        """Record that `who` proposes a transition, and gets the answer in `future`.
+
+        `again` is None outside named sessions.  In one, it says whether another call has proposed the transition.
+        """
+        id = transition["id"]
         call = _Call(who, id, future)
         self._calls.append(call)
         if again is None:
             return
-        heard.setdefault(id, False)
+        self._is_answered.setdefault(id, False)
         if again:
-            self._again.add(id)
+            self._retried.add(id)
 
         def ended(_: Future) -> None:
-            call.known = heard[id]
-            heard[id] = heard[id] or isinstance(future.exception(0), (type(None), TransitionFailed))
+            call.was_answered = self._is_answered[id]
+            error = future.exception(0)
+            if error is None or isinstance(error, TransitionFailed):
+                self._is_answered[id] = True
 
         future.add_done_callback(ended)
 
     # -- from the machines --------------------------------------------------------------------------------------------
 
     def loaded(self, count: int, history: int) -> None:
-        """A machine has loaded the state after `count` transitions; `history` is their checksum."""
+        """Check the state that a machine has after `count` transitions; `history` is their checksum."""
         if self._histories.setdefault(count, history) != history:
-            # Raised here, the driver would take it for the transition's result.
+            # If it were raised here, the driver would take it for the transition's result.
             self.world.raise_soon(Violation(f"state machine safety: transition {count} differs between machines"))
 
     def executed(self, count: int, history: int, transition: Any, outcome: Any) -> None:
-        """A machine has executed transition number `count`; the first machine's outcome is recorded."""
-        known = self._histories.get(count)
-        if known is not None:
-            if known != history:
-                self.loaded(count, history)
+        """Record the outcome of transition number `count` from the first machine, and check the others' histories."""
+        if count in self._histories:
+            self.loaded(count, history)
             return
         self._histories[count] = history
         id = transition["id"]
@@ -104,21 +108,22 @@ class Ledger:
         self._outcomes[id] = outcome
 
     def _may_repeat(self, id: int) -> bool:
-        """Whether a transition was executed in a named session that may have expired since."""
-        if id in self._in_sessions and self.world.leapt_us + self.world.now > NAMED_SESSION_TIMEOUT_US:
-            self._repeated.add(id)
-        return id in self._repeated
+        """Return whether a second execution is allowed, and record it.  An expired named session detects no retry."""
+        if id in self._is_answered and self.world.leapt_us + self.world.now > NAMED_SESSION_TIMEOUT_US:
+            self._executed_twice.add(id)
+        return id in self._executed_twice
 
     # -- for the callers ----------------------------------------------------------------------------------------------
 
     def check(self) -> None:
         """Compare every answer with the outcome."""
         for call in self._calls:
-            if call.future.done() and call.id not in self._repeated:
+            if call.future.done() and call.id not in self._executed_twice:
                 self._check_answer(call)
 
     def _check_answer(self, call: _Call) -> None:
-        error, told = call.future.exception(0), f"outcome: {call.who} was told that transition {call.id}"
+        error = call.future.exception(0)
+        told = f"outcome: {call.who} was told that transition {call.id}"
         if isinstance(error, OutcomeUnknown):
             return
         if error is not None and not isinstance(error, RaftplugError):
@@ -129,12 +134,14 @@ class Ledger:
             result = call.future.result(0)
             if not executed:
                 raise Violation(f"{told} was executed, and it was not")
-            if result != outcome and not is_wrong(result) and not (call.known and result is None):
+            is_forgotten = call.was_answered and result is None
+            # `is_wrong` recognizes the results that a fault has falsified on purpose.
+            if result != outcome and not is_wrong(result) and not is_forgotten:
                 raise Violation(f"{told} gave {result!r}, and it gave {outcome!r}")
         elif isinstance(error, TransitionFailed):
             if not executed:
                 raise Violation(f"{told} failed, and it was not executed")
             if (error.kind, error.message) != (type(outcome).__name__, str(outcome)):
                 raise Violation(f"{told} failed with {error}, and it gave {outcome!r}")
-        elif executed and call.id not in self._again:
+        elif executed and call.id not in self._retried:  # A refusal of one call says nothing about the others.
             raise Violation(f"{told} was certainly not executed ({type(error).__name__}: {error}), and it was")

@@ -1,5 +1,7 @@
 """Chooses the credentials of each new connection, and spaces out the logins that a server refuses.
 
+Credentials may come from files, which are read again for each connection: a password can then change without a restart.
+
 The pause belongs to one server and one set of credentials, so it delays neither a new password nor another server.
 """
 
@@ -31,13 +33,17 @@ Connect = Callable[[dict[str, Any]], Any]
 
 
 class _Refusal(NamedTuple):
+    """The last refused login: the server's reason, the pause that it caused, and when the next attempt may begin."""
+
     text: str
     pause_s: float
     until: float
 
 
 class Login:
-    """The logins of one transport.  Any thread; a race costs one more attempt.
+    """Opens the connections of one transport, with the newest credentials that the server accepts.
+
+    Any thread may use it.  There is no lock, since a race costs only one more attempt.
 
     Args:
         url: as it was at the start.
@@ -45,10 +51,12 @@ class Login:
     """
 
     def __init__(self, url: RedisURL, part: Literal["arguments", "sentinel_arguments"]) -> None:
-        self._url, self._part = url, part
+        self._url = url
+        self._part = part
+        # The credentials that worked last, by part.  All users of one source share them.
         self._accepted = {} if url.source is None else url.source.accepted
         self._accepted.setdefault(part, self._credentials(url))
-        self._is_complete = True
+        self._is_complete = True  # Whether the files were complete at their last reading.
         self._refusals: dict[object, _Refusal] = {}
 
     def open(self, place: object, connect: Connect) -> Any:
@@ -61,8 +69,10 @@ class Login:
         """
         accepted = self._accepted[self._part]
         current, warning = self._reread()
+        # With a missing name or password, the login might succeed as the server's default user.
+        is_complete = current.keys() >= accepted.keys()
         was_complete = self._is_complete
-        self._is_complete = is_complete = current.keys() >= accepted.keys()  # An empty file must not change the user.
+        self._is_complete = is_complete
         if was_complete and not is_complete and self._url.source is not None:
             logging.getLogger("raftplug").warning(warning.format(files=self._url.source.files))
         if is_complete and current != accepted:
@@ -70,13 +80,14 @@ class Login:
                 connection = self._attempt(place, connect, current)
             except Lost as error:
                 if may_pass(str(error)) and not is_refused_login(str(error)):
-                    raise
+                    raise  # The fault is temporary, and not in the credentials: the old ones would fail too.
             else:
                 self._accepted[self._part] = current
                 return connection
         return self._attempt(place, connect, accepted)
 
     def _attempt(self, place: object, connect: Connect, credentials: dict[str, Any]) -> Any:
+        """Connect once.  During the pause after a refusal, repeat that refusal without asking the server."""
         key = place, repr(credentials)
         last = self._refusals.get(key)
         if last is not None and monotonic() < last.until:
@@ -94,15 +105,17 @@ class Login:
         return connection
 
     def _reread(self) -> tuple[dict[str, Any], str]:
-        """The credentials that the files have for this server now, and the warning in case they are incomplete.
+        """Return the credentials that the files have for this server now, and the warning in case they are incomplete.
 
         Those for another server must not be sent to this one.
         """
-        own, warning = self._url, _INCOMPLETE
-        for text in () if own.source is None else own.source.reread():
-            with contextlib.suppress(InvalidArgument):
+        warning = _INCOMPLETE
+        if self._url.source is None:
+            return {}, warning
+        for text in self._url.source.reread():
+            with contextlib.suppress(InvalidArgument):  # The file may be half-written.
                 url = parse(text)
-                if _destination(url) == _destination(own) and (url.hosts == own.hosts or {*url.hosts} & {*own.hosts}):
+                if _is_same_server(url, self._url):
                     return self._credentials(url), _INCOMPLETE
                 warning = _ELSEWHERE
         return {}, warning
@@ -110,6 +123,12 @@ class Login:
     def _credentials(self, url: RedisURL) -> dict[str, Any]:
         arguments = getattr(url, self._part)
         return {name: arguments[name] for name in _CREDENTIALS if arguments.get(name)}
+
+
+def _is_same_server(url: RedisURL, other: RedisURL) -> bool:
+    """Return whether two URLs lead to one database.  Their lists of hosts need only overlap."""
+    shares_host = url.hosts == other.hosts or not set(url.hosts).isdisjoint(other.hosts)
+    return shares_host and _destination(url) == _destination(other)
 
 
 def _destination(url: RedisURL) -> tuple[object, ...]:

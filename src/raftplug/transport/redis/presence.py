@@ -1,14 +1,18 @@
-"""Notices that the process of a node has ended: the server then drops its subscription.
+"""Notices at once that the process of a node has ended, so that its groups need not wait for an election timeout.
 
-Each node subscribes to a channel of its own, on which nothing is published.  A peer is gone if PUBSUB NUMSUB counted
-its subscription before, and now misses it for longer than a reconnect takes.  All these counts are taken over the
-connection that holds the own subscription, so whatever ends all subscriptions also ends the comparison.
+Each node subscribes to a channel of its own, on which nothing is published.  When its process ends, the server drops
+the subscription.  A peer is gone if PUBSUB NUMSUB counted its subscription before, and now misses it for longer than a
+reconnect takes.  All these counts are taken over the connection that holds this node's subscription: if a restart of
+the server ends all subscriptions, it ends the comparison too, and nobody is reported.
 
 The server goes on counting a subscription that the network has dropped.  So a node has a ring of channels, each of its
 subscriptions takes the next one, and peers watch the newest.
 
-A Redis Cluster counts per server, so all nodes use the one that holds the directory.  A thread does the work, which
-replaces a killed connection also while the owner is busy.  A failure is no problem: election timers still run.
+A Redis Cluster counts per server, so all nodes use the one that holds the directory.  A thread does the work, so that a
+killed connection is replaced also while the *owner*, the thread that runs the transport, is busy.
+
+All this is optional, since election timers still run.  So errors are only logged, and on a server that is near its
+limit of clients the subscription gives way to the connections that nodes and clients require.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import hiredis
 
@@ -41,11 +45,10 @@ _logger = logging.getLogger("raftplug")
 _GRACE_S: Final = 0.025  # For a peer to replace a killed connection; longer if two connects take longer.
 _SEARCHES_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # Peers subscribe at different times, and old releases never.
 _FIRST_REVIEW_S: Final = 1.0  # By then, required connections that were lost at the same time are back, or refused.
-_REVIEW_S: Final = (
-    60.0  # Of the peers and the server's room.  Load balancers drop connections that are idle for longer.
-)
+# How often all peers are counted, and the server's room is tested.  Load balancers drop connections that idle longer.
+_REVIEW_S: Final = 60.0
 _REFUSED_S: Final = 30.0  # Rights may be granted, or connections become free.
-_RING: Final = 16
+_RING: Final = 16  # Channels per node.
 _SPARE: Final = 2  # Connections that must stay free: those of one more client.
 _LIMIT: Final = reply_text("max number of clients")
 _TURNED_AWAY: Final = (_LIMIT, "closed", "TLS failed")  # A full server may close before its reason can be read.
@@ -62,30 +65,53 @@ class _Crowded(_Unsupported):
     """Required connections need the place of the subscription."""
 
 
+class _Server(NamedTuple):
+    """The server that the owner uses, and when the owner connected to it."""
+
+    address: str
+    opened_at: float
+
+
 def _newest(channels: int) -> int:
-    """Return the channel before the longest gap in a ring, which has a bit for each subscribed one; -1 without any."""
-    taken = [each for each in range(_RING) if channels >> each & 1]
-    return max(taken, key=lambda each: min((other - each - 1) % _RING for other in taken), default=-1)
+    """Return the channel that a node has subscribed to last, given one bit for each subscribed one; -1 without any.
+
+    Subscriptions go round the ring, so it is the one before the longest gap.
+    """
+    taken = [channel for channel in range(_RING) if channels >> channel & 1]
+
+    def gap_after(channel: int) -> int:
+        return min((other - channel - 1) % _RING for other in taken)
+
+    return max(taken, key=gap_after, default=-1)
 
 
 class Sightings:
-    """Decides when to count which peers over one connection, and who is gone.  Times are seconds."""
+    """Decides when to count the subscriptions of which peers, and who is gone.
+
+    It lasts as long as one connection, and does no I/O.  Times are seconds.  A *search* counts all members several
+    times, to learn which of them have a subscription at all.
+
+    Args:
+        grace_s: how long a subscription must stay absent before its peer is gone.
+    """
 
     def __init__(self, grace_s: float) -> None:
         self._grace_s = grace_s
         self._seen: dict[Id, int] = {}  # The channels of each peer when it was last present.
         self._members: set[Id] = set()
-        self._searches: list[float] = []
-        self._absent: dict[Id, float] = {}  # When to confirm it.
+        self._searches: list[float] = []  # When to count all members.
+        self._absent: dict[Id, float] = {}  # When to count a missing peer again, to confirm that it is gone.
 
     def search(self, members: Iterable[Id], now: float) -> None:
         """Find out anew who is present: a peer may have restarted, perhaps without a subscription."""
-        self._seen, self._members = {id: self._seen[id] for id in self._absent}, set(members)
-        self._searches = [now + each for each in _SEARCHES_S]
+        self._seen = {id: self._seen[id] for id in self._absent}
+        self._members = set(members)
+        self._searches = [now + delay_s for delay_s in _SEARCHES_S]
 
     def due(self) -> float:
         """Return when `wanted` names a peer."""
-        return min([math.inf, *self._absent.values(), *(self._searches if self._members else ())])
+        searches = self._searches if self._members else []
+        return min([math.inf, *self._absent.values(), *searches])
 
     def wanted(self, now: float) -> set[Id]:
         """Return the peers to count now, besides those that are late."""
@@ -100,13 +126,16 @@ class Sightings:
         gone = []
         for id, channels in counts.items():
             seen = self._seen.get(id, 0)
+            # Subscriptions before the newest may be dead ones that the server still counts, so they prove nothing.
             superseded = seen & ~(1 << _newest(seen)) if seen else 0
             if channels & ~superseded:
                 self._seen[id] = channels
                 self._absent.pop(id, None)
-            elif seen and self._absent.setdefault(id, now + self._grace_s) <= asked_at:
-                del self._absent[id], self._seen[id]
-                gone.append(id)
+            elif seen:
+                confirm_at = self._absent.setdefault(id, now + self._grace_s)
+                if confirm_at <= asked_at:  # A late reply to an earlier question does not confirm it.
+                    del self._absent[id], self._seen[id]
+                    gone.append(id)
         return gone
 
 
@@ -124,12 +153,14 @@ class Presence:
 
     def __init__(self, route: Route, own_id: Id, inbox_of: Callable[[Id], bytes]) -> None:
         self.report: Callable[[Id], None] = lambda id: None
-        self._route, self._own_id, self._inbox_of = route, own_id, inbox_of
+        self._route = route
+        self._own_id = own_id
+        self._inbox_of = inbox_of
         self._members: list[Id] = []  # Replaced, not changed: the thread compares it by identity.
-        self._server: tuple[str, float] | None = None  # Its address, and when the owner connected to it.
-        self._late: deque[Id] = deque(maxlen=64)
+        self._server: _Server | None = None  # A new value makes the thread connect again.
+        self._late: deque[Id] = deque(maxlen=64)  # The peers to count next.
         self._wires: list[Wire] = []  # The last one is in use.
-        self._wake: tuple[socket.socket, ...] = ()
+        self._wake: tuple[socket.socket, ...] = ()  # The thread polls the first; the owner writes to the second.
         self._thread: threading.Thread | None = None
         self._channel = 0  # Of the last subscription, as a bit.
         self._is_locked_out = False  # The server is too full for a connection of the owner.
@@ -138,16 +169,16 @@ class Presence:
     def set_members(self, ids: Iterable[Id]) -> None:
         """Watch these nodes."""
         self._members = list(ids)
-        self._nudge()
+        self._wake_thread()
 
     def follow(self, link: Link, problem: str) -> None:
         """Use the server of this link, and connect again whenever it has.  `problem` is why a connection is missing."""
         self._is_locked_out = _LIMIT in problem
         if self._is_locked_out and self._wires:
-            self._nudge()
+            self._wake_thread()
         if link.wire is None or not self._members or self._server == (link.address, link.opened_at):
             return
-        self._server = link.address, link.opened_at
+        self._server = _Server(link.address, link.opened_at)
         if self._thread is None:
             try:
                 self._wake = self._wake or socket.socketpair()
@@ -155,13 +186,13 @@ class Presence:
                 self._thread = threads.start("raftplug-presence", self._run)
             except (OSError, Unavailable):
                 self._server = None
-        self._nudge()
+        self._wake_thread()
 
     def check(self, id: Id) -> None:
         """Count the subscription of a peer that is late."""
         if self._wires:
             self._late.append(id)
-            self._nudge()
+            self._wake_thread()
 
     def forked(self) -> None:
         """In a child: close its copies of the sockets, which would keep the subscription after the parent's end."""
@@ -173,30 +204,34 @@ class Presence:
     def close(self) -> None:
         """End the subscription and the thread."""
         self._closed = True
-        self._nudge()
+        self._wake_thread()
         if self._thread is None:
             self._close_wake()
         else:
             self._thread.join(0.1)  # One that is connecting ends later.
 
-    def _nudge(self) -> None:
+    def _wake_thread(self) -> None:
         if self._wake:
             with contextlib.suppress(OSError):  # It is full, or closed.
                 self._wake[1].send(b"!")
 
     def _close_wake(self) -> None:
-        for each in self._wake:
-            each.close()
+        for end in self._wake:
+            end.close()
 
     # ------------------------------------------------------------------ the thread
 
     def _run(self) -> None:
-        failures, is_crowded = 0, False
+        """Keep a subscription until `close`, with pauses after failures."""
+        failures = 0
+        is_crowded = False
         while not self._closed and (server := self._server) is not None:
-            began, former = time.monotonic(), self._wires[:]
+            began = time.monotonic()
+            former_wires = self._wires[:]
             try:
-                if is_crowded:  # With a margin, since peers take the end of a subscription for a crash.
-                    self._require_room(server[0], 2 * _SPARE)
+                if is_crowded:
+                    # Come back only with a margin: peers take each further end of the subscription for a crash.
+                    self._require_room(server.address, 2 * _SPARE)
                     is_crowded = False
                 self._serve(server)
             except Exception as error:
@@ -205,29 +240,38 @@ class Presence:
                 if isinstance(error, _Crowded) or _LIMIT in str(error):
                     is_crowded = True
                     self._disconnect(keep=0)
-                elif self._wires and self._wires[-1] not in former:
+                elif self._wires and self._wires[-1] not in former_wires:
+                    # Close only the connection that has failed: an earlier one may still show that this node lives.
                     self._wires.pop().close()
-                    failures = 0 if now - began > _STABLE_S else failures
-                pause_s, failures = min(0.1 * failures**3, _LONGEST_BACKOFF_S), failures + 1
-                until = now + (_REFUSED_S * _JITTER.uniform(0.8, 1) if isinstance(error, _Unsupported) else pause_s)
-                while self._server is server and not self._closed and time.monotonic() < until:
-                    self._wait(None, until)
+                    if now - began > _STABLE_S:
+                        failures = 0
+                self._pause(server, until=now + _pause_s(error, failures))
+                failures += 1
             if self._server is not server:
                 failures = 0
         self._disconnect(keep=0)
         self._close_wake()
 
-    def _serve(self, server: tuple[str, float]) -> None:
+    def _pause(self, server: _Server, until: float) -> None:
+        """Wait until that time, or until the owner connects anew or closes."""
+        while self._server is server and not self._closed and time.monotonic() < until:
+            self._wait(None, until)
+
+    def _serve(self, server: _Server) -> None:
         """Subscribe, and watch the peers until the owner has connected anew."""
         began = time.monotonic()
-        wire, suffix = self._connect(server[0])
-        taken = self._count(wire, suffix, ())[self._own_id]
-        sightings = Sightings(max(_GRACE_S, 2 * (time.monotonic() - began)))
-        number = (_newest(taken | self._channel) + 1) % _RING
+        wire, suffix = self._connect(server.address)
+        own_channels = self._count(wire, suffix, ())[self._own_id]
+        connect_s = time.monotonic() - began
+        sightings = Sightings(max(_GRACE_S, 2 * connect_s))
+
+        number = (_newest(own_channels | self._channel) + 1) % _RING
         wire.out += pack(b"SUBSCRIBE", self._ring(self._own_id, suffix)[number])  # Only an error would be a reply.
-        self._count_peers(wire, suffix, number, ())
+        self._count_peers(wire, suffix, number, ())  # Raises unless the subscription has taken effect.
         self._channel = 1 << number
-        members, review_at = None, began + _FIRST_REVIEW_S * _JITTER.uniform(1, 2)
+
+        members = None
+        review_at = began + _FIRST_REVIEW_S * _JITTER.uniform(1, 2)
         while self._server is server and not self._closed:
             if self._is_locked_out:
                 raise _Crowded(_LIMIT)
@@ -235,44 +279,49 @@ class Presence:
             if members is not self._members:
                 members = self._members
                 sightings.search(members, now)
-            if ids := sightings.wanted(now) | {self._late.popleft() for _ in range(len(self._late))}:
-                for id in sightings.take(self._count_peers(wire, suffix, number, ids), now, time.monotonic()):
+            ids = sightings.wanted(now) | {self._late.popleft() for _ in range(len(self._late))}
+            if ids:
+                counts = self._count_peers(wire, suffix, number, ids)
+                for id in sightings.take(counts, now, time.monotonic()):
                     self.report(id)
             elif now >= review_at:
                 review_at = now + _REVIEW_S
                 if now >= began + _REVIEW_S:
-                    self._disconnect(keep=1)
-                self._require_room(server[0], _SPARE)
+                    self._disconnect(keep=1)  # By now, all peers have moved to this server.
+                self._require_room(server.address, _SPARE)
                 self._late.extend(self._members)
             elif self._wait(wire, min(review_at, sightings.due())):
-                raise Lost(NO_REDIS)
+                raise Lost(NO_REDIS)  # No command is outstanding, so a reply means that the connection is unusable.
 
     def _require_room(self, address: str, connections: int) -> None:
         """Raise `_Crowded` if the server refuses so many more connections.  Asking it would need the right to INFO."""
         try:
             with contextlib.ExitStack() as stack:
                 for _ in range(connections):
-                    self._call(stack.enter_context(contextlib.closing(Wire(self._route.connect(address)))), b"PING")
+                    wire = Wire(self._route.connect(address))
+                    stack.callback(wire.close)
+                    self._call(wire, b"PING")
         except (Lost, OSError) as error:
             if isinstance(error, OSError) or any(part in str(error) for part in _TURNED_AWAY):
                 raise _Crowded(str(error)) from None
 
     def _connect(self, address: str) -> tuple[Wire, bytes]:
         """Return a connection, and a part of the channels' names: Pub/Sub ignores database numbers."""
-        children = forks.children
+        children_before = forks.children
         connection = self._route.connect(address)
         wire = Wire(connection)
         self._wires.append(wire)
         self._disconnect(keep=2)  # The former one stays for a minute, for peers that move later.
         if isinstance(connection, Bridge):
             raise _Unsupported("all users of fakeredis end together")
-        if children != forks.children:
+        if children_before != forks.children:
             raise Lost("a child process may hold a copy of the socket")
         if str(getattr(connection, "protocol", 2)) != "3":  # In RESP2 a subscriber cannot count.
             self._call(wire, b"HELLO", b"3")
         return wire, b":%d" % int(getattr(connection, "db", 0) or 0)
 
     def _ring(self, id: Id, suffix: bytes) -> list[bytes]:
+        """Return the names of a node's channels."""
         name = self._inbox_of(id) + suffix
         return [b"%b:%d" % (name, number) for number in range(_RING)]
 
@@ -287,12 +336,15 @@ class Presence:
             raise _Unsupported("unexpected reply format from the server") from None
 
     def _count_peers(self, wire: Wire, suffix: bytes, own_number: int, ids: Iterable[Id]) -> dict[Id, int]:
+        """Return the subscribed channels of peers.  The count is trusted only if it includes this node's own."""
         counts = self._count(wire, suffix, ids)
-        if not counts.pop(self._own_id) >> own_number & 1:
+        own_channels = counts.pop(self._own_id)
+        if not own_channels & (1 << own_number):
             raise _Unsupported("a proxy counts at another server than it subscribes")
         return counts
 
     def _call(self, wire: Wire, *words: bytes) -> Any:
+        """Send a command, and return its reply."""
         wire.out += pack(*words)
         until = time.monotonic() + ANSWER_S
         while not self._closed and time.monotonic() < until:
@@ -301,7 +353,8 @@ class Presence:
                     if reply_text(str(reply)) == _LIMIT:
                         raise _Crowded(_LIMIT)
                     code = str(reply).partition(" ")[0]
-                    raise (_Unsupported if code in ("ERR", "NOPERM", "NOPROTO") else Lost)(f"the server said {code}")
+                    kind = _Unsupported if code in ("ERR", "NOPERM", "NOPROTO") else Lost
+                    raise kind(f"the server said {code}")
                 return reply
         raise Lost("the server does not answer")
 
@@ -312,11 +365,20 @@ class Presence:
         if wire is not None:
             wire.flush()
             poll.register(wire.fd, system.POLLIN | (system.POLLOUT if wire.out else 0))
-        ready = dict(poll.poll(math.ceil(1000 * min(max(0.0, until - time.monotonic()), _REVIEW_S))))
+        timeout_s = min(max(0.0, until - time.monotonic()), _REVIEW_S)
+        ready = dict(poll.poll(math.ceil(1000 * timeout_s)))
         if self._wake[0].fileno() in ready:
             self._wake[0].recv(4096)
         return wire.read() if wire is not None and wire.fd in ready else []
 
     def _disconnect(self, *, keep: int) -> None:
+        """Close all connections but the newest `keep`."""
         while len(self._wires) > keep:
             self._wires.pop(0).close()
+
+
+def _pause_s(error: Exception, failures: int) -> float:
+    """Return how long to wait after an error that has followed so many others.  The first retry comes at once."""
+    if isinstance(error, _Unsupported):
+        return _REFUSED_S * _JITTER.uniform(0.8, 1)
+    return min(0.1 * failures**3, _LONGEST_BACKOFF_S)
