@@ -71,6 +71,7 @@ _RULES_050: Final = _Rules050(
     drops_scratch=False,
     matches_moved_keywords=False,
     keeps_failed_timers=False,
+    has_corrections=False,
     limits_fingerprints=False,
     has_field_history=False,
     replaces_dict=False,

@@ -40,6 +40,12 @@ them all.  Before protocol 5, a group refuses the two transitions as it does any
 {"raftplug.retry_timers": [after, last]}     does a part of this range, and returns [count, the next `after` or None].
 {"raftplug.discard_timers": ...}             has the same two forms.
 {"raftplug.failed_timers": None}             answers callers before release 0.6 with the last 100.
+
+**Corrections** (see corrections/).  Both requests are for one object.  Before protocol 5, a group refuses the second as
+it does any unknown request.
+
+{"raftplug.preview": [json, as_is, secrets]}   answers {"revision": …, "set": …, "differences": […]}.
+{"raftplug.correct": {"reason": text, "revision": text, "set": {attribute: encoded value}}}
 """
 
 from __future__ import annotations
@@ -78,6 +84,10 @@ TIMER_FAILURES: Final = "raftplug.timer_failures"
 TIMER_ARGUMENTS: Final = "raftplug.timer_arguments"
 RETRY_TIMERS: Final = "raftplug.retry_timers"
 DISCARD_TIMERS: Final = "raftplug.discard_timers"
+
+# Corrections.
+PREVIEW: Final = "raftplug.preview"
+CORRECT: Final = "raftplug.correct"
 
 # Keyed objects.
 KEYS: Final = "raftplug.keys"

@@ -148,7 +148,7 @@ class Executor:
 
     @cython.ccall
     def _apply(self, transition: Any, at: ApplyContext) -> Any:
-        """Execute a call of a replicated method on the present object."""
+        """Execute a call of a replicated method, or an operator's correction, on the present object."""
         state = self.state
         # A leader whose class has the base class logs a time before any call.  So this entry comes from members
         # without it, and must be executed as they did.
@@ -165,8 +165,11 @@ class Executor:
         if state.rules.has_origins:
             state.commit.enter(at.index)
         try:
-            call = self._call_in(transition, "writes")
-            result = self._run_call(at, self._execute, call, is_ahead)
+            if type(transition) is dict and calls.CORRECT in transition and state.rules.has_corrections:
+                result = self._run_call(at, self._correct, (transition[calls.CORRECT],), is_ahead)
+            else:
+                call = self._call_in(transition, "writes")
+                result = self._run_call(at, self._execute, call, is_ahead)
         except Exception as raised:
             attach_fields(raised, state.rules.accepted(state.types))  # So that the caller can rebuild the exception.
             raise
@@ -452,6 +455,10 @@ class Executor:
 
     def _resolve_failed_timers(self, request: Any, at: ApplyContext) -> Any:
         """Execute a request to retry or to discard failed timers."""
+        raise NotImplementedError
+
+    def _correct(self, correction: Any) -> int:
+        """Within an atomic call, assign the attributes of a correction.  Return the index of its entry."""
         raise NotImplementedError
 
     def _wait(self, request: Any) -> Any:

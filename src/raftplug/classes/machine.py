@@ -35,6 +35,7 @@ from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_application
 from raftplug.classes import calls, legacy
+from raftplug.classes.corrections.execution import correct
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.schemas import ClassSchema
@@ -215,6 +216,17 @@ class ReplicatedMachine(Executor, Adapter):
         yield
         self.state.timers.maybe_removed += failed
         self._forget_removed_timers()
+
+    # Corrections
+
+    def _correct(self, correction: Any) -> int:
+        correct(self, correction)
+        assert self.state.at is not None
+        return self.state.at.index
+
+    def has_object(self) -> bool:
+        """Return whether the present object exists.  A single instance always does."""
+        return True
 
     # Schemas
 

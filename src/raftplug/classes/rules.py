@@ -69,6 +69,8 @@ class Rules:
 
     keeps_failed_timers: bool = True
     """A timer that raises stays in the state, and can be retried or discarded."""
+    has_corrections: bool = True
+    """An operator can replace attributes of an object."""
     limits_fingerprints: bool = True
     """The request fingerprints in an idempotency record have a limit of their own, in place of the quota."""
     has_field_history: bool = True

@@ -205,6 +205,10 @@ class KeyedExecutor(Executor):
         checksum = PREFIX.unpack_from(body)[0]
         return self._schema_versions.load(schema_version, checksum, body[PREFIX.size :], follows_logged_schemas)
 
+    def has_object(self) -> bool:
+        """Return whether the flyweight's object exists, and is not just what an unknown key reads as."""
+        return self._table.get(here.key or "") is not None
+
     # Changing
 
     @cython.ccall
