@@ -27,7 +27,8 @@ from raftplug.bench.record import machine
 
 PATIENCE_S = 120
 ITEMS = [f"article-{number:04}" for number in range(8)]
-FILL_STEP = 250
+FILL_CALLS = 100  # The most that one transaction may have.
+FILL_STEP = 500
 
 Add = Callable[[str, str], int]
 
@@ -49,6 +50,16 @@ class System:
 
     async def start(self) -> None:
         raise NotImplementedError
+
+    async def fill(self, first: int, end: int) -> None:
+        """Create the carts whose numbers are in [first, end), each with one item."""
+        raise NotImplementedError
+
+    async def grow(self, carts: int) -> None:
+        """Add carts until there are so many."""
+        if carts > self.carts:
+            await self.fill(self.carts, carts)
+            self.carts = carts
 
     def add(self, key: str, name: str, idempotency_key: str | None = None) -> Awaitable[Any]:
         raise NotImplementedError
@@ -74,8 +85,14 @@ class Raftplug(System):
         self.url, self.pids, self.version = cluster.url, pids_of(cluster), f"raftplug {raftplug.__version__}"
         self._client = cluster.client
         self._objects = raftplug.async_objects(Cart, self._client, PATIENCE_S)
-        for first in range(0, self.carts, FILL_STEP):
-            await asyncio.gather(*(self.add(str(key), ITEMS[0]) for key in range(first, self.carts)[:FILL_STEP]))
+        await self.fill(0, self.carts)
+
+    async def fill(self, first: int, end: int) -> None:
+        # Transactions save the cost of a request for each cart, and several in flight keep all nodes busy.
+        for step in range(first, end, FILL_STEP):
+            calls = [raftplug.Call(str(key), Cart.add, ITEMS[0]) for key in range(step, end)[:FILL_STEP]]
+            transactions = [calls[start : start + FILL_CALLS] for start in range(0, len(calls), FILL_CALLS)]
+            await asyncio.gather(*(self._objects.atomically(*transaction) for transaction in transactions))
 
     def add(self, key: str, name: str, idempotency_key: str | None = None) -> Any:
         cart = self._objects[key]
@@ -146,12 +163,18 @@ class Postgres(System):
         for statement in (
             "create table carts (key text primary key, items jsonb not null) with (fillfactor = 70)",
             "create table calls (id uuid primary key, result int, at timestamptz default now())",
-            f"insert into carts select n, '{json.dumps({ITEMS[0]: 1})}' from generate_series(0, {self.carts - 1}) n",
+        ):
+            await self.pool.execute(statement)
+        await self.fill(0, self.carts)
+        self.version = f"PostgreSQL {(await self.pool.fetchval('show server_version')).split()[0]}"
+
+    async def fill(self, first: int, end: int) -> None:
+        for statement in (
+            f"insert into carts select n, '{json.dumps({ITEMS[0]: 1})}' from generate_series({first}, {end - 1}) n",
             "vacuum analyze",
             "checkpoint",
         ):
             await self.pool.execute(statement)
-        self.version = f"PostgreSQL {(await self.pool.fetchval('show server_version')).split()[0]}"
 
     def _spawn(self, program: str, *words: object) -> subprocess.Popen[bytes]:
         command = [f"{postgres_programs()}/{program}", *map(str, words)]

@@ -46,6 +46,7 @@ HEADLINES = {
     "per_key.retried": "keyed objects, the same with idempotency keys",
     "per_key.read": "keyed objects, 64 concurrent linearizable reads",
     "per_key.fleet": "keyed objects, 16 blocking client processes",
+    "per_key.large": "keyed objects, 64 concurrent calls among 500,000 objects",
 }
 
 

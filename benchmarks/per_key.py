@@ -6,10 +6,11 @@ A call adds one of eight items to a cart, and returns its count.  One asyncio pr
 
     lone      one call at a time, among 1,000 carts
     hot       64 in flight, all to one cart
-    spread    64 in flight, among 50,000 carts: five times raftplug's default cache
+    spread    64 in flight, among 50,000 carts, which fit raftplug's default cache
     retried   as spread, each with an idempotency key
     read      as spread, linearizable reads
     fleet     16 processes with one blocking call at a time each, among 50,000 carts
+    large     64 in flight, among 500,000 carts, of which that cache holds about an eighth
 
 `transaction` and `statement` are PostgreSQL with the logic in Python and in SQL.  A peer that is not installed is
 skipped.  Each round runs the systems in a random order.  It prints medians; the JSON has every run.
@@ -56,6 +57,7 @@ class Load:
     reads: bool = False
     is_idempotent: bool = False
     is_fleet: bool = False
+    scale: int = 1  # The systems have so many times the carts of the option --carts.
 
 
 LOADS = {
@@ -65,6 +67,7 @@ LOADS = {
     "retried": Load(64, is_idempotent=True),
     "read": Load(64, reads=True),
     "fleet": Load(16, is_fleet=True),
+    "large": Load(64, scale=10),
 }
 
 
@@ -161,8 +164,11 @@ async def measure(
         systems = {name: SYSTEMS[name](stack, carts, connections) for name in names}
         for system in systems.values():
             await system.start()
-        for name in loads:
-            load = replace(LOADS[name], carts=min(carts, LOADS[name].carts))
+        for name in sorted(loads, key=lambda name: LOADS[name].scale):  # The systems only grow.
+            present = carts * LOADS[name].scale
+            for system in systems.values():
+                await system.grow(present)
+            load = replace(LOADS[name], carts=min(present, LOADS[name].carts))
             found[name] = await compare(systems, load, rounds, seconds, busy)
             show(name, found[name])
     versions = {name: system.version for name, system in systems.items()}
@@ -175,7 +181,9 @@ async def measure(
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Runs of each load on each system.")
 @click.option("--seconds", type=click.FloatRange(0), default=3.0, help="Duration of each run.")
 @click.option("--busy", type=click.IntRange(0), default=0, help="Processes that spin during the runs.")
-@click.option("--carts", type=click.IntRange(1), default=CARTS, help="Carts in each system.")
+@click.option(
+    "--carts", type=click.IntRange(1), default=CARTS, help="Carts in each system; `large` has ten times as many."
+)
 @click.option("--connections", type=click.IntRange(1), default=32, help="Size of asyncpg's pool.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
 def main(names: Sequence[str], file: Path | None, **options: Any) -> None:

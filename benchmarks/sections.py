@@ -43,6 +43,7 @@ CART_LOADS = {
     "retried": "The same, with idempotency keys",
     "read": "The same, linearizable reads",
     "fleet": "16 blocking client processes",
+    "large": "64 in flight, 500,000 objects",
 }
 CART_FIGURES = {
     "per_s": "calls per second",
