@@ -125,9 +125,10 @@ class Settings:
     max_waiting: int = 100_000
     """Maximum number of queries waiting for a change, per group and node. Further ones are rejected with
     `Overloaded`."""
-    apply_budget_us: int = 1_000
-    """Time that one iteration of the event loop may spend applying entries before it reads messages again. On a
-    busy host, time without a processor is added, up to half a heartbeat."""
+    apply_budget_us: int = 5_000
+    """Time that one iteration of the event loop may spend applying entries before it reads messages again. Reads and
+    steps of a snapshot get 1 ms of it at most. On a busy host, time without a processor is added, up to half a
+    heartbeat."""
     snapshot_piece_bytes: int = 64 << 10
     """Size of the chunks in which snapshots are stored and transferred. At most 1 MiB."""
     snapshot_window_bytes: int = 1 << 20

@@ -130,7 +130,7 @@ def raftplug_slow_apply(group: str, node: int | str, index: int, took_ms: int) -
         group: name of the group.
         node: id of the node.
         index: index of the last entry that was applied.
-        took_ms: how long one call took, in milliseconds.
+        took_ms: how long one call took, or one run of calls that were timed together, in milliseconds.
     """
 
 

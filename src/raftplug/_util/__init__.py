@@ -4,6 +4,7 @@ foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
 imports.py     imports during another import, or after the main thread has ended
 libraries.py   tells whose code a module is; distributions.py reads the metadata of installed packages
+overhead.py    counts the time of upkeep, for which no state machine is blamed
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution

@@ -25,6 +25,7 @@ from raftplug._base.constants import (
     PUT_OFF_ENTRIES,
     PUT_OFF_US,
     SEAL,
+    SHORT_BUDGET_US,
     TRANSITION,
 )
 from raftplug._base.ids import Name
@@ -331,15 +332,30 @@ class Execution:
             self._scan_decisions()  # No job begins while an entry is held, so nothing else would find the decision.
         if not self.has_work():
             return False
-        until: cython.longlong = self._clock()
-        until += _THREAD_BUDGET_US if self._job.pace.on_thread else self._applier.budget_us
-        until += self._job.pace.slack_us  # On a busy host, part of the budget passes without a processor.
+        now: cython.longlong = self._clock()
+        until: cython.longlong = now + self._budget_us()
         while self._begin(until):
             if not self.has_work():
                 return False
-            if self._clock() >= until:
+            now = self._clock()
+            if now >= until:
                 return True
+            until = min(until, now + self._budget_us())  # The entries may have made reads runnable.
         return False
+
+    @cython.cfunc
+    def _budget_us(self) -> cython.longlong:
+        """Return for how long jobs may run from now on.
+
+        Entries get a long budget, because each turn has a fixed cost.  But answers leave only when the turn ends, so it
+        ends soon once there are reads.
+        """
+        budget_us: cython.longlong = self._applier.budget_us
+        if self._job.pace.on_thread:
+            budget_us = _THREAD_BUDGET_US
+        elif self._has_reads():
+            budget_us = min(budget_us, SHORT_BUDGET_US)
+        return budget_us + self._job.pace.slack_us  # On a busy host, part of the budget passes without a processor.
 
     @cython.cfunc
     def _has_reads(self) -> cython.bint:

@@ -847,7 +847,7 @@ MUTANTS = (
         "a machine is slow by the clock",
         "replica/apply/pace.py",
         "Pace.did",
-        "min(took, cpu - self._cpu)",
+        "min(took, cpu - self._cpu - earlier_us)",
         "took",
         tests=(
             "tests/replica/apply/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",

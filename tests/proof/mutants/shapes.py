@@ -8,7 +8,7 @@ MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
     for name, *fields in (
         ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_schema", "False"),
-        ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged_by)', "True"),
+        ("any code's takes effect", APPLIER, "Applier._take_tick", "self._may_decide(logged_by)", "True"),
         ("none is implied", APPLIER, "Applier._apply_one", "self._calls_need_schema and", "False and"),
         ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
         ("no snapshot follows the first", APPLIER, "Applier._change_schema", "self.first_schema_index = index", "pass"),

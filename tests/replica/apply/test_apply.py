@@ -411,7 +411,7 @@ class Measured(SlowWorld):
         super().__init__(core)
 
     def boot(self, id: str, **more: Any) -> None:
-        super().boot(id, used=lambda _: (self.cpu_us, self.waits, self.held_up_us), **more)
+        super().boot(id, used=lambda _: (self.cpu_us, self.waits, self.held_up_us, 0), **more)
 
     def apply(self, ms: int, *, computes: bool = False, waits: bool = False, held_up_ms: int = 0) -> None:
         leader, machine = self.elect(), type(self.machines[IDS[0]])

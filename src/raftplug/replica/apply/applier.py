@@ -14,6 +14,17 @@ One call of `apply` is a *job*.  A job consists of *runs*, between which the clo
 
 For each entry the applier also computes a checksum of its outcome.  The leader logs these (a *seal*), and the other
 replicas compare theirs: see `raftplug.replica.agreement`.
+
+During a rollout replicas run different code, each with an id.  `code` is the id of this replica's.  `author` is that of
+the code which *decides* the present entries: the one named in their seal, or this replica's while they have none.  It
+is empty (`_ANY_AUTHOR`) if no particular code does.  All replicas must reach the author's state, so only the author's
+schema may take effect.  A schema takes effect in two ways:
+
+* A TICK brings it.  It counts if the code that logged it is the author, or if any code may be.
+* It is *implied*: an entry comes before the TICK with this code's schema, and the code would miss attributes in the
+  state (`_calls_need_schema`).  Then the machine takes its own schema (`_OWN_SCHEMA`) first.  Before a call or a timer
+  it does so only as the named author: without one, replicas with different code would each change the state in their
+  own way.  Before an upgrade no author need be named, since the migration needs the attributes of the new version.
 """
 
 import logging
@@ -66,6 +77,9 @@ _logger = logging.getLogger("raftplug")
 _MIN_PREFETCH: Final = 4  # So many requests for keyed objects are worth reading their rows together.
 _READS_PER_PREFETCH: Final = 16
 _RUNS_DECODED_AHEAD: Final = 16
+_MAX_RUN_WEIGHT = cython.declare(cython.longlong, 8)  # A run that computes as long as so many slow calls is slow.
+_ANY_AUTHOR: Final = b""
+_OWN_SCHEMA: Final = b""  # In place of a logged schema: that of this replica's code.
 _NOT_MIGRATED: Final = 12  # Part of the checksum of a tick whose version did not take effect.
 
 Outcome = tuple[int, Any]
@@ -259,7 +273,7 @@ class Applier:
         self.used_parts = ()
         self.skipped = 0
         self.code = bytes(8)
-        self.author = b""
+        self.author = _ANY_AUTHOR
 
         self.schema = None
         self.lacks_schema = False
@@ -354,9 +368,11 @@ class Applier:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
             else:  # The fast path: a tight loop over plain transitions, which leaves other entries to `_take`.
+                # It decodes each transition, passes it to `apply_one`, and appends to `outcomes` what `kept` makes of
+                # the value, or `failed` of the exception.
                 self._execute(first, entries, done, end, apply_one, decode, kept, failed, self._take, outcomes, decoded)
             self._end_run(entries, done, end, tell)
-            now: cython.longlong = self.pace.did(end - done)
+            now: cython.longlong = self._record_run(end - done)
             self._adapt_run_length(now - began, end - done)
             began = now
             done = end
@@ -426,6 +442,17 @@ class Applier:
             if may_change(kind, payload):
                 self.changed = self._first + position
                 return
+
+    @cython.cfunc
+    def _record_run(self, count: cython.longlong) -> cython.longlong:
+        """Tell `pace` of a run of `count` entries, and return the time.
+
+        A run is slow if its entries are slow on average.  That alone would hide one slow call among many fast ones, so
+        the allowance is bounded, except for a machine with a fixed cost, whose runs are long on purpose.
+        """
+        weight: cython.longlong = count if self.has_fixed_cost else min(count, _MAX_RUN_WEIGHT)
+        calls: cython.longlong = 1 if self._batches else count
+        return self.pace.did(weight, calls)
 
     @cython.cfunc
     def _adapt_run_length(self, took_us: cython.longlong, count: cython.longlong) -> None:
@@ -589,7 +616,7 @@ class Applier:
         position: cython.longlong = len(self._outcomes)
         # Rule Imply: this code decides an entry that was logged before its schema, and would miss its own attributes.
         if self._calls_need_schema and self.author == self.code:
-            self._change_schema(self._first + position, b"")
+            self._change_schema(self._first + position, _OWN_SCHEMA)
         try:
             if self._has_time:
                 context = self._context
@@ -774,11 +801,11 @@ class Applier:
             # Rule Author: a schema counts only if its code decides this entry.  So a node with edited code that is
             # elected, and hands over at once, leaves nothing in the state.
             logged_by, schema = logged
-            if self.author in (b"", logged_by):
+            if self._may_decide(logged_by):
                 self._change_schema(index, schema)
         if context.version > version_before and "upgraded" in able.hears_of:
-            if self._calls_need_schema and self.author in (b"", self.code):
-                self._change_schema(index, b"")
+            if self._calls_need_schema and self._may_decide(self.code):
+                self._change_schema(index, _OWN_SCHEMA)
             self._upgrade(index, version_before)
             if self._tracks:
                 self._compare_schemas()
@@ -786,10 +813,15 @@ class Applier:
             self._notify_machine("restored", index)
         if able.has_deadlines and self._next_deadline() <= context.time_us:
             if self._calls_need_schema and self.author == self.code:
-                self._change_schema(index, b"")
+                self._change_schema(index, _OWN_SCHEMA)
             self._notify_machine("tick", index)
         if self._votes_often() and (context.version != version_before or context.time_us // 10**6 != second_before):
             self._take_digest(index)
+
+    @cython.cfunc
+    def _may_decide(self, code: bytes) -> cython.bint:
+        """Return whether the code with this id is the author of the present entries, or any code may be."""
+        return self.author in (_ANY_AUTHOR, code)
 
     @cython.cfunc
     def _read_tick(self, payload: bytes) -> None:

@@ -143,16 +143,14 @@ class MachineJob:
             self._executor = self._loop_executor
             _logger.info("group %s: the state machine is fast again; moving it back to the event loop", self._group)
             return
-        took_ms = self.pace.took_ms
         try:
             self._executor = own_thread(self._group)
         except Unavailable as error:
             self.pace.stay()
-            text = "group %s: a state machine call took %d ms, but it stays in the event loop: %s"
-            _logger.error(text, self._group, took_ms, error)
+            text = "group %s: %s, but it stays in the event loop: %s"
+            _logger.error(text, self._group, self.pace.describe(), error)
             return
         if self.pace.is_pinned:
             return  # It was not moved for being slow.
-        text = "group %s: a state machine call took %d ms; moving it to its own thread"
-        _logger.warning(text, self._group, took_ms)
-        self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=took_ms)
+        _logger.warning("group %s: %s; moving it to its own thread", self._group, self.pace.describe())
+        self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=self.pace.took_ms)

@@ -56,7 +56,7 @@ class Threads(Component):
             commit_here=self._commit_here,
             apply=self._apply_here,
             own_thread=lambda group: self._apply_on_own_thread,
-            used=lambda is_exact: (0, next(waits), 0),  # A slow job waits, and uses no CPU time.
+            used=lambda is_exact: (0, next(waits), 0, 0),  # A slow job waits, and uses no CPU time.
         )
 
     def clock(self) -> int:
