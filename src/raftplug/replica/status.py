@@ -319,7 +319,7 @@ def status(driver: Driver) -> dict[str, Any]:
     raft = driver.raft
     notes = driver.versions.notes() + driver.agreement.notes()
     if driver.on_thread and not driver.job.pace.is_pinned:
-        notes.append(f"a state machine call took {driver.job.pace.took_ms} ms; it runs in its own thread")
+        notes.append(f"{driver.job.pace.describe()}; it runs in its own thread")
 
     has_failed = driver.failure.problem is not None
     role = raft.role
