@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from raftplug.classes.workers import OutboxBacklog as OutboxBacklog
     from raftplug.classes.workers import outbox as outbox
     from raftplug.client.client import Client as Client
+    from raftplug.client.export import Export as Export
+    from raftplug.client.export import export_objects as export_objects
     from raftplug.core import Future as Future
     from raftplug.gauges import Gauge as Gauge
     from raftplug.kit.mirror.reads import MirroredRead as MirroredRead
@@ -79,6 +81,7 @@ _HOMES = {
     "Cluster": "transport.cluster",
     "Consistency": "_base.constants",
     "Event": "node.monitoring.events",
+    "Export": "client.export",
     "Future": "core",
     "Gauge": "gauges",
     "LocalObjects": "rehearsal.opening",
@@ -102,6 +105,7 @@ _HOMES = {
     "Wait": "_machine.state_machine",
     "async_objects": "classes.keyed.proxies",
     "async_proxy": "classes.proxies",
+    "export_objects": "client.export",
     "hookimpl": "_machine.hooks",
     "getter": "classes.proxies",
     "idempotent": "classes.proxies",

@@ -122,6 +122,11 @@ def stored_form(attributes: dict[str, Any], deleted: list[str]) -> dict[str, Any
     return {**data, _DELETED: notes} if notes else data
 
 
+def stored_attributes(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return only the attributes in the data of a snapshot.  A shared object is a copy at each of its places."""
+    return {name: value for name, value in stored.items() if name != _DELETED}
+
+
 def restored(initial: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
     """Return the attributes in the data of a snapshot, and those that `__init__` has gained since it was taken."""
     notes = stored.pop(_DELETED, ())  # Names of deleted attributes, and lists for links.

@@ -192,14 +192,18 @@ class _EscapingWriter(io.RawIOBase):
 
 
 @contextmanager
-def progress(what: str) -> Iterator[Callable[[int, int], None]]:
-    """Show the progress of `what` on stderr, if that is a terminal: yields a function of the done and total bytes."""
+def progress(what: str, unit: str | None = None) -> Iterator[Callable[[int, int], None]]:
+    """Show the progress of `what` on stderr, if that is a terminal: yields a function of the done and total bytes.
+
+    With a `unit`, such as "objects", the function takes numbers of those.
+    """
     shown = ""
 
     def show(done: int, of: int) -> None:
         nonlocal shown
         share = done / of if of else 1.0
-        text = f"{clean(what)}  [{'#' * round(30 * share):<30}]  {100 * share:3.0f} %  {done / 1e6:,.0f} MB"
+        amount = f"{done:,} {unit}" if unit else f"{done / 1e6:,.0f} MB"
+        text = f"{clean(what)}  [{'#' * round(30 * share):<30}]  {100 * share:3.0f} %  {amount}"
         if width_of(text) >= _width():  # A line that wraps cannot be overwritten.
             text = text.removeprefix(clean(what)).lstrip().ljust(_width() - 1)
         if text != shown:

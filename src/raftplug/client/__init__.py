@@ -6,7 +6,7 @@ answers; `discovery` finds the nodes of the group.  `download` fetches a snapsho
 answers, `status_groups` their summaries of all groups.  `admin` changes members and leadership.
 `status_conflicts` finds groups with two logs, `status_rivals` clusters that serve the same group.
 `assembly` makes the loop and its parts.  `repairs` has the background work that a closing client waits for.
-`groups` lists the groups of a cluster.
+`groups` lists the groups of a cluster.  `export` reads the objects of a `Replicated` class as JSON data.
 """
 
 from raftplug._compat.aliases import moved

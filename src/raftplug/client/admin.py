@@ -225,8 +225,9 @@ class Admin:
         progress: Callable[[int, int], None] | None = None,
         stale: bool = False,
         record: bool = True,
+        patience_s: float = math.inf,
     ) -> dict[str, Any]:
-        """See `Client.backup`."""
+        """See `Client.backup`.  With `patience_s`, a backup into an `Archive` fails if one answer takes that long."""
         until = self._until(timeout)
         if not isinstance(file, Archive):
             with Archive(file, overwrite=overwrite) as archive:
@@ -239,15 +240,19 @@ class Admin:
             raise InvalidArgument(f"progress must be a function of two numbers, not {short(progress)}")
         if id is not None:
             check_id(id)
-        node = self._survivor(until) if stale and id is None else self._node(id, until)
-        index = None if stale else self._submit(self._loop.ask, self._left(until), ReadIndex(False)).result()
-        node, snapshot = self._snapshot_at(node, index, until)
+
+        def soon() -> float:
+            return min(until, self._until(patience_s))
+
+        node = self._survivor(until) if stale and id is None else self._node(id, soon())
+        index = None if stale else self._submit(self._loop.ask, self._left(soon()), ReadIndex(False)).result()
+        node, snapshot = self._snapshot_at(node, index, until, patience_s)
         writer = file.begin(self._group, snapshot)
         download = Download(node, snapshot, self._settings)
         try:
             self._runner.call(self._loop.begin, download)
             while writer.written < snapshot.size:
-                writer.write(self._submit(download.read, self._left(until)).result())
+                writer.write(self._submit(download.read, self._left(soon())).result())
                 if progress is not None:
                     progress(writer.written, snapshot.size)
             self._runner.call(download.close)  # Not in `finally`, where a signal could prevent it.
@@ -294,14 +299,18 @@ class Admin:
             raise failure
         return max(indexes, key=indexes.__getitem__)
 
-    def _snapshot_at(self, node: Id, index: int | None, until: float) -> tuple[Id, StoredSnapshot]:
+    def _snapshot_at(
+        self, node: Id, index: int | None, until: float, patience_s: float = math.inf
+    ) -> tuple[Id, StoredSnapshot]:
         """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
         while True:
             begun = index is not None
+            answer_by = min(until, self._until(patience_s))
             try:
-                index, fields = self._submit(self._loop.ask, self._left(until), MakeSnapshot(index), node).result()
+                ask = self._submit(self._loop.ask, self._left(answer_by), MakeSnapshot(index), node)
+                index, fields = ask.result()
             except Unavailable as error:
-                if self._left(until) > _POLL_S:  # The node's own refusal.
+                if self._left(answer_by) > _POLL_S:  # The node's own refusal.
                     raise
                 raise type(error)(f"{node} did not answer in time: see `raftplug status`") from error
             except InvalidArgument as error:

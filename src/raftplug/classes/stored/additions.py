@@ -1,0 +1,136 @@
+"""Gives a keyed object the attributes and fields that edits have added since its row was written.
+
+A row is converted only when a node loads it, or when the sweep reaches it (keyed/sweep.py).  Until then it is not what
+a method would see.  What a logged schema adds needs no class, since the schema has the values.  `migrate` does need the
+class, so here a row that awaits it can only be recognized.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from raftplug import codec
+from raftplug.classes.evolution import schemas
+from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defaults, Interface
+from raftplug.classes.keyed.group import GroupState
+from raftplug.classes.keyed.steps import Steps
+from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs
+
+
+class Addition(NamedTuple):
+    """What one schema adds to the rows of one schema version.
+
+    Attributes:
+        initial: the body of a new object.
+        attributes: the names of those that the rows lack.
+        defaults: of the fields that the rows lack.
+    """
+
+    initial: bytes
+    attributes: list[str]
+    defaults: Defaults
+
+
+class Conversion(NamedTuple):
+    """How the rows of one schema version become the objects that methods see.
+
+    Attributes:
+        stored_version: the version of the class that wrote them.
+        additions: in the order of the log.
+        needs_class: whether only the class can convert them, so that `additions` do not suffice.
+    """
+
+    stored_version: int
+    additions: list[Addition]
+    needs_class: bool
+
+    def apply(self, body: Body, decoder: BodyDecoder) -> None:
+        """Make the additions to a decoded row.  Each value is decoded anew, since a later addition may change it."""
+        for addition in self.additions:
+            for instance in list(body.instances):
+                _add_fields(instance, addition.defaults.get(instance.class_name, {}), body, decoder)
+            if addition.attributes:
+                initial = decoder.decode(addition.initial)
+                body.instances.extend(initial.instances)
+                for name in addition.attributes:
+                    body.subject.fields.setdefault(name, initial.subject.fields[name])
+
+
+def conversions(head: dict[str, Any]) -> dict[int, Conversion]:
+    """Return the conversion for each schema version in the head of a snapshot of keyed objects."""
+    group = GroupState.from_plain(head["objects"])
+    steps = Steps(head.get("steps"))
+    headers = {number: codec.decode(header) for number, header in head["editions"][0]}
+    template_number, _ = group.initial
+    newest = headers[template_number]["interface"]
+    return {number: _conversion(header, newest, group, steps) for number, header in headers.items()}
+
+
+def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, steps: Steps) -> Conversion:
+    version = header["version"]
+    attributes = schemas.attributes_of(header["interface"])
+    fields = schemas.fields_of(header["interface"])
+    required = header["interface"].get("required", {})
+    needs_class = version < group.version and group.needs_migrate
+    if not steps.count:
+        # Before the group's first schema, a row takes what it lacks from the code that loads it.
+        return Conversion(version, [], needs_class or _lacks_names(attributes, fields, newest))
+
+    additions = []
+    for step in steps.after(header.get("steps", 0)):
+        schema = step.schema
+        added = [name for name in schema.interface["attributes"] if name not in attributes]
+        defaults = schemas.missing_defaults(schema.defaults, fields, required)
+        if added or defaults:
+            additions.append(Addition(schema.late or schema.initial, added, defaults))
+        if added and _shares_with_others(schema, added):
+            needs_class = True
+        attributes.update(added)
+        fields = fields | schema.interface["fields"]
+        required = schema.interface["required"]
+    return Conversion(version, additions, needs_class)
+
+
+def _lacks_names(attributes: set[str], fields: dict[str, list[str]], newest: Interface) -> bool:
+    """Return whether an interface has attributes or fields beyond these."""
+    if not attributes.issuperset(newest["attributes"]):
+        return True
+    newest_fields = schemas.fields_of(newest)
+    return any(set(newest_fields.get(class_name, ())).difference(names) for class_name, names in fields.items())
+
+
+def _shares_with_others(schema: ClassSchema, added: list[str]) -> bool:
+    """Return whether a new attribute refers to a container of an old one, whose stored content it must then have."""
+    attributes = BodyDecoder().decode(schema.initial).subject.fields
+    new = _containers_in([value for name, value in attributes.items() if name in added])
+    old = _containers_in([value for name, value in attributes.items() if name not in added])
+    return not new.isdisjoint(old)
+
+
+def _containers_in(values: list[Any]) -> set[int]:
+    """Return the ids of the containers that these values are or hold."""
+    found = set()
+    pending = list(values)
+    while pending:
+        value = pending.pop()
+        if id(value) in found or type(value) not in (list, Pairs, Instance):
+            continue
+        found.add(id(value))
+        if type(value) is Pairs:
+            pending += [item for _, item in value.items]
+        elif type(value) is Instance:
+            pending += value.fields.values()
+        else:
+            pending += value
+    return found
+
+
+def _add_fields(instance: Instance, defaults: dict[str, bytes], body: Body, decoder: BodyDecoder) -> None:
+    """Give an instance within `body` the defaults that it lacks."""
+    for name, encoded in defaults.items():
+        if name.startswith(PRIVATE_PREFIX):
+            name = name.removeprefix("~")  # A stored private attribute of this name takes precedence in JSON.
+        if name not in instance.fields:
+            default = decoder.decode(encoded)
+            body.instances.extend(default.instances)
+            (instance.fields[name],) = default.subject.fields.values()

@@ -1,0 +1,160 @@
+"""The objects in the snapshot of a group, one at a time and without their class."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from raftplug import codec
+from raftplug._util.foreign import short
+from raftplug.classes import bare
+from raftplug.classes.keyed.execution import PREFIX
+from raftplug.classes.keyed.group import GroupState
+from raftplug.classes.rows import Frames
+from raftplug.classes.snapshots import FORMAT
+from raftplug.classes.stored.additions import Conversion, conversions
+from raftplug.classes.stored.json_forms import to_json
+from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, from_plain
+from raftplug.classes.tracking.nested import TIMER
+from raftplug.errors import InvalidArgument, UpgradePending
+
+NOT_REPLICATED: Final = "the group's state machine is no Replicated class, so it has no objects"
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class StoredObject(NamedTuple):
+    """One object of a group.
+
+    Attributes:
+        key: None for a single instance.
+        version: that of its class; 0 for a class without the base class.
+        body: its attributes and timers.
+    """
+
+    key: str | None
+    version: int
+    body: Body
+
+    def state(self, secrets: bool) -> Any:
+        """Return the attributes as JSON data."""
+        return to_json(self.body.subject, secrets)
+
+    def timers(self, secrets: bool, clock_offset_us: int | None = None) -> list[dict[str, Any]]:
+        """Return the timers as JSON data.  `clock_offset_us` is the wall clock minus the logged time, if known."""
+        # The id 0 is no timer: the table keeps its counter there.
+        return [_timer(id, timer, secrets, clock_offset_us) for id, timer in self.body.timers.items if id]
+
+
+def _timer(id: int, timer: list[Any], secrets: bool, clock_offset_us: int | None) -> dict[str, Any]:
+    logged_us, method, args, kwargs, *alarm = timer
+    if method == TIMER:
+        owner, nested_method, *args = args
+        method = f"{owner.class_name}.{nested_method}"
+    shown = {
+        "id": id,
+        "method": method,
+        "args": to_json(args, secrets),
+        "kwargs": to_json(Pairs(kwargs), secrets),
+        "status": "pending",
+        "due": None,
+    }
+    if logged_us < 0:
+        shown["status"] = "failed"
+    elif alarm:
+        shown["due"] = _iso_time(alarm[0])
+    else:
+        shown["due_monotonic"] = logged_us / 1e6
+        if clock_offset_us is not None:
+            shown["due"] = _iso_time(logged_us + clock_offset_us)
+    return shown
+
+
+def _iso_time(wall_us: int) -> str | None:
+    try:
+        return (_EPOCH + timedelta(microseconds=wall_us)).isoformat()
+    except OverflowError:  # After the year 9999.
+        return None
+
+
+def object_in_plain_data(data: Any) -> StoredObject:
+    """Return the single instance in the snapshot of a class without the base class."""
+    if type(data) is not dict or not all(type(name) is str for name in data):
+        raise InvalidArgument(NOT_REPLICATED)
+    attributes = {name: from_plain(value) for name, value in bare.stored_attributes(data).items()}
+    return StoredObject(None, 0, Body(Instance("", attributes), Pairs([]), []))
+
+
+class Contents:
+    """Reads the stream that a `Replicated` class has written into a snapshot.  Call one of its methods, once.
+
+    Raises:
+        InvalidArgument: another kind of state machine has written the stream.
+
+    Attributes:
+        count: the number of objects.
+    """
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._frames = Frames(pieces)
+        head = {} if self._frames.head is None else codec.decode(self._frames.head)
+        self._is_keyed = "objects" in head
+        self._conversions: dict[int, Conversion] = {}
+        self.count = 1
+        if self._is_keyed:
+            group = GroupState.from_plain(head["objects"])
+            self._version = group.version
+            self._conversions = conversions(head)
+            self.count = group.object_count
+            return
+        for _ledger_rows in self._frames.rows():  # They precede a single instance.
+            pass
+        self._decoder = BodyDecoder(self._frames.rest())
+        header = self._decoder.header()
+        if header.get("format") != FORMAT or "interface" not in header:
+            raise InvalidArgument(NOT_REPLICATED)
+        self._version = header["version"]
+
+    def require_converted(self) -> None:
+        """Raise UpgradePending if only the class could tell what some objects hold."""
+        unconverted = {number for number, conversion in self._conversions.items() if conversion.needs_class}
+        if not unconverted:
+            return
+        count = 0
+        first_key = b""
+        for key, schema_version, _ in self._rows():
+            if schema_version in unconverted:
+                count += 1
+                first_key = first_key or key
+        if count:
+            raise UpgradePending(
+                f"{count:,} of {self.count:,} objects, such as {short(first_key.decode())}, are not yet converted to "
+                f"the present class (version {self._version}), so a total could be wrong: export the group after its "
+                "sweep has ended, or take them as they are with as_stored=True"
+            )
+
+    def objects(self, only_key: str | None = None) -> Iterator[StoredObject]:
+        """Yield all objects in the order of their keys, or only one.  One that needs its class is as it is stored."""
+        if not self._is_keyed:
+            yield StoredObject(None, self._version, self._decoder.next_body())
+            return
+        decoder = BodyDecoder()
+        for encoded_key, schema_version, row_body in self._rows():
+            key = encoded_key.decode()
+            if only_key is not None and key != only_key:
+                continue
+            body = decoder.decode(row_body[PREFIX.size :])
+            conversion = self._conversions[schema_version]
+            if conversion.needs_class:
+                yield StoredObject(key, conversion.stored_version, body)
+            else:
+                conversion.apply(body, decoder)
+                yield StoredObject(key, self._version, body)
+
+    def _rows(self) -> Iterator[tuple[bytes, int, bytes]]:
+        """Yield the key, the schema version and the body of each keyed object."""
+        for table, rows in self._frames.rows():
+            if table != "objects":
+                return  # That table comes first.
+            for key, _due, schema_version, _size, _crc, body in rows:
+                yield key, schema_version, body

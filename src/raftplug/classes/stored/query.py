@@ -1,0 +1,30 @@
+"""The one part of this package that runs on a node: the answer to the query for an object's stored form."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug.classes.store import Table
+from raftplug.classes.tracking.current import here
+from raftplug.errors import TooLarge
+
+if TYPE_CHECKING:
+    from raftplug.classes.machine import ReplicatedMachine
+
+STORED: Final = "raftplug.stored"
+"""{"raftplug.stored": None} asks an object for [version, body, wall clock minus logged time in µs or None]."""
+_LARGEST_INSTANCE: Final = 1 << 20  # Calls wait while it is encoded.  No keyed object is larger.
+
+
+def stored_form(machine: ReplicatedMachine) -> list[Any] | None:
+    """Answer `STORED` for the machine's present object; None if that is a key without an object."""
+    state = machine.state
+    if here.key is not None:
+        if Table(machine.store, "objects").get(here.key) is None:
+            return None
+    elif state.version == 0 or state.measured().total > _LARGEST_INSTANCE:
+        raise TooLarge("this state can be read only from a snapshot")
+    clock_offset_us = None
+    if state.at is not None and state.at.wall_us:
+        clock_offset_us = state.at.wall_us - state.at.time_us
+    return [state.version, state.dump(), clock_offset_us]

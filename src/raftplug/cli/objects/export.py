@@ -1,0 +1,172 @@
+"""`raftplug objects export`: all objects as of one log index, as JSON Lines."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import stat
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+import click
+from click.core import ParameterSource
+
+from raftplug.cli import options, output
+from raftplug.cli.objects.show import show_secrets
+from raftplug.errors import InvalidArgument, UpgradePending
+
+if TYPE_CHECKING:
+    from raftplug.client.export import Export
+
+_LINES_PER_REPORT: Final = 1_000
+
+
+@click.command("export")
+@click.argument("file", type=options.NamedPath(dir_okay=False, allow_dash=True), default="-", metavar="[FILE]")
+@click.option(
+    "--backup",
+    type=options.NamedPath(exists=True, dir_okay=False, allow_dash=True),
+    metavar="FILE",
+    help="Read this backup, and no running group; - is standard input.",
+)
+@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
+@click.option("--as-stored", is_flag=True, help="Include objects that await their migration, and each one's version.")
+@show_secrets
+@options.url("URL of the Redis or Valkey server, or of another installed transport. Repeatable.")
+@options.group
+@options.prefix
+@options.key
+@options.timeout(600.0)
+@options.as_json
+def command(
+    file: str,
+    backup: str | None,
+    force: bool,
+    as_stored: bool,
+    show_secrets: bool,
+    url: str | list[str] | None,
+    group: str,
+    prefix: str,
+    key: options.KeyOption,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Write all objects as of one log index, as JSON Lines.
+
+    Each line is like {"key": "alice", "state": {"cents": 100}}. Writes continue meanwhile, and a total over the lines
+    is exact. The snapshot is first copied to TMPDIR. FILE appears only when it is complete. Without FILE, or with -,
+    the lines go to standard output, and the report to standard error.
+
+    \b
+    Examples:
+      raftplug objects export wallets.jsonl --redis redis://localhost:6379 --group wallets
+      raftplug objects export --backup all.backup --group wallets | jq .state.cents
+    """
+    if backup is None and url is None:
+        raise click.UsageError("Give --redis for a running group, or --backup")
+    choices = {"secrets": show_secrets, "as_stored": as_stored, "timeout": timeout}
+    streams = file == "-"
+    if not streams:
+        _check_destination(file, backup, force)
+    with output.binary_stdout() if streams else _complete_file(file) as destination:
+        try:
+            if backup is None:
+                assert url is not None
+                export = _from_group(options.Target(url, group, prefix, key), choices)
+            else:
+                export = _from_backup(backup, group, choices)
+        except UpgradePending as error:
+            raise UpgradePending(str(error).replace("as_stored=True", "--as-stored")) from None
+        with export:
+            # A progress bar would run into the lines on the same terminal.
+            _write_lines(export, destination, shows_progress=not (streams and output.is_terminal()))
+    if as_json:
+        click.echo(output.as_json({"file": file, "index": export.index, "objects": export.count}), err=streams)
+    else:
+        noun = "object" if export.count == 1 else "objects"
+        click.echo(f"exported {export.count:,} {noun} as of entry {export.index}", err=streams)
+
+
+def _from_group(target: options.Target, choices: dict[str, Any]) -> Export:
+    from raftplug.cli.hints import hint
+    from raftplug.client.export import export_objects
+    from raftplug.errors import ClusterError
+
+    try:
+        with target.connect() as client, output.progress(f"snapshot of {target.group}") as progress:
+            return export_objects(client, progress=progress, **choices)
+    except ClusterError as error:
+        if text := hint(error, target.group, target.connect):
+            error.add_note(text)
+        raise
+
+
+def _from_backup(file: str, group: str, choices: dict[str, Any]) -> Export:
+    from raftplug.client.export import export_objects
+
+    is_named = click.get_current_context().get_parameter_source("group") is not ParameterSource.DEFAULT
+    source = sys.stdin.buffer if file == "-" else file
+    with output.progress("check of the backup") as progress:
+        return export_objects(source, group=group if is_named else None, progress=progress, **choices)
+
+
+def _write_lines(export: Export, destination: BinaryIO, shows_progress: bool) -> None:
+    encode = json.JSONEncoder(check_circular=False, allow_nan=False).encode
+    with output.progress("export", unit="objects") as progress:
+        for done, item in enumerate(export, 1):
+            destination.write(encode(item).encode() + b"\n")
+            if shows_progress and (done % _LINES_PER_REPORT == 0 or done == export.count):
+                progress(done, export.count)
+
+
+def _check_destination(path: str, backup: str | None, force: bool) -> None:
+    if not os.path.lexists(path):
+        return
+    if os.path.exists(path):
+        if not os.path.isfile(path):  # Renaming would replace a device or a pipe.
+            raise InvalidArgument(f"{path} is not a regular file: give another name, or redirect standard output")
+        if backup not in (None, "-") and os.path.samefile(path, str(backup)):
+            raise InvalidArgument(f"{path} is the backup itself: give another name")
+    if not force:
+        raise InvalidArgument(f"{path} already exists: give another name, or --force")
+
+
+@contextmanager
+def _complete_file(path: str) -> Iterator[BinaryIO]:
+    """Yield a file that gets its name, durably, only if the block succeeds.  Otherwise nothing of it remains."""
+    from raftplug.storage import owner
+    from raftplug.storage.directory import create, os_errors, sync
+    from raftplug.system import sync_all
+
+    unfinished = f"{path}.{os.urandom(4).hex()}.new"
+    with _termination_as_interrupt(), os_errors(path, "written"):
+        try:
+            with open(create(unfinished), "wb") as file:
+                yield file
+                file.flush()
+                with suppress(FileNotFoundError):
+                    if stat.S_ISREG((replaced := os.lstat(path)).st_mode):
+                        owner.give(file.fileno(), replaced)
+                sync_all(file.fileno())
+            os.replace(unfinished, path)
+            sync(os.path.dirname(os.path.abspath(path)))
+        finally:
+            with suppress(OSError):
+                os.unlink(unfinished)
+
+
+@contextmanager
+def _termination_as_interrupt() -> Iterator[None]:
+    """Let SIGTERM, as from `timeout` or systemd, clean up like Ctrl-C."""
+    if threading.current_thread() is not threading.main_thread():  # Only that one may set handlers.
+        yield
+        return
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)

@@ -1,0 +1,76 @@
+"""`raftplug objects keys`: the keys of a group's objects."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+from raftplug.cli import options, output
+from raftplug.cli.terminal import escaped_line
+from raftplug.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+
+
+@click.command("keys")
+@click.argument("beginning", default="", metavar="[PREFIX]")  # `prefix` is the value of --prefix.
+@click.option("--after", default="", metavar="KEY", help="Begin after this key.")
+@click.option("--limit", type=click.IntRange(1, 1 << 40), metavar="N", help="Print at most so many keys. Default: all.")
+@options.request_options()
+def command(
+    target: options.Target, timeout: float, as_json: bool, beginning: str, after: str, limit: int | None
+) -> None:
+    """List the keys of the objects, or those that begin with PREFIX.
+
+    It prints one key per line, sorted by their UTF-8 bytes. They are read in pages, so the list may have or lack an
+    object that is created or deleted meanwhile; `raftplug objects export` has those of one moment.
+
+    \b
+    Example:
+      raftplug objects keys al --redis redis://localhost:6379 --group wallets
+    """
+    from raftplug.classes.calls import checked_key
+    from raftplug.client.export import is_keyed
+
+    for text in filter(None, (beginning, after)):
+        checked_key(text, "a prefix or key")
+    with target.connect() as client:
+        if not is_keyed(client, timeout):
+            raise InvalidArgument("the group has a single instance, which has no key: see `raftplug objects show`")
+        keys = islice(_keys(client, beginning, after, timeout), limit)
+        if as_json:
+            _print_json(keys)
+        else:
+            _print_lines(keys)
+
+
+def _keys(client: Client, prefix: str, after: str, timeout: float) -> Iterator[str]:
+    from raftplug.classes.calls import KEYS, MOST_KEYS
+
+    while page := client.read({KEYS: [prefix, after, MOST_KEYS]}, timeout):
+        yield from page
+        after = page[-1]
+
+
+def _print_lines(keys: Iterable[str]) -> None:
+    is_terminal = output.is_terminal()
+    with output.binary_stdout() as stdout:
+        for key in keys:
+            line = escaped_line(key) if is_terminal else key
+            stdout.write(line.encode() + b"\n")
+
+
+def _print_json(keys: Iterable[str]) -> None:
+    """Print {"keys": […]} without holding all of them."""
+    with output.binary_stdout() as stdout:
+        stdout.write(b'{"keys": [')
+        separator = b""
+        for key in keys:
+            stdout.write(separator + json.dumps(key).encode())
+            separator = b", "
+        stdout.write(b"]}\n")

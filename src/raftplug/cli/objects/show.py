@@ -1,0 +1,38 @@
+"""`raftplug objects show`: one object as JSON."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from raftplug._util.foreign import short
+from raftplug.cli import options, output
+
+show_secrets = click.option("--show-secrets", is_flag=True, help="Print secrets, in place of **********.")
+
+
+@click.command("show")
+@click.argument("name", required=False, metavar="[KEY]")  # `key` is the value of --key-file.
+@show_secrets
+@options.request_options(30.0)
+def command(target: options.Target, timeout: float, as_json: bool, name: str | None, show_secrets: bool) -> None:
+    """Print an object's attributes, version and timers as JSON.
+
+    Leave out KEY for a single instance. The result has every write acknowledged before the command started. It is
+    indented, or with --json in one line.
+
+    \b
+    Example:
+      raftplug objects show alice --redis redis://localhost:6379 --group wallets
+    """
+    from raftplug.client.export import show_object
+
+    with target.connect() as client:
+        shown = show_object(client, name, secrets=show_secrets, timeout=timeout)
+    if shown is None:
+        raise click.ClickException(f"group {target.group} has no object {short(name)}: see `raftplug objects keys`")
+    if as_json:
+        output.emit_json(shown)
+    else:
+        click.echo(json.dumps(shown, indent=2))

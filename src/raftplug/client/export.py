@@ -1,0 +1,234 @@
+"""Reads the objects of a group as JSON data, without their class: all of them as of one log index, or a single one.
+
+An export of a running group is a backup into a temporary file, which is then decoded here.  So the nodes do no work for
+each object beyond their usual snapshot, a slow reader holds none of them up, and every failure of the cluster comes
+before the first object.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any, BinaryIO, Final, Self
+
+from raftplug._base.ids import listed
+from raftplug._util.foreign import short
+from raftplug.arguments import seconds
+from raftplug.classes import calls
+from raftplug.classes.stored.contents import NOT_REPLICATED, Contents, StoredObject, object_in_plain_data
+from raftplug.classes.stored.query import STORED
+from raftplug.classes.stored.values import BodyDecoder
+from raftplug.client.backup import Archive, Backup, File, Progress, ignore, name_of, verified
+from raftplug.client.client import Client
+from raftplug.client.restore import chosen_groups, seekable
+from raftplug.errors import InvalidArgument, QueryFailed, Unavailable
+from raftplug.storage.directory import os_errors
+from raftplug.storage.interface import PLAIN
+
+_FIND_S: Final = 10.0
+# For each attempt at a download, how long its node may be silent.  The first is short, so that a killed leader costs
+# little; the last is long, for a slow link.
+_PATIENCE_S: Final = (5.0, 10.0, 30.0)
+
+
+class Export:
+    """An iterator over the objects of a group as of one log index; `export_objects` makes it.
+
+    Each item is a dict such as `{"key": "alice", "state": {"cents": 100}}`, in the order of the keys' UTF-8 bytes.  It
+    closes its file after the last item.  To stop earlier, call `close`, or use it as a context manager.
+
+    Attributes:
+        index: the log index.
+        count: the number of objects.
+    """
+
+    def __init__(self, backup: Backup, files: ExitStack, secrets: bool, as_stored: bool) -> None:
+        self.index: int = backup.snapshot.index
+        count, self._objects = _objects_in(backup, as_stored)
+        self.count: int = count
+        self._secrets = secrets
+        self._as_stored = as_stored
+        self._is_cut_short = False
+        self._close_files = weakref.finalize(self, files.pop_all().close)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> dict[str, Any]:
+        if self._is_cut_short:  # To end quietly would make a part of the objects look like all of them.
+            raise InvalidArgument("the export was closed before its last object")
+        try:
+            stored = next(self._objects)
+        except StopIteration:
+            self._close_files()
+            raise
+        except BaseException:
+            self.close()
+            raise
+        item = {"key": stored.key, "state": stored.state(self._secrets)}
+        if self._as_stored:
+            item["version"] = stored.version
+        return item
+
+    def close(self) -> None:
+        """Close the backup, or remove the temporary file."""
+        if self._close_files.alive:
+            self._is_cut_short = True
+            self._close_files()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def export_objects(
+    source: Client | File,
+    *,
+    group: str | None = None,
+    secrets: bool = False,
+    as_stored: bool = False,
+    timeout: float | None = 600.0,
+    progress: Callable[[int, int], None] | None = None,
+) -> Export:
+    """Return an iterator over all objects of a group as of one log index, as JSON data.  It needs no class.
+
+    ::
+
+        total = sum(item["state"]["cents"] for item in raftplug.export_objects(client))
+
+    From a running group, it has every write that was acknowledged before the call.  The call copies a snapshot to a
+    temporary file, and the iterator holds one object at a time.  A single instance is one item, with the key None.
+
+    Args:
+        source: a client of a running group; or a backup, as a path or a binary stream.
+        group: the group to read in a backup that has several.
+        secrets: whether secrets are given, in place of "**********".
+        as_stored: give objects that await their migration as they are stored, and each item its "version".
+        timeout: the longest wait for the copy, in seconds; None waits without limit.
+        progress: called with two numbers while the snapshot is copied or verified: the bytes done, and all bytes.
+
+    Raises:
+        InvalidArgument: the group runs no `Replicated` class, or the backup has no such group.
+        UpgradePending: some objects await their migration, so a total could be wrong.
+        Unavailable: the group did not deliver a snapshot in time.
+        MalformedMessage, StorageFailed, DiskFull: the backup is damaged, or a file cannot be read or written.
+    """
+    with ExitStack() as files:
+        if isinstance(source, Client):
+            if group is not None:
+                raise InvalidArgument("group= is valid only for a backup: a client has its own group")
+            limit = seconds(timeout)
+            is_keyed(source, _FIND_S if limit is None else min(limit, _FIND_S))  # Copy no other machine's state.
+            backup = _download(source, files, limit, progress or ignore)
+        else:
+            backup = _open(source, group, files, progress or ignore)
+        return Export(backup, files, secrets, as_stored)
+
+
+def is_keyed(client: Client, timeout: float | None = 10.0) -> bool:
+    """Return whether a group has one object per key, and not a single instance.
+
+    Raises:
+        InvalidArgument: it has neither.
+    """
+    try:
+        if type(client.read({calls.COUNT: None}, timeout)) is int:
+            return True
+    except QueryFailed as error:
+        if error.message.startswith(calls.UNKNOWN):
+            return False
+    raise InvalidArgument(NOT_REPLICATED)
+
+
+def show_object(
+    client: Client, key: str | None, *, secrets: bool = False, timeout: float | None = 10.0
+) -> dict[str, Any] | None:
+    """Return the "key", "version", "state" and "timers" of an object as JSON data; None if it does not exist.
+
+    Raises:
+        InvalidArgument: the group has keyed objects and `key` is None, or the reverse.
+    """
+    request: dict[str, Any] = {STORED: None}
+    if key is not None:
+        request = {"key": calls.checked_key(key), "call": request}
+    if is_keyed(client, timeout):
+        if key is None:
+            raise InvalidArgument("the group has one object per key: give a key")
+    elif key is not None:
+        raise InvalidArgument(f"the group has a single instance, which has no key: leave out {short(key)}")
+
+    clock_offset_us = None
+    try:
+        answer = client.read(request, timeout)
+    except QueryFailed:
+        # The object is too large for an answer, does not fit the code, or its node runs an earlier release.
+        # A snapshot has it in any case.
+        with ExitStack() as files:
+            _, found = _objects_in(_download(client, files, seconds(timeout), ignore), as_stored=True, only_key=key)
+            stored = next(found, None)
+    else:
+        if answer is None:
+            return None
+        version, body, clock_offset_us = answer
+        stored = StoredObject(key, version, BodyDecoder().decode(body))
+    if stored is None:
+        return None
+    timers = stored.timers(secrets, clock_offset_us)
+    return {"key": key, "version": stored.version, "state": stored.state(secrets), "timers": timers}
+
+
+def _objects_in(backup: Backup, as_stored: bool, only_key: str | None = None) -> tuple[int, Iterator[StoredObject]]:
+    """Return the number of objects in a backup, and an iterator over them."""
+    reader = backup.reader()
+    if reader.kind == PLAIN:
+        return 1, iter([object_in_plain_data(reader.data())])
+    contents = Contents(reader.stream())
+    if not as_stored:
+        # This is a pass of its own, so that a pipe gets no line of an export that is going to be refused.
+        contents.require_converted()
+        contents = Contents(reader.stream())
+    return contents.count, contents.objects(only_key)
+
+
+def _open(file: File, group: str | None, files: ExitStack, progress: Progress) -> Backup:
+    """Verify a backup, and return one of its groups.  A stream is copied to a temporary file."""
+    name = name_of(file, "read")
+    backups = verified(seekable(file, name, os.path.join(tempfile.gettempdir(), "raftplug"), files), name, progress)
+    if group is not None:
+        return chosen_groups(backups, [group])[0]
+    if len(backups) > 1:
+        groups = listed(backup.group for backup in backups)
+        raise InvalidArgument(f"{name} has several groups: choose one of {groups} with group=")
+    return backups[0]
+
+
+def _download(client: Client, files: ExitStack, limit_s: float | None, progress: Progress) -> Backup:
+    """Copy a new snapshot to a temporary file.  If its node fails meanwhile, start again with the next leader."""
+    name = f"the temporary file in {tempfile.gettempdir()}"
+    with os_errors(name, "made"):
+        # It has no name, so not even a killed process leaves it behind.  Unbuffered, it has nothing to write at close.
+        file: BinaryIO = files.enter_context(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115
+    started = time.monotonic()
+    left_s = limit_s
+    for patience_s in _PATIENCE_S:
+        file.seek(0)
+        file.truncate()
+        try:
+            with Archive(file) as archive:
+                archive.name = name
+                client._admin().backup(archive, timeout=left_s, progress=progress, patience_s=patience_s)
+            break
+        except Unavailable:
+            if limit_s is not None:
+                left_s = limit_s - (time.monotonic() - started)
+            is_late = left_s is not None and left_s <= 0
+            if is_late or patience_s == _PATIENCE_S[-1]:
+                raise
+    file.seek(0)
+    return Backup(name, file)
