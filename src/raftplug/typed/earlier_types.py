@@ -28,9 +28,11 @@ def earlier_types(types: T) -> T:
     whole: Any = types
     subset: Any = getattr(whole, "_earlier", None)
     if subset is None or subset._whole is not whole:  # A copy of `types` has the attribute too.
+        # First, because this resolves the annotations, and so changes the attributes that are copied below.
+        classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
         subset = object.__new__(_earlier(whole.__class__))
         vars(subset).update(vars(whole), _whole=whole, narrower=None, _stored={}, _stored_names={})
-        subset._classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
+        subset._classes = classes
         subset._names = {kind: whole._names[kind] for kind in subset._classes.values()}
         whole._earlier = subset
     return subset  # type: ignore[no-any-return]
