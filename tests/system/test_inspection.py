@@ -55,7 +55,7 @@ def test_a_log_without_entries_to_show_says_why(stopped: Path, tmp_path: Path) -
     with Node(
         "n1", peers=["n1"], url="memory://log", data_dir=tmp_path / "clean", groups={"g": Cart()}, bootstrap=True
     ) as node:
-        node.propose(["add", "tea"])
+        node.propose(["add", "tea"]).result()
     done = CliRunner().invoke(main, ["log", str(tmp_path / "clean"), "--group", "g"])
     assert done.exit_code == 0 and "snapshot has replaced the entries up to" in done.stderr, done.output
     assert "ends at 40" in CliRunner().invoke(main, ["log", str(stopped), "--group", "g", "--from", "41"]).stderr
