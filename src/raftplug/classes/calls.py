@@ -27,6 +27,11 @@ form, so that a node which would misread them refuses them instead:
 {"raftplug.atomically": [request, ...]}   Calls and deletions of keyed objects, all or none; from protocol 4 on.  It
                                           may be the call of a "raftplug.once".
 
+**Looking at an object.**
+
+{"raftplug.stored": None}   answers [version, body, wall clock minus logged time in µs], or None for a key without an
+                            object.  The body is that of a snapshot.  Releases before 0.6 refuse this query.
+
 The other names below are requests for the whole group.
 
 **Failed timers.**
@@ -88,6 +93,9 @@ DISCARD_TIMERS: Final = "raftplug.discard_timers"
 # Corrections.
 PREVIEW: Final = "raftplug.preview"
 CORRECT: Final = "raftplug.correct"
+
+# Looking at an object.
+STORED: Final = "raftplug.stored"
 
 # Keyed objects.
 KEYS: Final = "raftplug.keys"

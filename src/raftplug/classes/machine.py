@@ -44,6 +44,7 @@ from raftplug.classes.ledger import description
 from raftplug.classes.ledger.ledger import OTHER
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
+from raftplug.classes.stored.query import stored_form
 from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.nested import timer_arguments
 from raftplug.errors import InvalidArgument
@@ -154,6 +155,8 @@ class ReplicatedMachine(Executor, Adapter):
                 if digest == seen:
                     return Wait(*self._topics())
                 return [digest, answer]
+            case {calls.STORED: None}:
+                return stored_form(self)
             case {calls.TIMER_ARGUMENTS: str(id)}:
                 return self._timer_arguments(id)
         return OTHER

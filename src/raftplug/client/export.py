@@ -20,7 +20,6 @@ from raftplug._util.foreign import short
 from raftplug.arguments import seconds
 from raftplug.classes import calls
 from raftplug.classes.stored.contents import NOT_REPLICATED, Contents, StoredObject, object_in_plain_data
-from raftplug.classes.stored.query import STORED
 from raftplug.classes.stored.values import BodyDecoder
 from raftplug.client.backup import Archive, Backup, File, Progress, ignore, name_of, verified
 from raftplug.client.client import Client
@@ -154,7 +153,7 @@ def show_object(
     Raises:
         InvalidArgument: the group has keyed objects and `key` is None, or the reverse.
     """
-    request: dict[str, Any] = {STORED: None}
+    request: dict[str, Any] = {calls.STORED: None}
     if key is not None:
         request = {"key": calls.checked_key(key), "call": request}
     if is_keyed(client, timeout):

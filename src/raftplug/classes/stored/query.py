@@ -11,13 +11,11 @@ from raftplug.errors import TooLarge
 if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine
 
-STORED: Final = "raftplug.stored"
-"""{"raftplug.stored": None} asks an object for [version, body, wall clock minus logged time in µs or None]."""
 _LARGEST_INSTANCE: Final = 1 << 20  # Calls wait while it is encoded.  No keyed object is larger.
 
 
 def stored_form(machine: ReplicatedMachine) -> list[Any] | None:
-    """Answer `STORED` for the machine's present object; None if that is a key without an object."""
+    """Answer `calls.STORED` for the machine's present object; None if that is a key without an object."""
     state = machine.state
     if here.key is not None:
         if Table(machine.store, "objects").get(here.key) is None:
