@@ -36,6 +36,7 @@ from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_application
 from raftplug.classes import calls, legacy
 from raftplug.classes.corrections.execution import correct
+from raftplug.classes.corrections.preview import preview
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.schemas import ClassSchema
@@ -159,6 +160,8 @@ class ReplicatedMachine(Executor, Adapter):
                 return stored_form(self)
             case {calls.TIMER_ARGUMENTS: str(id)}:
                 return self._timer_arguments(id)
+            case {calls.PREVIEW: [str(text), bool(as_is), bool(shows_secrets)]}:
+                return preview(self, text, as_is, shows_secrets)
         return OTHER
 
     def _topics(self) -> list[str]:

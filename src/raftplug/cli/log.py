@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug.cli import options, output
-from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError
 
 if TYPE_CHECKING:
     from raftplug.storage.outcomes import GroupOutcomes
@@ -100,7 +100,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
 
     try:
         if kind == constants.SESSION_TRANSITION:
-            return "transition", codec.decode(decode_transition(payload)[-1])
+            return _shown_transition(codec.decode(decode_transition(payload)[-1]))
         if kind == constants.SESSION_OPEN:
             return "session", decode_open(payload)[1] or None
         if kind == constants.SESSION_CLOSE:
@@ -122,7 +122,30 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
             }
         if kind == constants.NOOP and (decision := decision_in(payload)) is not None:
             return decision[0].decode(), decision[1]
-        names = {constants.TRANSITION: "transition", constants.CONFIGURATION: "configuration"}
-        return names.get(kind, "no-op"), codec.decode(payload) if kind in names else None
+        if kind == constants.TRANSITION:
+            return _shown_transition(codec.decode(payload))
+        if kind == constants.CONFIGURATION:
+            return "configuration", codec.decode(payload)
+        return "no-op", None
     except MalformedMessage:
         return "unreadable", payload
+
+
+def _shown_transition(transition: Any) -> tuple[str, Any]:
+    """Show an entry of `raftplug objects set` as a correction, without its secrets, and any other as it is."""
+    from raftplug.classes.calls import CORRECT
+    from raftplug.classes.stored.json_forms import plain_to_json
+
+    match transition:
+        case {"key": key, "call": request}:
+            pass
+        case request:
+            key = None
+    if type(request) is dict and CORRECT in request:
+        # Any client can log such a request, so it need not be a valid one.
+        with contextlib.suppress(RaftplugError, LookupError, TypeError, ValueError, AttributeError, ArithmeticError):
+            correction = request[CORRECT]
+            values = {name: plain_to_json(value) for name, value in correction["set"].items()}
+            described = {"reason": correction["reason"], "revision": correction["revision"], "set": values}
+            return "correction", {"key": key} | described
+    return "transition", transition

@@ -12,7 +12,7 @@ import tempfile
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, BinaryIO, Final, Self
 
 from raftplug._base.ids import listed
@@ -145,6 +145,20 @@ def is_keyed(client: Client, timeout: float | None = 10.0) -> bool:
     raise InvalidArgument(NOT_REPLICATED)
 
 
+def check_key(client: Client, key: str | None, timeout: float | None) -> None:
+    """Raise InvalidArgument if the group has keyed objects and `key` is None, or the reverse."""
+    if is_keyed(client, timeout):
+        if key is None:
+            raise InvalidArgument("the group has one object per key: give a key")
+    elif key is not None:
+        raise InvalidArgument(f"the group has a single instance, which has no key: leave out {short(key)}")
+
+
+def addressed(key: str | None, request: Any) -> Any:
+    """Return a request as one for the object with this key; with None, for the single instance."""
+    return request if key is None else {"key": calls.checked_key(key), "call": request}
+
+
 def show_object(
     client: Client, key: str | None, *, secrets: bool = False, timeout: float | None = 10.0
 ) -> dict[str, Any] | None:
@@ -153,14 +167,8 @@ def show_object(
     Raises:
         InvalidArgument: the group has keyed objects and `key` is None, or the reverse.
     """
-    request: dict[str, Any] = {calls.STORED: None}
-    if key is not None:
-        request = {"key": calls.checked_key(key), "call": request}
-    if is_keyed(client, timeout):
-        if key is None:
-            raise InvalidArgument("the group has one object per key: give a key")
-    elif key is not None:
-        raise InvalidArgument(f"the group has a single instance, which has no key: leave out {short(key)}")
+    request = addressed(key, {calls.STORED: None})
+    check_key(client, key, timeout)
 
     clock_offset_us = None
     try:
@@ -180,6 +188,22 @@ def show_object(
         return None
     timers = stored.timers(secrets, clock_offset_us)
     return {"key": key, "version": stored.version, "state": stored.state(secrets), "timers": timers}
+
+
+def timers_of_all_objects(
+    client: Client, *, secrets: bool = False, timeout: float | None = 600.0
+) -> Iterator[tuple[str | None, list[dict[str, Any]]]]:
+    """Yield the key and the timers of each object in a new snapshot, the timers as `show_object` has them."""
+    clock_offset_us = None
+    with ExitStack() as files:
+        _, found = _objects_in(_download(client, files, seconds(timeout), ignore), as_stored=True)
+        for position, stored in enumerate(found):
+            if position == 0:
+                # A snapshot has only logged time.  Its relation to the wall clock is the same for all objects.
+                with suppress(QueryFailed):
+                    answer = client.read(addressed(stored.key, {calls.STORED: None}), timeout)
+                    clock_offset_us = answer and answer[-1]
+            yield stored.key, stored.timers(secrets, clock_offset_us)
 
 
 def _objects_in(backup: Backup, as_stored: bool, only_key: str | None = None) -> tuple[int, Iterator[StoredObject]]:

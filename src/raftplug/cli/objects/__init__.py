@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftplug.cli.objects import export, keys, show
+from raftplug.cli.objects import export, keys, set, show, timers
 
 
 @click.group("objects")
@@ -22,3 +22,5 @@ def command() -> None:
 command.add_command(show.command)
 command.add_command(keys.command)
 command.add_command(export.command)
+command.add_command(set.command)
+command.add_command(timers.command)

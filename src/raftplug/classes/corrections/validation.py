@@ -1,0 +1,81 @@
+"""Builds the records of a correction, and runs the validators that a method's own construction of them would run."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from copy import deepcopy
+from importlib import import_module
+from typing import Any
+
+from raftplug._machine.failures import stops
+from raftplug._util.foreign import described
+from raftplug._util.signatures import signature_of
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.typed.shapes import is_model, shape_of
+
+
+def validated(kind: Any, fields: dict[str, Any], path: str) -> Any:
+    """Return an instance of a declared class with these fields.  Raises InvalidArgument if the class refuses them."""
+    shape = shape_of(kind)
+    if is_model(kind):
+        return _validated_model(kind, fields, path)
+    record = shape.build(fields | shape.defaults(fields))
+    try:
+        _check(kind, deepcopy(fields))
+    except RaftplugError:
+        pass  # It needs `logged`, which a query lacks.  That says nothing about the values.
+    except Exception as raised:
+        if stops(raised):
+            raise
+        raise InvalidArgument(f"{path} is no valid {kind.__name__}: {described(raised)}") from None
+    return record
+
+
+def _check(kind: Any, fields: dict[str, Any]) -> None:
+    """Call the constructor of a dataclass or an attrs class, only to see whether it raises.
+
+    Its result is dropped: a constructor may convert its arguments, and the fields have been through that already.
+    """
+    if not dataclasses.is_dataclass(kind) and not hasattr(kind, "__attrs_attrs__"):
+        return
+    parameters = signature_of(kind).parameters
+    if parameters.keys() <= fields.keys():  # Otherwise it takes something that is not stored.
+        kind(**{name: fields[name] for name in parameters})
+
+
+def _validated_model(kind: Any, fields: dict[str, Any], path: str) -> Any:
+    private = {name: value for name, value in fields.items() if name in kind.__private_attributes__}
+    public = {name: value for name, value in fields.items() if name not in private}
+    try:
+        if "by_name" in inspect.signature(kind.model_validate).parameters:
+            model = kind.model_validate(public, by_alias=False, by_name=True)
+        else:  # Before version 2.11, pydantic finds a field that has an alias only under that.
+            aliases = {name: field.alias for name, field in kind.model_fields.items() if field.alias}
+            model = kind.model_validate({aliases.get(name, name): value for name, value in public.items()})
+    except import_module("pydantic").ValidationError as error:
+        first = error.errors()[0]  # The text of the whole error would quote the input.
+        raise InvalidArgument(f"{'.'.join([path, *map(str, first['loc'])])}: {first['msg']}") from None
+    if private:
+        model.__pydantic_private__.update(private)
+    return model
+
+
+def annotation_of_form(kind: type) -> Any:
+    """Return the type of the form in which a class with a `StoredAs` is stored, as far as its class tells."""
+    names = {base.__name__ for base in kind.__mro__ if base.__module__ == "pydantic.types"}
+    if "SecretStr" in names:
+        return str
+    if "SecretBytes" in names:
+        return bytes
+    return Any
+
+
+def checked_url(value: Any) -> Any:
+    """Return a loaded value.  If it is one of pydantic's URLs, apply its class's constraints, which a load skips."""
+    if type(value).__module__ == "pydantic.networks":
+        try:
+            type(value)(str(value))
+        except ValueError:
+            raise ValueError(f"it is no valid {type(value).__name__}") from None
+    return value

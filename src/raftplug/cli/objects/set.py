@@ -1,0 +1,124 @@
+"""`raftplug objects set`: corrects attributes of one object, after it has shown the difference."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftplug import reading
+from raftplug.cli import options, output
+from raftplug.cli.objects.confirmation import confirm, yes
+from raftplug.cli.objects.show import show_secrets
+from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TransitionFailed
+
+if TYPE_CHECKING:
+    from raftplug.client.corrections import Preview
+
+_LONGEST_REASON: Final = 1_000
+_LARGEST_INPUT: Final = 16 << 20
+_CHANGED_SINCE: Final = "the object has changed since it was seen, and nothing was corrected: look at it again"
+
+
+@click.command("set")
+@click.argument("arguments", nargs=-1, required=True, metavar="[KEY] ATTRIBUTES")
+@click.option("--reason", metavar="TEXT", help="Why the object is corrected; it is logged. Required unless --dry-run.")
+@click.option("--dry-run", is_flag=True, help="Show the difference and the object's revision, and change nothing.")
+@click.option("--revision", metavar="REVISION", help="Fail if the object has changed since --dry-run printed this.")
+@click.option(
+    "--as-is",
+    is_flag=True,
+    help="Where no annotation gives the type, store the JSON as it is, and not as the type of the stored value. A tag "
+    'names another type, as in {"~decimal": "1.50"}.',
+)
+@yes
+@show_secrets
+@options.request_options()
+def command(
+    target: options.Target,
+    timeout: float,
+    as_json: bool,
+    arguments: tuple[str, ...],
+    reason: str | None,
+    dry_run: bool,
+    revision: str | None,
+    as_is: bool,
+    yes: bool,
+    show_secrets: bool,
+) -> None:
+    """Replace attributes of one object.
+
+    ATTRIBUTES is a JSON object with the new values, in the forms that `show` prints, or - to read it from standard
+    input. Other attributes stay as they are. Leave out KEY for a single instance.
+
+    The command shows the difference, and asks. The correction is one log entry, which takes effect only if the object
+    has not changed meanwhile. With --json the result has the keys key, revision, differences, changed and index.
+
+    \b
+    Example:
+      raftplug objects set alice '{"cents": 100}' --reason 'refund was lost' --group wallets
+    """
+    from raftplug.client.corrections import correct, preview
+
+    if len(arguments) > 2:
+        raise click.UsageError("expected a key and one JSON object of attributes")
+    key = arguments[0] if len(arguments) == 2 else None
+    if not dry_run and not (reason and reason.strip() and len(reason) <= _LONGEST_REASON):
+        raise click.UsageError(f"--reason is required, with at most {_LONGEST_REASON:,} characters")
+    text = _standard_input() if arguments[-1] == "-" else arguments[-1]
+
+    index = None
+    with target.connect() as client:
+        seen = preview(client, key, text, as_is=as_is, secrets=show_secrets, timeout=timeout)
+        # If the values are there already, the revision does not matter: an earlier run may have lost its answer.
+        if seen.values and revision not in (None, seen.revision):
+            raise RaftplugError(_CHANGED_SINCE)
+        is_changing = bool(seen.values) and not dry_run
+        if not as_json or (is_changing and not yes):
+            _print_differences(seen, to_stderr=as_json)
+        if is_changing:
+            assert reason is not None
+            confirm("Make this correction?", yes)
+            try:
+                index = correct(client, seen, reason, timeout)
+            except TransitionFailed as error:
+                if error.kind == "ObjectChanged":
+                    raise RaftplugError(_CHANGED_SINCE) from None
+                raise
+            except OutcomeUnknown as error:
+                error.add_note(f"it is safe to run the command again with --revision {seen.revision}")
+                raise
+
+    if as_json:
+        differences = [_as_data(difference) for difference in seen.differences]
+        result = {"key": key, "revision": seen.revision, "differences": differences}
+        output.emit_json(result | {"changed": is_changing, "index": index})
+    elif not seen.values:
+        output.say("the object already has these values: nothing was changed")
+    elif dry_run:
+        output.say(f"nothing was changed; the object has revision {seen.revision}")
+    else:
+        output.say("corrected" if index is None else f"corrected by entry {index}")
+
+
+def _standard_input() -> str:
+    if sys.stdin is None:
+        raise InvalidArgument("standard input is closed")
+    data = sys.stdin.buffer.read(_LARGEST_INPUT + 1)
+    if len(data) > _LARGEST_INPUT:
+        raise InvalidArgument(f"the attributes exceed the limit of {_LARGEST_INPUT >> 20} MiB")
+    return reading.decode(data, "the attributes are not valid JSON")
+
+
+def _print_differences(seen: Preview, to_stderr: bool) -> None:
+    """Print a line for each old and each new value.  JSON texts are ASCII, so none can control the terminal."""
+    for difference in seen.differences:
+        for sign, side in (("-", "before"), ("+", "after")):
+            if side in difference:
+                click.echo(f"{sign} {output.clean(difference['path'])}: {difference[side]}", err=to_stderr)
+
+
+def _as_data(difference: dict[str, str]) -> dict[str, Any]:
+    return {name: text if name == "path" else json.loads(text) for name, text in difference.items()}

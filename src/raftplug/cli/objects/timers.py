@@ -1,0 +1,127 @@
+"""`raftplug objects timers`: lists pending and failed timers, and retries or discards the failed ones."""
+
+from __future__ import annotations
+
+import json
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftplug._util.foreign import short
+from raftplug.cli import options, output
+from raftplug.cli.objects.confirmation import confirm, yes
+from raftplug.cli.objects.show import show_secrets
+from raftplug.errors import RaftplugError
+
+if TYPE_CHECKING:
+    from raftplug.client.timers import GroupTimers
+
+_ALL: Final = "all"
+
+
+@click.command("timers")
+@click.argument("name", required=False, metavar="[KEY]")  # `key` is the value of --key-file.
+@click.option("--failed", "only_failed", is_flag=True, help="List only the failed timers.")
+@click.option(
+    "--limit", type=click.IntRange(1, 10**9), default=100, show_default=True, metavar="N", help="List at most N."
+)
+@click.option("--retry", metavar="ID", help="Run the failed timer with this id again, or `all` of them.")
+@click.option("--discard", metavar="ID", help="Remove the failed timer with this id, or `all` of them.")
+@yes
+@show_secrets
+@options.request_options(60.0)
+def command(
+    target: options.Target,
+    timeout: float,
+    as_json: bool,
+    name: str | None,
+    only_failed: bool,
+    limit: int,
+    retry: str | None,
+    discard: str | None,
+    yes: bool,
+    show_secrets: bool,
+) -> None:
+    """List timers, and retry or discard those that have failed.
+
+    The failed timers come first, each with its id, its error and the time of its failure. A pending one has the time at
+    which it is due. KEY limits the list, and `all`, to one object. The pending timers of all keyed objects are read
+    from a new snapshot, as for an export; --failed needs none.
+
+    A timer that fails again after --retry is listed with a new id. --discard asks for confirmation.
+
+    \b
+    Examples:
+      raftplug objects timers --group wallets
+      raftplug objects timers alice --retry all --group wallets
+    """
+    from raftplug.client.export import check_key, is_keyed
+    from raftplug.client.timers import GroupTimers
+
+    if retry is not None and discard is not None:
+        raise click.UsageError("--retry and --discard exclude each other")
+    with target.connect() as client:
+        has_keys = is_keyed(client, timeout)
+        if name is not None:
+            check_key(client, name, timeout)
+        timers = GroupTimers(client, timeout, show_secrets)
+        if retry is not None:
+            _report("retried", _resolve(timers, name, retry, retries=True), as_json)
+        elif discard is not None:
+            confirm("Discard all failed timers?" if discard == _ALL else "Discard this failed timer?", yes)
+            _report("discarded", _resolve(timers, name, discard, retries=False), as_json)
+        else:
+            pending = () if only_failed else timers.pending(name, has_keys)
+            rows = list(islice(chain(timers.failed(name, limit + 1), pending), limit + 1))
+            _print(rows[:limit], len(rows) > limit, has_keys, as_json)
+
+
+def _resolve(timers: GroupTimers, key: str | None, selection: str, retries: bool) -> int:
+    """Retry or discard the failed timer with an id, or all, and return their number."""
+    resolve_one = timers.retry if retries else timers.discard
+    if key is not None:
+        ids = [failure.id for failure in timers.failures(key) if selection in (_ALL, failure.id)]
+        count = sum(resolve_one(id) is not False for id in ids)  # None is a success whose answer was not kept.
+    elif selection == _ALL:
+        count = timers.retry_all() if retries else timers.discard_all()
+    else:
+        count = int(resolve_one(selection) is not False)
+    if not count and selection != _ALL:
+        raise RaftplugError(f"no failed timer is kept under the id {short(selection)}: list them again")
+    return count
+
+
+def _report(action: str, count: int, as_json: bool) -> None:
+    if as_json:
+        output.emit_json({action: count})
+    else:
+        output.say(f"{action} {count:,} failed {'timer' if count == 1 else 'timers'}")
+
+
+def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: bool) -> None:
+    if as_json:
+        output.emit_json({"timers": rows, "more": has_more})
+        return
+    if not rows:
+        output.note("no timers")
+        return
+    header = ["KEY", "STATUS", "ID", "TIME", "CALL", "ERROR"]
+    cells = [[row["key"], row["status"], row["id"], _in_seconds(row["time"]), _call(row), row["error"]] for row in rows]
+    first = 0 if has_keys else 1
+    output.emit_table(header[first:], [row[first:] for row in cells])
+    if has_more:
+        output.note("there are more timers: raise --limit")
+
+
+def _in_seconds(time: str | None) -> str | None:
+    """Shorten an ISO 8601 time in UTC to whole seconds."""
+    return time and time[: len("2030-01-31T12:00:00")] + "Z"
+
+
+def _call(timer: dict[str, Any]) -> str:
+    """Return a timer's call as it would be written, with its arguments as JSON."""
+    if timer["args"] is None:
+        return f"{timer['method']}(...)"
+    keywords = [f"{name}={json.dumps(value)}" for name, value in timer["kwargs"].items()]
+    return f"{timer['method']}({', '.join([*map(json.dumps, timer['args']), *keywords])})"

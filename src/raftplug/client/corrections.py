@@ -1,0 +1,73 @@
+"""The caller's side of a correction: the preview, and then the entry.  classes/corrections/ executes both."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from raftplug.classes import calls
+from raftplug.client.client import Client
+from raftplug.client.export import addressed, check_key
+from raftplug.errors import InvalidArgument, QueryFailed, Unavailable, UpgradePending
+
+_NEEDS_UPGRADE: Final = "corrections work once every member runs raftplug 0.6 or later: nothing was changed"
+
+
+class Preview(NamedTuple):
+    """What a correction would do to an object as it is now.
+
+    Attributes:
+        key: that of the object; None for a single instance.
+        revision: a text that each change of the object alters.
+        values: the encoded value of each attribute that would change.
+        differences: the parts that would change.  Each has a "path", and the JSON text "before", "after" or both.
+    """
+
+    key: str | None
+    revision: str
+    values: dict[str, Any]
+    differences: list[dict[str, str]]
+
+
+def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets: bool, timeout: float) -> Preview:
+    """Have the group convert the attributes in a JSON object to their types, and compare them with the stored ones.
+
+    Raises:
+        InvalidArgument: there is no such object or attribute, or a value does not fit.
+        Unavailable: a member runs a release without corrections.
+    """
+    check_key(client, key, timeout)
+    try:
+        answer = client.read(addressed(key, {calls.PREVIEW: [text, as_is, secrets]}), timeout)
+    except QueryFailed as error:
+        if error.kind == InvalidArgument.__name__:
+            raise InvalidArgument(error.message) from None
+        is_unknown = error.message.startswith(calls.UNKNOWN)
+        if is_unknown and not _has_base_class(client, timeout):
+            raise InvalidArgument("only a class that derives from raftplug.Replicated can be corrected") from None
+        if is_unknown or error.kind == UpgradePending.__name__:
+            raise Unavailable(_NEEDS_UPGRADE) from None
+        raise
+    return Preview(key, answer["revision"], answer["set"], answer["differences"])
+
+
+def _has_base_class(client: Client, timeout: float) -> bool:
+    """Tell a `Replicated` class on an earlier release from a bare class: both refuse a preview in the same words."""
+    try:
+        client.read({calls.SEALED: None}, timeout)
+    except QueryFailed:
+        return False
+    return True
+
+
+def correct(client: Client, seen: Preview, reason: str, timeout: float) -> int | None:
+    """Log a correction, and return the index of its entry; None if the group no longer keeps that answer.
+
+    The client's session executes the entry once, however often it is sent.  So a lost answer cannot turn into a
+    conflict with the correction's own change.
+
+    Raises:
+        TransitionFailed: the object has changed since the preview, or a call would be refused these values.
+    """
+    correction = {"reason": reason, "revision": seen.revision, "set": seen.values}
+    index: int | None = client.propose(addressed(seen.key, {calls.CORRECT: correction}), timeout)
+    return index
