@@ -37,6 +37,8 @@ def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: b
     state = machine.state
     if not state.rules.has_corrections:
         raise UpgradePending("corrections work once every member runs raftplug 0.6 or later")
+    if state.version == 0:  # A member may still run the class without the base class, so the state is untracked.
+        raise InvalidArgument("corrections work once the class of every member derives from raftplug.Replicated")
     if not machine.has_object():
         raise InvalidArgument(f"no object has the key {short(here.key)}")
     given = _parsed(text)
