@@ -158,6 +158,19 @@ def test_a_scalar_that_is_no_plain_data_is_encoded_or_named():
         carts["a"].add("\ud800")
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+def test_an_argument_that_cannot_be_sent_is_named_inside_every_wrapper(key):
+    carts = raftplug.testing.objects(Cart)
+    transaction = [raftplug.Call.delete("b"), raftplug.Call("a", Cart.add, "\ud800")]
+    for method, call in [
+        ("add", lambda: raftplug.idempotent(carts["a"], key).add("\ud800")),
+        ("count", lambda: raftplug.idempotent(carts["a"], key).count("\ud800")),
+        ("add", lambda: raftplug.idempotent(carts, key).atomically(*transaction)),
+    ]:
+        with pytest.raises(errors.InvalidTransition, match=f"^argument 1 of {method}: "):
+            call()
+
+
 def test_a_positional_only_parameter_is_refused_as_a_keyword():
     with pytest.raises(TypeError):
         calls.request_of("add", inspect.signature(lambda count=1, /: None), (), {"count": 2})

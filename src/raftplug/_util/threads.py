@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from raftplug._util import forks, uwsgi
@@ -194,29 +194,6 @@ def release_waiting(from_now_on: bool = False) -> None:
             lock.release()
     if from_now_on:
         here.waiting = None
-
-
-class Sleeper(Protocol):
-    """An object whose `add` or `call` wakes the loop only while `sleeping` is true, such as `core.Calls`."""
-
-    sleeping: bool
-
-
-def sleep(calls: Sleeper, wait: Callable[[float], object], timeout_s: Callable[[], float]) -> None:
-    """Wait in the transport, in the thread of a loop, until a message or a call arrives or the time is over.
-
-    Args:
-        calls: the queue that other threads add calls to.
-        wait: the transport's `wait`.
-        timeout_s: returns how long to wait, in seconds; at most 0 if calls are queued.
-    """
-    calls.sleeping = True  # Before `timeout_s` looks at the queue: a call that is added after the look wakes the loop.
-    try:
-        limit = max(0.0, timeout_s())
-        release_waiting()
-        wait(limit)
-    finally:
-        calls.sleeping = False
 
 
 def refuse_while_finalizing() -> None:

@@ -1,8 +1,8 @@
 """Turns the method calls of a proxy into requests, and sends them.
 
 A call becomes plain data, in the forms that calls.py describes.  It may then be wrapped twice: with an idempotency key,
-and with the key of its object.  Each method that sends is a generator of steps (see facade.py), so blocking proxies
-and those for asyncio share it.
+and with the key of its object.  Each method that sends returns the steps of `Calls._send` (see facade.py), so blocking
+proxies and those for asyncio share it.
 
 During a rollout, the group may refuse a request because a new version of the class or of raftplug is not in effect
 yet.  Such a request has changed nothing, so it is sent again once that version is, within the caller's timeout.
@@ -23,7 +23,7 @@ from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
 from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, TYPED, VERSION, request_of
 from raftplug.classes.definition import definition_of
-from raftplug.classes.ledger.request_fingerprints import fingerprints_of
+from raftplug.classes.ledger.request_fingerprints import Call, fingerprints_of
 from raftplug.errors import InvalidTransition, QueryFailed, QuotaExceeded, TransitionFailed, UpgradePending
 from raftplug.facade import Steps
 from raftplug.typed.client import TypedClient
@@ -107,7 +107,11 @@ class Calls:
         once = [*self.once, request]
         if not self.keeps_bugs:
             once.append(False)  # Only if it is needed, since earlier releases do not know this element.
-        return {ONCE: once, MARKS: fingerprints_of(request, self.definition)}
+        try:
+            return {ONCE: once, MARKS: fingerprints_of(request, self.definition)}
+        except InvalidTransition:
+            _blame_argument(request)
+            raise
 
     def addressed(self, request: Any) -> Any:
         """Wrap a request with the key of this proxy's object, if it has one."""
@@ -118,23 +122,14 @@ class Calls:
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
         """Call a method: a replicated one as a transition, any other as a read."""
         request = self.request(name, args, kwargs)
-        try:
-            if name in self.definition.writes:
-                return (yield from self.propose(self._with_idempotency_key(request)))
-            return (yield from self.read(request))
-        except InvalidTransition:
-            _blame_argument(request)
-            raise
+        if name in self.definition.writes:
+            return self.propose(self._with_idempotency_key(request))
+        return self.read(request)
 
     def atomically(self, requests: list[Any]) -> Steps[Any]:
         """Propose calls of several keyed objects as one entry.  `self.key` must be that of any of them."""
         transaction = self._with_idempotency_key({ATOMICALLY: requests})
-        try:
-            return (yield from self._send(self._proposing_transaction, transaction, self.route.timeout))
-        except InvalidTransition:
-            for request in requests:
-                _blame_argument(request.get("call"))
-            raise
+        return self._send(self._proposing_transaction, transaction, self.route.timeout)
 
     def propose(self, request: Any) -> Steps[Any]:
         """Send a request as a transition."""
@@ -161,6 +156,9 @@ class Calls:
         time_left = self.countdown(timeout)
         try:
             return (yield from steps(request, timeout))
+        except InvalidTransition:
+            _blame_argument(request)
+            raise
         except (TransitionFailed, QueryFailed) as error:
             if not (yield from self._await_upgrade(error, time_left)):
                 raise
@@ -241,17 +239,25 @@ def _is_plain(request: Any) -> bool:
     return True
 
 
-def _blame_argument(request: Any) -> None:
-    """Raise InvalidTransition that names the first argument of a call which cannot be sent, if there is one."""
+def _unwrap_calls(request: Any) -> list[Call]:
+    """Return the calls of methods that a request holds, without its wrappers."""
     if type(request) is list:
         name, *args = request
-        kwargs = {}
-    elif type(request) is dict and TYPED in request:
-        name, args, kwargs = request[TYPED]
-    else:
-        return
-    for position_or_keyword, value in (*enumerate(args, 1), *kwargs.items()):
-        try:
-            codec.encode(value)
-        except InvalidTransition as error:
-            raise InvalidTransition(f"argument {position_or_keyword} of {name}: {error}") from None
+        return [(name, args, {})]
+    if "call" in request:
+        return _unwrap_calls(request["call"])
+    if TYPED in request:
+        return [request[TYPED]]
+    if ONCE in request:
+        return _unwrap_calls(request[ONCE][2])
+    return [call for part in request.get(ATOMICALLY, ()) for call in _unwrap_calls(part)]
+
+
+def _blame_argument(request: Any) -> None:
+    """Raise InvalidTransition that names the first argument in a request which cannot be sent, if there is one."""
+    for name, args, kwargs in _unwrap_calls(request):
+        for position_or_keyword, value in (*enumerate(args, 1), *kwargs.items()):
+            try:
+                codec.encode(value)
+            except InvalidTransition as error:
+                raise InvalidTransition(f"argument {position_or_keyword} of {name}: {error}") from None

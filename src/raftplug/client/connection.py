@@ -98,7 +98,9 @@ class Connection:
         """In a forked child: the runner is the parent's."""
         if self._runner is not None:
             self._of_ancestors.append(self._runner)
-        self._runner, self._lock, self._is_inherited = None, threading.RLock(), True
+        self._runner = None
+        self._lock = threading.RLock()
+        self._is_inherited = True
 
     def stop(self) -> None:
         """Begin to close.  It never blocks, so a finalizer may call it."""
@@ -116,14 +118,11 @@ class Connection:
             self._runner.join()
 
     def _start(self, cluster: Cluster | None, own_id: str) -> Runner:
-        runner, is_given = None, cluster is not None
+        """Start a runner on the transport that the user gave, or else on a new one."""
+        runner = None
+        is_given = cluster is not None
         if cluster is None:
-            from raftplug.plugins import default
-
-            url, _, prefix, settings, keys, _, plugins, *_ = self._parameters
-            cluster = (plugins or default()).open_cluster(
-                url or "", signed=bool(keys), own_id=own_id, cluster=NO_CLUSTER, prefix=prefix, settings=settings
-            )
+            cluster = self._open_transport(own_id)
         try:
             runner = self._assemble(cluster if is_given else with_defaults(cluster), own_id)
             _end_at_exit(runner)
@@ -136,6 +135,20 @@ class Connection:
                 runner.stop()
             raise
         return runner
+
+    def _open_transport(self, own_id: str) -> Cluster:
+        from raftplug.plugins import default
+
+        parameters = self._parameters
+        cluster: Cluster = (parameters.plugins or default()).open_cluster(
+            parameters.url or "",
+            signed=bool(parameters.keys),
+            own_id=own_id,
+            cluster=NO_CLUSTER,
+            prefix=parameters.prefix,
+            settings=parameters.settings,
+        )
+        return cluster
 
     def _closed_runner(self) -> Runner:
         """A runner without thread or connection, which refuses requests as every closed client does."""
@@ -188,7 +201,8 @@ class Runner:
 
     def __init__(self, loop: ClientLoop, group: str, clock: threads.Clock) -> None:
         self.loop = loop
-        self.clock, self._now_us = clock, clock.now_us or now_us
+        self.clock = clock
+        self._now_us = clock.now_us or now_us
         self.thread: threading.Thread | None = None
         self.claim = threading.Lock()  # Who takes it closes the transport: the thread, or an opener that gives up.
         self._generation = forks.generation
@@ -201,6 +215,7 @@ class Runner:
         clock.follow(self._idle_until)
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Have the client's thread call `function(*arguments)` in its next turn.  Any thread."""
         try:
             self.loop.call(function, *arguments)
             self.loan.give_back()
@@ -245,11 +260,15 @@ class Runner:
                 self.callbacks.join(_FINISH_S)
 
     def run(self) -> None:
+        """The client's thread: run turns until it is told to stop and the repairs are over."""
         if not self.claim.acquire(False):
             return
         here = threads.here
-        here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self.callbacks, []
-        loop, failures = self.loop, 0
+        here.is_own = True
+        here.may_wait = False
+        here.callbacks = self.callbacks
+        here.waiting = []
+        failures = 0
         while not (self.is_stopping and self.repairs.are_over(self._now_us())):
             try:
                 self._turn()
@@ -261,7 +280,7 @@ class Runner:
                 failures += 1
                 if failures == 1:
                     log_raised(_logger, error, "the client's event loop failed; pending requests were aborted")
-                loop.abort(error)
+                self.loop.abort(error)
                 threads.release_waiting()
                 self.clock.sleep(min(1.0, 0.01 * failures))
             if self._generation != forks.generation:
@@ -270,25 +289,34 @@ class Runner:
         self.finish()
 
     def _turn(self) -> None:
-        loop = self.loop
+        """Do what is due, and then wait until there is more."""
         if self.is_stopping and self.repairs.deadline_us is None:
-            self.repairs.begin(loop, self._now_us())
+            self.repairs.begin(self.loop, self._now_us())
             return  # Without repairs, nothing more is sent.
         self.callbacks.tend()
-        due = loop.turn(self._now_us())
+        due = self.loop.turn(self._now_us())
         if self.is_stopping:
             if self.repairs.are_over(self._now_us()):
                 return
             due = min(due, self.repairs.deadline_us or due)
         elif not threads.here.waiting and self.loan.lend(due):
             return
+        self._sleep(due)
 
-        def timeout_s() -> float:
-            longest_s = TEND_S if self.callbacks.has_jobs() else _LONGEST_WAIT_S
+    def _sleep(self, due: int) -> None:
+        """Wait in the transport until a message or a call arrives, or until `due`, µs."""
+        loop = self.loop
+        loop.sleeping = True  # Before the queue is examined, so that a call that is added later ends the wait.
+        try:
             is_stop_new = self.is_stopping and self.repairs.deadline_us is None
-            return 0.0 if loop.has_calls() or is_stop_new else min(longest_s, (due - self._now_us()) / 1e6)
-
-        threads.sleep(loop, loop.cluster.wait, timeout_s)
+            left_s = 0.0 if loop.has_calls() or is_stop_new else (due - self._now_us()) / 1e6
+            longest_s = TEND_S if self.callbacks.has_jobs() else _LONGEST_WAIT_S
+            timeout_s = max(0.0, min(left_s, longest_s))
+            if threads.here.waiting:
+                threads.release_waiting()
+            loop.cluster.wait(timeout_s)
+        finally:
+            loop.sleeping = False
 
     def _idle_until(self) -> int:
         """When a request has work next, µs."""

@@ -61,15 +61,21 @@ class Loan:
     _error: Any
 
     def __init__(self, loop: ClientLoop, callbacks: Worker) -> None:
-        self._loop, self._cluster, self._callbacks = loop, loop.cluster, callbacks
+        self._loop = loop
+        self._cluster = loop.cluster
+        self._callbacks = callbacks
         self._lock = threading.Lock()  # Held during a borrower's turn, and to change what it watches.
         self._ended = SimpleQueue()  # Reentrant, as finalizers and signal handlers need.
         self._is_possible = hasattr(select, "epoll")
-        self._is_wanted = self._is_main = False
-        self._borrower = None
-        self._candidate = None
-        self._row = self._asked_at = self._thread = 0
-        self._due = self._until = 0  # When the next turn is due, and when the thread wakes, µs.
+        self._borrower = None  # The event loop that has the loan.
+        self._candidate = None  # The event loop that made the last lone request.
+        self._is_wanted = False  # Whether the candidate has asked for the loan.
+        self._is_main = False  # Whether the candidate runs in the main thread, where signal handlers run too.
+        self._row = 0  # The candidate's lone requests in a row.
+        self._asked_at = 0  # When it made the last one, µs.
+        self._thread = 0  # The thread that is inside a borrower's turn.
+        self._due = 0  # When the next turn is due, µs.
+        self._until = 0  # When the client's thread wakes, µs.
         # The event loop watches this epoll instead of the transport's descriptor, which another thread may close.
         self._epoll = None
         self._fd = None
@@ -78,10 +84,7 @@ class Loan:
 
     def send(self, method: Callable[..., None], arguments: tuple[Any, ...]) -> bool:
         """Make a request by a method of the loop; returns False if the client's thread has to."""
-        try:
-            running = sys.modules["asyncio"].get_running_loop()
-        except (KeyError, AttributeError, RuntimeError):
-            running = None
+        running = _running_event_loop()
         if running is None or self._loop.requester.pending():
             self.end()
         elif running is self._borrower:
@@ -91,11 +94,14 @@ class Loan:
                 self._apply(running)
         return False
 
+    @cython.ccall
     def end(self) -> None:
         """Return the loop to its thread, until there are lone requests in a row again."""
-        self._row, self._is_wanted = 0, False
+        self._row = 0
+        self._is_wanted = False
         self.give_back()
 
+    @cython.ccall
     def give_back(self) -> None:
         """Return the loop to its thread."""
         if self._borrower is not None:
@@ -111,7 +117,8 @@ class Loan:
         if not self._is_wanted:
             return False
         with self._lock:
-            self._due, self._ended = due, SimpleQueue()
+            self._due = due
+            self._ended = SimpleQueue()
             self._borrower = self._candidate  # First: a call or an `end` from here on returns the loop.
             is_wanted, self._is_wanted = self._is_wanted, False
             try:
@@ -159,7 +166,8 @@ class Loan:
 
     def forked(self) -> None:
         """In a forked child: the loop is the parent's."""
-        self._is_possible, self._borrower = False, None
+        self._is_possible = False
+        self._borrower = None
 
     def _apply(self, running: Any) -> None:
         """Count a lone request of an event loop that does not have the loan."""
@@ -169,12 +177,13 @@ class Loan:
             self._dismiss()
             self._candidate = running
         is_next = now - self._asked_at < _LOAN_US and not self._loop.has_calls()
-        self._row, self._asked_at = self._row + 1 if is_next else 0, now
+        self._row = self._row + 1 if is_next else 0
+        self._asked_at = now
         if self._row < _IN_A_ROW or not self._is_possible:
             return
         self._is_main = threading.current_thread() is threading.main_thread()
         if self._is_main and _may_be_interrupted():
-            self._row = -100 * _IN_A_ROW
+            self._row = -100 * _IN_A_ROW  # Examining the handlers is slow, so do not repeat it soon.
             return
         if self._epoll is None:
             try:
@@ -185,11 +194,13 @@ class Loan:
                 return
             self._epoll = epoll
         if self not in here.loans:
-            here.loans = (*(each for each in here.loans if each._candidate is running), self)
+            here.loans = (*(loan for loan in here.loans if loan._candidate is running), self)
         self._is_wanted = True
 
     def _dismiss(self) -> None:
-        running, epoll, self._candidate, self._epoll = self._candidate, self._epoll, None, None
+        """Forget the candidate, and have its event loop stop watching for replies."""
+        running, self._candidate = self._candidate, None
+        epoll, self._epoll = self._epoll, None
         if epoll is not None:
             try:
                 running.call_soon_threadsafe(_unwatch, running, epoll)
@@ -199,14 +210,18 @@ class Loan:
     @cython.ccall
     def _turn(self, method: Callable[..., None] | None = None, arguments: tuple[Any, ...] = ()) -> bool:
         """The borrower makes a request, or takes what has arrived.  Returns False if the loan is over."""
-        loop, cluster = self._loop, self._cluster
+        loop = self._loop
+        cluster = self._cluster
         if not self._lock.acquire(False):
             return False
-        before, goes_on = (here.may_wait, here.callbacks), False
+        own_role = (here.may_wait, here.callbacks)
+        goes_on = False
         try:
             if self._borrower is None:
                 return False
-            here.may_wait, here.callbacks, self._thread = False, self._callbacks, threading.get_ident()
+            here.may_wait = False
+            here.callbacks = self._callbacks
+            self._thread = threading.get_ident()
             if method is None:
                 cluster.wait(0)
                 self._due = loop.turn(now_us())
@@ -224,11 +239,19 @@ class Loan:
             if is_interrupt(error):  # Its handler was installed during the loan.
                 raise
         finally:
-            (here.may_wait, here.callbacks), self._thread = before, 0
+            here.may_wait, here.callbacks = own_role
+            self._thread = 0
             if not goes_on:
                 self.give_back()
             self._lock.release()
         return True
+
+
+@cython.cfunc
+def _running_event_loop() -> Any:
+    """Return the asyncio loop that runs in this thread, or None.  `get_running_loop` would raise, which is slow."""
+    find = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    return None if find is None else find()
 
 
 def _unwatch(running: Any, epoll: Any) -> None:
@@ -239,5 +262,5 @@ def _unwatch(running: Any, epoll: Any) -> None:
 def _may_be_interrupted() -> bool:
     """Whether a signal handler could raise, or call the client, in the middle of a turn.  Those of asyncio do not."""
     handlers = filter(callable, (_signal.getsignal(getattr(_signal, name)) for name in _SIGNALS))
-    modules = (getattr(getattr(each, "func", each), "__module__", None) for each in handlers)
-    return any(each not in ("asyncio.runners", "asyncio.unix_events") for each in modules)
+    modules = (getattr(getattr(handler, "func", handler), "__module__", None) for handler in handlers)
+    return any(module not in ("asyncio.runners", "asyncio.unix_events") for module in modules)

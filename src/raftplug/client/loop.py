@@ -78,6 +78,15 @@ class ClientView(NamedTuple):
     held: dict[str, int]
 
 
+class _Sleep(NamedTuple):
+    """A timer of `ClientLoop.sleep`.  Timers sort by their deadline, and then in the order of their creation."""
+
+    deadline_us: int
+    number: int
+    future: Any
+    is_interruptible: bool
+
+
 @cython.final
 @cython.cclass
 class ClientLoop:
@@ -94,7 +103,7 @@ class ClientLoop:
         new_wait, new_status_request: make a request that takes several round trips.
 
     Attributes:
-        sleeping: True while the thread waits in the transport, so that `call` must wake it; see `threads.sleep`.
+        sleeping: True while the thread waits in the transport, so that `call` must wake it.
         now: the time of this turn, µs.
         patience_us: the time after which a node's answer is late.
         waiting: how many queries wait for a change of the state.
@@ -128,10 +137,10 @@ class ClientLoop:
     _gone_since: Any
     _releases: Releases
     _greeted: set[int]
-    _calls: deque[tuple[Any, ...]]
+    _calls: deque[tuple[Callable[..., None], tuple[Any, ...]]]
     _status_requests: list[StatusRequest]
     _downloads: list[Download]
-    _sleeps: list[Any]
+    _sleeps: list[_Sleep]
     _slept: cython.longlong
     _subscriber: Subscriber
     _decode_frame: Callable[[bytes, Sequence[Key]], Frame]
@@ -166,15 +175,21 @@ class ClientLoop:
         self._number = group_number(group)
         self._settings = settings
         self._keys = keys
-        self._sender, self._outbox, self._discovery = sender, outbox, discovery
-        self._decode_frame, self._boot_to_use, self._info_in = decode_frame, boot_to_use, info_in
-        self._new_wait, self._new_status_request = new_wait, new_status_request
+        self._sender = sender
+        self._outbox = outbox
+        self._discovery = discovery
+        self._decode_frame = decode_frame
+        self._boot_to_use = boot_to_use
+        self._info_in = info_in
+        self._new_wait = new_wait
+        self._new_status_request = new_status_request
         self._nodes = []
         self._hint = None  # The leader that the directory named last.
         self._refused = None  # Why the newest frame was refused.
         self._nonces = {}  # Of each node's process; 0 where it is not known.
         self._boots = {}  # Of those processes, once they were heard.
-        self._look_at = self._read_at = 0
+        self._look_at = 0  # When `_keep_house` is due.
+        self._read_at = 0  # When the directory is read again at the latest.
         self._is_idle = False  # Then the next look is that for the directory.
         self._served_until = 0  # A reply shows for so long that the right node is known.
         self._gone_since = None
@@ -184,20 +199,24 @@ class ClientLoop:
         self._calls = deque()
         self._status_requests = []
         self._downloads = []
-        self._sleeps = []  # A heap: when, a number, what ends then, and whether it is interruptible.
+        self._sleeps = []  # A heap.
         self._slept = 0
         self.waiting = 0
 
     def attach(self, *, requester: Requester, releases: Releases, lanes: Lanes, subscriber: Subscriber) -> None:
         """Take the parts that are made after the loop, because they call it.  Call it once, before anything else."""
-        self.requester, self._releases, self.lanes, self._subscriber = requester, releases, lanes, subscriber
-        requester.on_late, requester.on_busy = self._on_late, self._subscribe
+        self.requester = requester
+        self._releases = releases
+        self.lanes = lanes
+        self._subscriber = subscriber
+        requester.on_late = self._on_late
+        requester.on_busy = self._subscribe
 
     # -- requests --------------------------------------------------------------------------------------------------
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         """Have the loop call `function(*arguments)` in its next turn.  Any thread."""
-        self._calls.append((function, *arguments))
+        self._calls.append((function, arguments))
         if self.sleeping:
             self.cluster.wake()
 
@@ -265,7 +284,7 @@ class ClientLoop:
     def sleep(self, future: AnyFuture, deadline_us: int, interruptible: bool = False) -> None:
         """End the future at its deadline, with None; see `Client.sleep_async`."""
         self._slept += 1
-        heapq.heappush(self._sleeps, (deadline_us, self._slept, future, interruptible))
+        heapq.heappush(self._sleeps, _Sleep(deadline_us, self._slept, future, interruptible))
         if interruptible and self._gone_since is not None:
             self._look(self.now)
         elif interruptible and self._is_idle:
@@ -300,24 +319,11 @@ class ClientLoop:
         for data in self.cluster.receive_messages():
             self._receive(data)
         for _ in range(len(self._calls)):
-            function, *arguments = self._calls.popleft()
+            function, arguments = self._calls.popleft()
             function(*arguments)
         if now >= self._look_at or self._searches():
-            self._look_at = now + _LOOK_US
-            is_stalled = now >= self._served_until and self.requester.pending() > self.waiting
-            if now >= self._read_at or is_stalled or not self._discovery.cluster_id:
-                self._look(now)
-            if self._greeted or self.waiting:  # Not for idle clients, nor for commands that end within a second.
-                self._subscribe()
-            is_served = bool(self._discovery.cluster_id) and self._discovery.gone is None
-            self._is_idle = is_served and not (self._greeted or self.requester.pending())
-            if self._is_idle:
-                is_metered = getattr(self.cluster, "is_metered", False) is True
-                may_rest = is_metered and not [each for each in self._sleeps if each[3]]
-                self._look_at = now + _REST_LOOK_US if may_rest else self._read_at
-            self._greeted.clear()
-            self.lanes.tick()
-        if self._status_requests or self._downloads or self._sleeps:
+            self._keep_house(now)
+        if self._has_others():
             self._step_others(now)
         deadline = self.send(now)
         if self._is_idle and (self._greeted or self.requester.pending()):
@@ -325,9 +331,8 @@ class ClientLoop:
         if self._calls:
             return now
         deadline = min(deadline, now + _SEARCH_US if self._searches() else self._look_at)
-        if self._status_requests or self._downloads or self._sleeps:
-            dues = [each.due() for each in self._status_requests] + [each.due() for each in self._downloads]
-            deadline = min(deadline, *dues, self._sleeps[0][0] if self._sleeps else deadline)
+        if self._has_others():
+            deadline = min(deadline, self._others_due())
         return deadline
 
     @cython.ccall
@@ -342,6 +347,36 @@ class ClientLoop:
         """Whether nothing is pending but timers and at most one request."""
         return self.requester.pending() <= 1 and not (self._calls or self._status_requests or self._downloads)
 
+    def _keep_house(self, now: int) -> None:
+        """Read the directory if that is due, renew the subscriptions, and decide when to do so again."""
+        self._look_at = now + _LOOK_US
+        is_stalled = now >= self._served_until and self.requester.pending() > self.waiting
+        if now >= self._read_at or is_stalled or not self._discovery.cluster_id:
+            self._look(now)
+        if self._greeted or self.waiting:  # Not for idle clients, nor for commands that end within a second.
+            self._subscribe()
+        is_served = bool(self._discovery.cluster_id) and self._discovery.gone is None
+        self._is_idle = is_served and not (self._greeted or self.requester.pending())
+        if self._is_idle:
+            is_metered = getattr(self.cluster, "is_metered", False) is True
+            may_rest = is_metered and not [sleep for sleep in self._sleeps if sleep.is_interruptible]
+            self._look_at = now + _REST_LOOK_US if may_rest else self._read_at
+        self._greeted.clear()
+        self.lanes.tick()
+
+    @cython.cfunc
+    def _has_others(self) -> cython.bint:
+        """Whether anything is pending beside the requester: requests for status, downloads or sleeps."""
+        return bool(self._status_requests or self._downloads or self._sleeps)
+
+    def _others_due(self) -> int:
+        """Return when `_step_others` has work next, µs."""
+        dues = [request.due() for request in self._status_requests]
+        dues += [download.due() for download in self._downloads]
+        if self._sleeps:
+            dues.append(self._sleeps[0].deadline_us)
+        return min(dues)
+
     def _step_others(self, now: int) -> None:
         """Go on with what the requester does not do: requests for status, downloads and sleeps."""
         if self._status_requests:
@@ -354,8 +389,8 @@ class ClientLoop:
                 self._outbox.add(download.source, self._number, PIECE_REQUEST, body)
         self._downloads = [download for download in self._downloads if not download.is_over]
         ended = []  # Taken first: a callback may sleep again for no time.
-        while self._sleeps and self._sleeps[0][0] <= now:
-            ended.append(heapq.heappop(self._sleeps)[2])
+        while self._sleeps and self._sleeps[0].deadline_us <= now:
+            ended.append(heapq.heappop(self._sleeps).future)
         for future in ended:
             future.set_result(None)
 
@@ -383,7 +418,7 @@ class ClientLoop:
         """Make the calls that were added after the last turn; after `close` each of them is refused."""
         while True:
             try:
-                function, *arguments = self._calls.popleft()
+                function, arguments = self._calls.popleft()
             except IndexError:
                 return
             function(*arguments)
@@ -401,13 +436,14 @@ class ClientLoop:
 
     def _end_sleeps(self, reason: str) -> None:
         sleeps, self._sleeps = self._sleeps, []
-        for _, _, future, _ in sleeps:
-            future.set_exception(Unavailable(reason))
+        for sleep in sleeps:
+            sleep.future.set_exception(Unavailable(reason))
 
     def _interrupted(self) -> list[Any]:
         """Take out the interruptible sleeps, and return their futures."""
-        sleeps, self._sleeps = self._sleeps, sorted([each for each in self._sleeps if not each[3]])
-        return [each[2] for each in sleeps if each[3]]
+        sleeps = self._sleeps
+        self._sleeps = sorted([sleep for sleep in sleeps if not sleep.is_interruptible])
+        return [sleep.future for sleep in sleeps if sleep.is_interruptible]
 
     # -- the group's nodes -----------------------------------------------------------------------------------------
 
@@ -420,7 +456,8 @@ class ClientLoop:
 
     def _end_idleness(self, now: int) -> None:
         """After the first request was queued: fetch a directory that is out of date, and look at it soon."""
-        self._is_idle, self._look_at = False, now + _LOOK_US // 2
+        self._is_idle = False
+        self._look_at = now + _LOOK_US // 2
         if now >= self._read_at:
             self.cluster.directory()
             self._look_at = now + 2 * _SEARCH_US
@@ -428,7 +465,9 @@ class ClientLoop:
     def _look(self, now: int) -> None:
         """Read the directory: which nodes serve the group, and which of them leads."""
         self._read_at = now + _IDLE_LOOK_US
-        found, names, cluster_id = self._discovery, self._discovery.names, self._discovery.cluster_id
+        found = self._discovery
+        names = found.names  # These two are from before the update.
+        cluster_id = found.cluster_id
         has_records = found.update(self.cluster.directory(), self.cluster.directory_is_complete)
         if found.conflict is not None:
             error = InvalidArgument(found.conflict)
@@ -473,7 +512,8 @@ class ClientLoop:
     def _subscribe(self, at_once: bool = False) -> None:
         if self._discovery.cluster_id:
             # From the directory: a follower that has restarted, and forgotten its subscribers, sends no frame here.
-            nonces = {id: each.nonce for id, each in self._discovery.nodes.items() if self._discovery.negotiates(id)}
+            records = self._discovery.nodes
+            nonces = {id: record.nonce for id, record in records.items() if self._discovery.negotiates(id)}
             self._subscriber.renew(nonces, self.now, at_once=at_once)
 
     def _on_late(self) -> None:
@@ -572,7 +612,9 @@ class ClientLoop:
 
     @cython.cfunc
     def _address_sender_of(self, frame: Frame) -> None:
-        self._nonces[frame.source], self._boots[frame.source] = frame.nonce, frame.boot
+        """Address later requests to the process that sent this frame."""
+        self._nonces[frame.source] = frame.nonce
+        self._boots[frame.source] = frame.boot
 
     @cython.cfunc
     def _take_reply(self, frame: Frame, body: bytes) -> None:
@@ -584,7 +626,8 @@ class ClientLoop:
             if code == UNKNOWN:  # We may address the wrong process: a replaced node counts its boots anew.
                 self._address_sender_of(frame)
             elif code == OK:
-                self._served_until, self._gone_since = self.now + self.patience_us // 4, None
+                self._served_until = self.now + self.patience_us // 4
+                self._gone_since = None
             self.requester.on_reply(frame.source, counter, code, value)
 
     def queue(self, target: Id, body: bytes) -> bool:

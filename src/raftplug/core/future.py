@@ -368,17 +368,20 @@ class Future:
         else:
             self._meter.end(self._since, self._weight, error)
 
+    @cython.cfunc
     def _require_setter(self) -> None:
-        notice()
+        if not mark[0]:
+            notice()
         if self._forks != _forks:
             raise refusal("this future", "its outcome arrives only there")
 
     def _wait(self, timeout: Seconds) -> None:
         self._require_setter()
-        if timeout is None or timeout > 0:
+        here = threads.here
+        if not here.may_wait and (timeout is None or timeout > 0):
             threads.require_waiting("the result of a future", "add_done_callback, or await it elsewhere")
         _end_loans()
-        timeout = threads.here.clock.wait_for_future(self.done, timeout)
+        timeout = here.clock.wait_for_future(self.done, timeout)
         lock = threading.Lock()
         lock.acquire()
         self._register(lock)
@@ -386,7 +389,7 @@ class Future:
         released = False
         try:
             # A signal just before the main thread blocks does not end the acquire: its handler runs once that returns.
-            while limit > _SIGNAL_S and threading.current_thread() is threading.main_thread() and not released:
+            while not released and limit > _SIGNAL_S and threading.current_thread() is threading.main_thread():
                 self._require_setter()  # The handler may have forked.
                 limit -= _SIGNAL_S
                 released = lock.acquire(timeout=_SIGNAL_S)

@@ -157,7 +157,8 @@ class Objects(_ObjectsSteps, Generic[T]):
         return _atomically(self, *calls)
 
     def __getitem__(self, key: str) -> T:
-        return cast("T", proxy_class(Proxy, self._calls.route.machine)(self._calls_of_object(key)))
+        proxy: T = proxy_class(Proxy, self._calls.route.machine)(self._calls_of_object(key))
+        return proxy
 
     def __contains__(self, key: str) -> bool:
         return self.exists(key)
@@ -200,7 +201,8 @@ class AsyncObjects(_ObjectsSteps, Generic[T]):
         return await _atomically_async(self, *calls)
 
     def __getitem__(self, key: str) -> AsyncProxy[T]:
-        return cast("AsyncProxy[T]", proxy_class(AsyncProxy, self._calls.route.machine)(self._calls_of_object(key)))
+        proxy: AsyncProxy[T] = proxy_class(AsyncProxy, self._calls.route.machine)(self._calls_of_object(key))
+        return proxy
 
     async def __aiter__(self) -> AsyncIterator[str]:
         after = ""
