@@ -32,6 +32,7 @@ nav:
   - Architecture: architecture.md
   - Replicated classes: replicated.md
   - One object per key: objects.md
+  - See and correct your data: inspecting.md
   - Retries and side effects: side-effects.md
   - Deploying code: deploying-code.md
   - Changing the stored state: migrations.md

@@ -42,21 +42,20 @@ def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets:
         if error.kind == InvalidArgument.__name__:
             raise InvalidArgument(error.message) from None
         is_unknown = error.message.startswith(calls.UNKNOWN)
-        if is_unknown and not _has_base_class(client, timeout):
-            raise InvalidArgument("only a class that derives from raftplug.Replicated can be corrected") from None
+        if is_unknown:
+            require_base_class(client, timeout)  # A bare class refuses in the same words as an earlier release.
         if is_unknown or error.kind == UpgradePending.__name__:
             raise Unavailable(_NEEDS_UPGRADE) from None
         raise
     return Preview(key, answer["revision"], answer["set"], answer["differences"])
 
 
-def _has_base_class(client: Client, timeout: float) -> bool:
-    """Tell a `Replicated` class on an earlier release from a bare class: both refuse a preview in the same words."""
+def require_base_class(client: Client, timeout: float) -> None:
+    """Raise InvalidArgument if the group runs a bare class, whose state is not tracked and has no timers."""
     try:
         client.read({calls.SEALED: None}, timeout)
     except QueryFailed:
-        return False
-    return True
+        raise InvalidArgument("this command needs a class that derives from raftplug.Replicated") from None
 
 
 def correct(client: Client, seen: Preview, reason: str, timeout: float) -> int | None:

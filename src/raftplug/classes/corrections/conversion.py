@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, time
 from decimal import Decimal
+from itertools import cycle
 from typing import Any, Final, Literal, is_typeddict
 
 from raftplug._machine.failures import stops
@@ -97,18 +98,38 @@ class Converter:
         """Return the value that JSON stands for in a place.  Raises InvalidArgument if there is not exactly one."""
         annotated = choices_of(place.annotation)
         allows_any = Choice(Any) in annotated
-        if self._as_is and (allows_any or not annotated):
-            return self._unconverted(given, place)
-        if self._as_is and len(annotated) > 1:
-            # The operator has chosen among the members of a union.
-            value = self._unconverted(given, place)
-            if class_of(value) in SCALARS and Choice(class_of(value)) in annotated:
-                return value
+        if self._as_is and len(annotated) > 1 and type(given) is str and Choice(str) in annotated:
+            return self._unconverted(given, place)  # The operator has chosen among the members of a union.
         if place.stored is not UNKNOWN and self._text_of(place.stored) == _canonical(given):
             return place.stored
         if annotated and not allows_any:
-            return self._choose(given, place, self._with_stored_subclasses(annotated, place))
+            return self._convert_to_one_of(given, place, self._with_subclasses(annotated, place))
+        if self._as_is:
+            return self._convert_as_is(given, place)
         return self._convert_like_stored(given, place, allows_any)
+
+    def _convert_to_one_of(self, given: Any, place: Place, choices: list[Choice]) -> Any:
+        """Convert JSON to one of these types.  A tag may say to which."""
+        match given:
+            case {"~object": [str(name), fields]}:
+                named = [choice for choice in choices if self._types.name_of(choice.kind) == name]
+                return self._choose(fields, place, named or choices)
+            case dict() if _is_tagged(given):
+                value = self._unconverted(given, place)
+                if class_of(value) in SCALARS and Choice(class_of(value)) in choices:
+                    return value
+        return self._choose(given, place, choices)
+
+    def _convert_as_is(self, given: Any, place: Place) -> Any:
+        """Take JSON as it is, but keep the class of a stored container, and those of its parts that are unchanged."""
+        containers = [choice for choice in place.stored_choices() if choice.kind not in SCALARS]
+        if containers and type(given) in (list, dict) and not _is_tagged(given):
+            try:
+                return self._choose(given, place, containers)
+            except Mismatch as mismatch:
+                if mismatch.path != place.path:
+                    raise
+        return self._unconverted(given, place)
 
     def _convert_like_stored(self, given: Any, place: Place, allows_any: bool) -> Any:
         """Convert JSON for a place whose annotation is missing, or is `Any`."""
@@ -118,7 +139,7 @@ class Converter:
                 return self._unconverted(given, place)
             raise InvalidArgument(f"no annotation or stored value tells the type of {place.path}; {_AS_IS}")
         try:
-            return self._choose(given, place, choices)
+            return self._convert_to_one_of(given, place, choices)
         except Mismatch as mismatch:
             if mismatch.path != place.path:
                 raise
@@ -141,15 +162,19 @@ class Converter:
 
     # Choosing among types
 
-    def _with_stored_subclasses(self, choices: list[Choice], place: Place) -> list[Choice]:
-        """Add the classes of stored values that derive from an annotated class, such as a defaultdict for a dict."""
+    def _with_subclasses(self, choices: list[Choice], place: Place) -> list[Choice]:
+        """Add the stored and declared classes that derive from an annotated one, as a defaultdict does from dict."""
         result = list(choices)
-        stored_kinds = dict.fromkeys(map(class_of, place.examples()))
+        kinds = dict.fromkeys([*map(class_of, place.examples()), *self._types.classes().values()])
         for choice in choices:
-            if choice.kind is Literal or choice.kind in SCALARS:
+            if choice.kind is Literal:
                 continue
-            subclasses = [kind for kind in stored_kinds if choice.kind in kind.__mro__[1:]]
-            result += [Choice(kind, choice.arguments) for kind in subclasses]
+            is_built_in = choice.kind in (*SCALARS, *_SEQUENCES, *_MAPPINGS)
+            for kind in kinds:
+                # A named tuple elsewhere in the state is no likely value of each place for a tuple.
+                is_likely = not is_built_in or (kind is not bool and place.examples_of(kind))
+                if choice.kind in kind.__mro__[1:] and is_likely:
+                    result.append(Choice(kind, choice.arguments))
         return result
 
     def _choose(self, given: Any, place: Place, choices: list[Choice]) -> Any:
@@ -168,16 +193,25 @@ class Converter:
                     errors.append(error)
         if not values:
             raise errors[0] if errors else Mismatch(place, " or ".join(dict.fromkeys(expected)))
-        fitting = list(values)
-        if len(fitting) > 1:
-            stored_kinds = {class_of(example) for example in place.examples()}
-            fitting = [kind for kind in fitting if kind in stored_kinds] or fitting
-        if int in fitting and type(given) is int:
-            fitting = [int]
-        if len(fitting) > 1:
-            names = " and ".join(kind.__name__ for kind in fitting)
-            raise InvalidArgument(f"{place.path} is ambiguous, since it fits {names}; {_AS_IS}")
-        return values[fitting[0]]
+        return self._only_value(values, given, place)
+
+    def _only_value(self, values: dict[type, Any], given: Any, place: Place) -> Any:
+        """Return the value that is meant, of those that the JSON can stand for."""
+        if len(values) == 1:
+            return next(iter(values.values()))
+        if class_of(place.stored) in values:
+            return values[class_of(place.stored)]
+        if int in values and type(given) is int:
+            return values[int]
+        # Neighbors tell nothing about a record: a list of deposits may well get a withdrawal with the same fields.
+        like_neighbors = [kind for kind in values if place.examples_of(kind) and not self._types.name_of(kind)]
+        if len(like_neighbors) == 1:
+            return values[like_neighbors[0]]
+        names = " and ".join(kind.__name__ for kind in values)
+        advice = f'name its type, as in {{"~decimal": "1.50"}}; {_AS_IS}'
+        if type(given) is dict:
+            advice = 'name its class, as in {"~object": ["CLASS", {FIELDS}]}'
+        raise InvalidArgument(f"{place.path} is ambiguous, since it fits {names}: {advice}")
 
     def _convert_to(self, choice: Choice, given: Any, place: Place) -> Any:
         kind = choice.kind
@@ -237,8 +271,7 @@ class Converter:
             raise _hidden_secret(place)
         # Only `dump` knows the type of the form.  Without an example, `load` gets the JSON, and must check it.
         forms = tuple(map(stored_as._dumped, place.examples_of(kind)))
-        annotation = validation.annotation_of_form(kind)
-        form = self.convert(given, Place(place.path, annotation, UNKNOWN, forms))
+        form = self.convert(given, Place(place.path, validation.annotation_of_form(kind), UNKNOWN, forms))
         with _blaming(place):
             return validation.checked_url(stored_as._loaded(form))
 
@@ -265,7 +298,7 @@ class Converter:
             raise Mismatch(place, f"an array of {len(choice.arguments)} items")
         neighbors = sample(item for example in examples for item in example)
         stored_items = list(place.stored) if class_of(place.stored) is choice.kind else []
-        stored_by_text = {self._text_of(item): item for item in stored_items}
+        counterparts = self._counterparts(given, stored_items)
         # The items of a tuple differ by their position.  Those of a list move, so one is known only by its value.
         same_length = [example for example in examples if choice.kind is tuple and len(example) == len(given)]
         for position, item in enumerate(given):
@@ -275,7 +308,22 @@ class Converter:
                 stored = stored_items[position] if len(stored_items) == len(given) else UNKNOWN
                 yield item, Place(path, annotation, stored, tuple(example[position] for example in same_length))
             else:
-                yield item, Place(path, annotation, stored_by_text.get(_canonical(item), UNKNOWN), neighbors)
+                yield item, Place(path, annotation, counterparts[position], neighbors)
+
+    def _counterparts(self, given: list[Any], stored_items: list[Any]) -> list[Any]:
+        """Return for each item of an array the stored item with the same JSON, or UNKNOWN."""
+        texts = [_canonical(item) for item in given]
+        counts = Counter(texts)
+        by_text: dict[str, list[Any]] = defaultdict(list)
+        for item in stored_items:
+            by_text[self._text_of(item)].append(item)
+        # Items of different classes may have equal JSON.  If one of those was added or removed, nothing tells which.
+        matches = {
+            text: cycle(items)
+            for text, items in by_text.items()
+            if len(items) == counts[text] or len({*map(class_of, items)}) == 1
+        }
+        return [next(matches[text]) if text in matches else UNKNOWN for text in texts]
 
     def _mapping(self, choice: Choice, given: Any, place: Place) -> Any:
         kind = choice.kind
@@ -309,11 +357,13 @@ class Converter:
         for reading in readings:
             if _canonical(reading) in stored_keys:
                 return stored_keys[_canonical(reading)]
+        # JSON has only strings as keys, so a new key is like the stored ones even with `as_is`.
+        converter = Converter(self._types, self._uses_annotations, self._as_is and not place.neighbors)
         *earlier, last = readings
         for reading in earlier:
             with suppress(InvalidArgument):
-                return self.convert(reading, place)
-        return self.convert(last, place)
+                return converter.convert(reading, place)
+        return converter.convert(last, place)
 
     # Values with fields
 
@@ -351,6 +401,11 @@ class Converter:
         _check_names(given, known, sorted({*required, *stored} - _optional(kind, stored)), place)
         fields = self._fields(kind, given, place, stored, others)
         return validation.validated(kind, fields, place.path)
+
+
+def _is_tagged(given: Any) -> bool:
+    """Return whether JSON names its type, as {"~decimal": "1.50"} does."""
+    return type(given) is dict and len(given) == 1 and next(iter(given)).startswith("~")
 
 
 def _hidden_secret(place: Place) -> InvalidArgument:

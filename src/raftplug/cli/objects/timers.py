@@ -56,6 +56,7 @@ def command(
       raftplug objects timers --group wallets
       raftplug objects timers alice --retry all --group wallets
     """
+    from raftplug.client.corrections import require_base_class
     from raftplug.client.export import check_key, is_keyed
     from raftplug.client.timers import GroupTimers
 
@@ -63,6 +64,7 @@ def command(
         raise click.UsageError("--retry and --discard exclude each other")
     with target.connect() as client:
         has_keys = is_keyed(client, timeout)
+        require_base_class(client, timeout)
         if name is not None:
             check_key(client, name, timeout)
         timers = GroupTimers(client, timeout, show_secrets)

@@ -1,0 +1,371 @@
+"""A correction converts JSON to the attributes' types, and then takes effect like a call, or not at all."""
+
+import enum
+import json
+from collections import Counter, defaultdict, deque
+from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from ipaddress import IPv4Address
+from typing import Any, Literal, NamedTuple, TypedDict
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field, HttpUrl, SecretStr
+
+import raftplug
+from raftplug import errors, logged
+from raftplug.classes import calls
+from raftplug.classes.corrections.execution import ObjectChanged
+from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
+from support.carts import Cart, Cart2, Driven
+
+
+class Level(enum.Enum):
+    BASIC = 1
+    GOLD = 2
+
+
+@dataclass
+class Hold:
+    amount: Decimal
+    tags: set[str] = field(default_factory=set)
+
+    def __post_init__(self):
+        if self.amount < 0:
+            raise ValueError("a hold cannot be negative")
+
+
+@dataclass
+class CardHold(Hold):
+    card: str = ""
+
+
+@dataclass
+class CashHold(Hold):
+    card: str = ""
+
+
+class Point(NamedTuple):
+    x: int
+    y: float
+
+
+class Limits(TypedDict):
+    daily: Decimal
+
+
+class Owner(BaseModel):
+    age: int = Field(ge=0, alias="Age")
+    password: SecretStr
+    site: HttpUrl | None = None
+
+
+class Wallet(raftplug.Replicated):
+    types = raftplug.Types(Hold, Level, Point, Owner)
+    holds: list[Hold]
+    limits: Limits
+    mode: Literal["open", "closed"]
+    memo: str | Decimal | None
+    anything: Any
+
+    def __init__(self):
+        self.cents = 0
+        self.rate = 0.5
+        self.balance = Decimal("1.50")
+        self.level = Level.BASIC
+        self.holds = [CardHold(Decimal(1), card="visa")]
+        self.limits = {"daily": Decimal(1)}
+        self.mode = "open"
+        self.memo = None
+        self.anything = None
+        self.closed_on: date | None = None
+        self.untold = None
+        self.empty = []
+        self.by_year = {2029: Decimal(1)}
+        self.mixed = {"name": "a", "since": date(2029, 1, 1)}
+        self.counts = Counter(tea=1)
+        self.groups = defaultdict(list, a=[UUID(int=1)])
+        self.recent = deque([1], maxlen=2)
+        self.pair = ("a", Decimal(1))
+        self.point = Point(1, 2.0)
+        self.times = [datetime(2029, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))]
+        self.grace = timedelta(days=1)
+        self.blob = b"\xff"
+        self.huge = 1 << 70
+        self.share = Fraction(1, 3)
+        self.address = IPv4Address("127.0.0.1")
+        self.owner = Owner(Age=30, password="hunter2")
+        self.token = SecretStr("swordfish")
+        self.note = ""
+
+    @raftplug.replicated
+    def add(self, cents):
+        self.cents += cents
+
+    @raftplug.replicated
+    def close(self):
+        logged.delete()
+
+    def get(self, name):
+        return getattr(self, name)
+
+
+@pytest.fixture(params=["single", "keyed"])
+def driven(request, tmp_path):
+    driven = Driven(Wallet, tmp_path if request.param == "keyed" else None, cache_objects=1)
+    driven.call("a", "add", 1)
+    return driven
+
+
+@pytest.fixture
+def single():
+    return Driven(Wallet)
+
+
+def preview(driven, attributes, as_is=False, secrets=False):
+    text = attributes if isinstance(attributes, str) else json.dumps(attributes)
+    return driven.machine.query(driven.addressed("a", {calls.PREVIEW: [text, as_is, secrets]}))
+
+
+def entry(driven, seen):
+    return driven.addressed("a", {calls.CORRECT: {"reason": "why", "revision": seen["revision"], "set": seen["set"]}})
+
+
+def correct(driven, attributes, as_is=False):
+    return driven.apply(entry(driven, preview(driven, attributes, as_is)))
+
+
+def encoded(driven, name):
+    return driven.machine.query(driven.addressed("a", ["get", name]))
+
+
+CONVERSIONS = [
+    ("cents", "5", 5),
+    ("rate", "2", 2.0),
+    ("balance", '"2.50"', Decimal("2.50")),
+    ("balance", "0.12345678901234567890123456789010", Decimal("0.12345678901234567890123456789010")),
+    ("level", '"GOLD"', Level.GOLD),
+    ("holds", '[{"amount": 2, "tags": ["a"]}]', [Hold(Decimal(2), {"a"})]),
+    ("holds", '[{"~object": ["CardHold", {"amount": 2, "tags": [], "card": "a"}]}]', [CardHold(Decimal(2), card="a")]),
+    ("limits", '{"daily": 3}', {"daily": Decimal(3)}),
+    ("mode", '"closed"', "closed"),
+    ("memo", "1.5", Decimal("1.5")),
+    ("anything", '{"a": [1.5]}', {"a": [1.5]}),
+    ("closed_on", '"2030-01-31"', date(2030, 1, 31)),
+    ("by_year", '{"2029": 2, "2030": 3}', {2029: Decimal(2), 2030: Decimal(3)}),
+    ("mixed", '{"name": "2030-01-31", "since": "2030-01-31"}', {"name": "2030-01-31", "since": date(2030, 1, 31)}),
+    ("counts", '{"7": 2}', Counter({"7": 2})),
+    ("groups", f'{{"b": ["{UUID(int=2)}"]}}', defaultdict(list, b=[UUID(int=2)])),
+    ("recent", "[2, 3]", deque([2, 3], maxlen=2)),
+    ("pair", '["2", "2"]', ("2", Decimal(2))),
+    ("point", '{"x": 3, "y": 4}', Point(3, 4.0)),
+    ("grace", "0.000001", timedelta(microseconds=1)),
+    ("blob", '{"base64": "AA=="}', b"\0"),
+    ("huge", f'"{1 << 71}"', 1 << 71),
+    ("share", "[2, 3]", Fraction(2, 3)),
+    ("address", '"127.0.0.2"', IPv4Address("127.0.0.2")),
+    ("token", '"new"', SecretStr("new")),
+    ("owner", '{"age": 31, "password": "x", "site": null}', Owner(Age=31, password="x", site=None)),
+]
+
+
+def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
+    for name, text, expected in CONVERSIONS:
+        correct(driven, f'{{"{name}": {text}}}')
+        assert repr(encoded(driven, name)) == repr(driven.machine.types.encode(expected)), name
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('{"cent": 1}', "no attribute 'cent'"),
+        ('{"add": 1}', "no attribute 'add'"),
+        ('{"cents": "1"}', "cents must be an integer"),
+        ('{"cents": 1.0}', "cents must be an integer"),
+        ('{"cents": true}', "cents must be an integer"),
+        ('{"cents": null}', "cents must be an integer"),
+        ('{"cents": 1, "cents": 2}', "given twice"),
+        ('{"rate": 1e999}', "must be a float"),
+        ('{"balance": "much"}', "must be a Decimal"),
+        ('{"level": 2}', 'one of "BASIC", "GOLD"'),
+        ('{"mode": "ajar"}', 'one of "open", "closed"'),
+        ('{"memo": "1.5"}', "ambiguous"),
+        ('{"untold": "2030-01-31"}', "tells the type of untold"),
+        ('{"empty": [1]}', r"tells the type of empty\[0\]"),
+        ('{"holds": [{"amount": -1, "tags": []}]}', "cannot be negative"),
+        ('{"holds": [{"amount": 2, "tags": [], "card": "visa"}]}', "fits CardHold and CashHold"),
+        ('{"holds": [{"amount": 1}]}', "lacks its field tags"),
+        ('{"point": {"x": 1, "y": 1, "z": 1}}', "no field 'z'"),
+        ('{"by_year": {"last": 1}}', "a key of by_year"),
+        ('{"recent": [1, 2, 3]}', "at most 2"),
+        ('{"times": ["2030-01-31T00:00:00"]}', "with a UTC offset"),
+        ('{"grace": 1e999999999}', "timedelta"),
+        ('{"address": "nowhere"}', "IPv4Address"),
+        ('{"owner": {"age": -1, "password": "x", "site": null}}', "owner.age: Input should be greater"),
+        ('{"owner": {"age": 1, "password": "x", "site": "ftp://localhost"}}', "owner.site"),
+        (f'{{"owner": {{"age": 1, "password": "{HIDDEN}", "site": null}}}}', "owner.password is a hidden secret"),
+        (f'{{"token": "{HIDDEN}"}}', "hidden secret"),
+        ('{"note": "\\ud800"}', "note cannot be set"),
+        ("[]", "a JSON object"),
+        ("{", "not valid JSON"),
+        pytest.param('{"anything": ' + "[" * 50 + "]" * 50 + "}", "nested", id="deep"),
+        pytest.param("[" * 100_000, "nested", id="deeper"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_refused(single, text, error):
+    with pytest.raises(errors.InvalidArgument, match=error):
+        preview(single, text)
+
+
+def test_any_json_is_either_refused_or_can_be_stored(single):
+    names = [name for name, *_ in CONVERSIONS]
+    texts = st.sampled_from(["", "1", "NaN", "amount", "tags", "base64", "daily", "x", "y", "2030-01-31", "~set"])
+    atoms = st.none() | st.booleans() | st.integers() | st.floats() | texts
+    values = st.recursive(atoms, lambda parts: st.lists(parts) | st.dictionaries(texts, parts), max_leaves=5)
+
+    @settings(max_examples=150, derandomize=True, deadline=None, database=None)
+    @given(st.sampled_from(names), values, st.booleans())
+    def check(name, value, as_is):
+        try:
+            seen = preview(single, {name: value}, as_is)
+        except errors.InvalidArgument:
+            return
+        single.apply(entry(single, seen))
+
+    check()
+
+
+def test_what_show_prints_is_accepted_and_changes_nothing(driven):
+    shown = {name: plain_to_json(encoded(driven, name), secrets=True) for name in vars(Wallet())}
+    assert preview(driven, shown)["set"] == {}
+
+
+def test_an_unchanged_part_keeps_what_json_omits(single):
+    correct(single, {"times": ["2030-01-01T00:00:00+00:00", "2029-01-01T00:00:00+01:00"]})
+    assert single.read("a", "get", "times")[1].tzinfo == ZoneInfo("Europe/Paris")
+
+
+def test_items_with_equal_json_keep_their_classes(single):
+    item = {"amount": "1", "tags": [], "card": "visa"}
+    correct(single, {"holds": [item, {"~object": ["CashHold", item]}]})
+    correct(single, {"holds": [{"amount": 2, "tags": []}, item, item]})
+    assert [type(hold) for hold in single.read("a", "get", "holds")] == [Hold, CardHold, CashHold]
+    with pytest.raises(errors.InvalidArgument, match="ambiguous"):
+        preview(single, {"holds": [item]})
+
+
+def test_as_is_keeps_the_types_of_unchanged_parts_and_of_keys(single):
+    correct(single, {"by_year": {"2029": "1", "2030": None}}, as_is=True)
+    assert single.read("a", "get", "by_year") == {2029: Decimal(1), 2030: None}
+
+
+def test_as_is_overrides_the_stored_type_but_no_annotation(single):
+    correct(single, {"cents": {"~decimal": "1.5"}, "untold": "text", "memo": "1.5", "balance": None}, as_is=True)
+    values = [single.read("a", "get", name) for name in ("cents", "untold", "memo", "balance")]
+    assert values == [Decimal("1.5"), "text", "1.5", None]
+    with pytest.raises(errors.InvalidArgument, match="must be a date"):
+        preview(single, {"closed_on": 5}, as_is=True)
+
+
+def test_the_difference_lists_a_changed_secret_without_its_values(single):
+    attributes = {"owner": {"age": 31, "password": "other", "site": None}, "cents": 0}
+    assert preview(single, attributes)["differences"] == [
+        {"path": "owner.age", "before": "30", "after": "31"},
+        {"path": "owner.password", "before": f'"{HIDDEN}"', "after": f'"{HIDDEN}"'},
+    ]
+    assert preview(single, attributes, secrets=True)["differences"][1]["before"] == '"hunter2"'
+
+
+def test_a_correction_fails_if_the_object_has_changed_even_back(driven):
+    seen = preview(driven, {"cents": 100})
+    driven.call("a", "add", 1)
+    driven.call("a", "add", -1)
+    with pytest.raises(ObjectChanged):
+        driven.apply(entry(driven, seen))
+    assert driven.read("a", "get", "cents") == 1
+
+
+def test_a_correction_outlasts_other_objects_changes_and_a_restart(tmp_path):
+    driven = Driven(Wallet, tmp_path, cache_objects=1)
+    driven.call("a", "add", 1)
+    seen = preview(driven, {"cents": 100})
+    driven.call("b", "add", 1)
+    driven.restart()
+    driven.apply(entry(driven, seen))
+    driven.restart()
+    assert driven.read("a", "get", "cents") == 100
+
+
+def test_a_correction_creates_no_object(tmp_path):
+    driven = Driven(Cart, tmp_path)
+    driven.read("a", "count", "tea")
+    revision_of_new_object = f"1-{driven.machine.state.chain:010x}"
+    with pytest.raises(errors.InvalidArgument, match="no object has the key 'a'"):
+        preview(driven, {"note": "x"})
+    with pytest.raises(ObjectChanged, match="deleted"):
+        driven.apply(entry(driven, {"revision": revision_of_new_object, "set": {"note": "x"}}))
+    assert list(driven.machine.keys()) == []
+
+
+def test_a_correction_wakes_watchers_and_counts_in_the_checksum(driven):
+    driven.at.take_touched()
+    driven.machine.take_changes()
+    assert correct(driven, {"cents": 100}) == driven.at.index
+    assert driven.at.take_touched() and driven.machine.take_changes()
+
+
+def test_the_quota_refuses_a_correction_wholly(driven):
+    driven.at.max_state_bytes = 50_000
+    digest = driven.machine.digest()
+    with pytest.raises(errors.QuotaExceeded):
+        correct(driven, {"cents": 100, "note": "x" * 60_000})
+    assert (driven.read("a", "get", "cents"), driven.machine.digest()) == (1, digest)
+
+
+@pytest.mark.parametrize("wrong", [{"other": 1}, {"level": {"~enum": ["Level", "NONE"]}}])
+def test_an_invalid_entry_changes_nothing(driven, wrong):
+    seen = preview(driven, {"cents": 100})
+    seen["set"] |= wrong
+    with pytest.raises((errors.InvalidArgument, errors.InvalidTransition)):
+        driven.apply(entry(driven, seen))
+    assert driven.read("a", "get", "cents") == 1
+
+
+def test_before_protocol_5_a_correction_is_an_unknown_request(driven):
+    seen = preview(driven, {"cents": 100})
+    driven.machine.effects_for(True, 4)
+    with pytest.raises(errors.UpgradePending):
+        preview(driven, {"cents": 100})
+    with pytest.raises(ValueError, match=calls.UNKNOWN):
+        driven.apply(entry(driven, seen))
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_value_that_holds_up_a_migration_can_be_corrected(tmp_path, is_keyed):
+    driven = Driven(Cart, tmp_path if is_keyed else None)
+    driven.call("a", "annotate", "bad")
+    driven.restart(Cart2)
+    assert driven.outcome("upgrade")[0] == "MigrationFailed"
+    correct(driven, {"note": "good"})
+    driven.upgrade()
+    assert driven.read("a", "whole")["note"] == "good"
+
+
+def test_an_object_that_awaits_its_migration_is_corrected_as_migrated(tmp_path):
+    driven = Driven(Cart, tmp_path)
+    driven.call("a", "add", "tea", 2)
+    before_upgrade = preview(driven, {"note": "x"})
+    driven.restart(Cart2)
+    driven.upgrade()
+    with pytest.raises(ObjectChanged):
+        driven.apply(entry(driven, before_upgrade))
+    seen = preview(driven, {"total": 3})
+    assert seen["differences"] == [{"path": "total", "before": "2", "after": "3"}]
+    driven.sleep(60)  # The sweep rewrites the row, which is no change of the object.
+    driven.apply(entry(driven, seen))
+    assert driven.read("a", "whole")["total"] == 3
