@@ -47,6 +47,8 @@ snapshots.py           the format of a snapshot, and its reader
 capture.py             writes a snapshot while calls go on
 names.py               the names of factories and frozen constants in a snapshot
 store.py               rows in sqlite3, for keyed/ and ledger/; changes.py notes which have changed
+memtable.py            the changed rows of a store, in memory
+row_file.py            its file, and the batches that another thread writes to it
 
 **Edits and releases**
 

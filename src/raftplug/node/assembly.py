@@ -81,6 +81,7 @@ class Executors:
             the loop `call` it later.
         own_thread: gives the executor for a slow state machine of a group, or raises Unavailable.  None: all stay in
             `apply`.
+        write_rows: runs the jobs that write the rows of checkpoints, or raises Unavailable.  None: the loop does.
         used: measures what a job costs its thread: see `pace`.
     """
 
@@ -88,6 +89,7 @@ class Executors:
     commit_here: Executor | None = None
     apply: Executor = run_here
     own_thread: Callable[[str], Executor] | None = None
+    write_rows: Executor | None = None
     used: Used | None = None
 
 
@@ -381,6 +383,7 @@ class Parts:
             executor=self.turn.visiting_after_jobs(group, executors.apply),
             own_thread=own_thread,
             snapshot_thread=snapshot_thread,
+            row_writer=loop.beside(group, executors.write_rows or run_here),
             used=executors.used,
             is_watched=is_watched,
             wall_us=functools.partial(self.timekeeper.wall_us, group),

@@ -296,7 +296,10 @@ class NodeLoop:
         """Return an executor with a thread of its own, for a slow state machine.  `of` ends the thread's name."""
         start_thread = self._executors.own_thread
         assert start_thread is not None
-        submit = start_thread(group + of)
+        return self.beside(group, start_thread(group + of))
+
+    def beside(self, group: str, submit: Executor) -> Executor:
+        """Return an executor for a group that gives its jobs to another thread, and has the loop handle their ends."""
 
         def run_job(job: Job, done: Done) -> None:
             submit(job, lambda error: self.call(None, done, error))  # `done` touches the driver, so the loop calls it.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
-from raftplug._util.threads import Clock, Executor, Worker
+from raftplug._util.threads import Clock, Done, Executor, Job, Worker
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
@@ -18,6 +18,9 @@ from raftplug.transport.cluster import Cluster
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services
+
+
+_ROWS: Final = "row writer"  # No group has a space in its name.
 
 
 @dataclass(kw_only=True, slots=True, eq=False)
@@ -36,7 +39,8 @@ class Runtime:
         cluster: the transport; None until the start, unless the program gave an open one.
         loop: None until the start.  It is replaced if a node without data moves to a cluster that it has found.
         thread: runs the loop; None until the start, and again after a start that failed.
-        machine_workers: the threads of state machines that are too slow to run in the loop, by group.
+        machine_workers: the threads of state machines that are too slow to run in the loop, by group; and the one
+            that writes their rows.
         is_stopping: whether the loop has been told to end.
         has_failed: whether an error has ended the loop.
     """
@@ -68,6 +72,10 @@ class Runtime:
             worker.start()
             self.machine_workers[group] = worker
         return worker.submit
+
+    def write_rows(self, job: Job, done: Done) -> None:
+        """Run a job in the one thread that writes the checkpoints of all groups.  Raises Unavailable."""
+        self.machine_executor(_ROWS)(job, done)
 
     def stop_services(self, timeout_s: float = 0.0) -> None:
         """Cancel the services, if there are any, and wait at most `timeout_s` seconds for their end."""

@@ -220,6 +220,7 @@ class Startup:
                 commit_here=thread.execute,
                 apply=thread.execute,
                 own_thread=runtime.machine_executor,
+                write_rows=runtime.write_rows,
                 used=used_by_thread(lambda: thread.held_up_us),
             ),
             clock=plan.now_us,

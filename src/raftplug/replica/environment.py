@@ -47,6 +47,7 @@ class Environment:
         own_thread: returns a new executor for a slow state machine, which would otherwise delay heartbeats, or raises
             Unavailable.  None if there are no threads.
         snapshot_thread: returns an executor that writes out a snapshot while the state machine goes on; or None.
+        row_writer: writes the rows of a checkpoint while the state machine goes on; by default at once.
         used: measures the CPU time of a job; None counts all elapsed time.
         is_watched: returns whether a hook wants to know the state of every transition.
         wall_us: returns the wall clock, µs since 1970.
@@ -65,6 +66,7 @@ class Environment:
     executor: Executor = run_here
     own_thread: Callable[[str], Executor] | None = None
     snapshot_thread: Callable[[str], Executor] | None = None
+    row_writer: Executor = run_here
     used: Used | None = None
     is_watched: Callable[[], bool] = lambda: False
     wall_us: Callable[[], int] = lambda: 0

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from raftplug import errors, space
-from raftplug.classes.store import Store
+from raftplug.classes.row_file import RowFile
 from support.carts import Cart, Driven
 
 
@@ -51,5 +51,5 @@ def test_an_io_error_is_a_full_disk_only_if_a_write_finds_no_space(number, tmp_p
 
 
 def test_the_store_syncs_through_the_cache_of_a_drive_on_macos(tmp_path):
-    with closing(Store(tmp_path / "rows.db")) as store:
+    with closing(RowFile(tmp_path / "rows.db")) as store:
         assert store.run("PRAGMA fullfsync") == store.run("PRAGMA checkpoint_fullfsync") == [(1,)]

@@ -86,7 +86,7 @@ def test_edited_code_does_not_look_at_every_row(tmp_path):
     for number in range(300):
         carts.call(str(number), "add", "tea")
     carts.machine.store.run("SELECT 1")  # Writes the rows that wait.
-    carts.machine.store._db.set_progress_handler(lambda: steps.append(1), 1)
+    carts.machine.store.file._db.set_progress_handler(lambda: steps.append(1), 1)
     assert len(carts.machine._table.tags()) == 1
     assert len(steps) < 100
 

@@ -27,7 +27,7 @@ def filled(directory):
 
 def selects_of(carts):
     found = []
-    carts.machine.store._db.set_trace_callback(lambda text: text.startswith("SELECT") and found.append(text))
+    carts.machine.store.file._db.set_trace_callback(lambda text: text.startswith("SELECT") and found.append(text))
     return found
 
 
@@ -68,6 +68,6 @@ def test_a_run_of_reads_has_one_statement_and_its_failure_is_their_answer(tmp_pa
     subject, selects = applier(carts.machine), selects_of(carts)
     queries = [{"key": key, "call": ["count", "tea"]} for key in KEYS[:6]]
     looks = [lambda machine, query=query: machine.query(query) for query in queries]
-    assert subject.look(looks, FOREVER, [*map(codec.encode, queries)]) == [(1, None)] * 6 and len(selects) == 1
+    assert subject.answer_reads(looks, FOREVER, [*map(codec.encode, queries)]) == [(1, None)] * 6 and len(selects) == 1
     carts.machine.store.run("DROP TABLE objects")
-    assert type(subject.look(looks, FOREVER, [*map(codec.encode, queries)])[0][1]) is LocalFailure
+    assert type(subject.answer_reads(looks, FOREVER, [*map(codec.encode, queries)])[0][1]) is LocalFailure

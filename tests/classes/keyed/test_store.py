@@ -1,50 +1,94 @@
-"""Rows that wait for their statement, or were read in advance, are seen, committed and undone like other ones."""
+"""A store gives the same rows wherever they lie: in the memtable, in a frozen batch, or in the file."""
+
+from contextlib import closing
+from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from raftplug.classes.store import _ROWS_AT_ONCE, Row, Store, Table
+from raftplug.classes import store as store_module
+from raftplug.classes.row_file import _ROWS_AT_ONCE, RowFile
+from raftplug.classes.rows import Frames
+from raftplug.classes.store import Row, Store, Table
 from raftplug.errors import LocalFailure
 
-OPS = st.sampled_from(["put"] * 6 + ["many", "large", "delete", "list", "commit", "undo", "close"] + ["prefetch"] * 4)
+KEYS = ["", "a", "a\0", "ab", "b", "ba", "é", *map(str, range(12))]
+STEPS = ["put"] * 8 + ["delete"] * 3 + ["pop"] * 3 + ["prefetch", "freeze", "write", "finish", "undo", "capture"]
 
 
-@given(st.lists(st.tuples(OPS, st.sampled_from("abc"), st.integers(1, 9)), min_size=10, max_size=40))
-def test_a_table_behaves_like_a_dict(steps):
-    store, rows, committed = Store(), {}, {}
+def check_reads(table, rows, chance):
+    prefix, after, limit = chance.choice(["", "", "a", "1"]), chance.choice(KEYS), chance.choice([1, 2, 99])
+    least, most = chance.choice([-9, 0, 3]), chance.randrange(9)
+    keys = sorted(key for key in rows if key.startswith(prefix))
+    due = sorted((row.due, key) for key, row in rows.items() if row.due is not None and row.due >= least)
+    assert table.keys(prefix, after, limit) == [key for key in keys if key > after][:limit]
+    assert table.last_keys(prefix, limit) == keys[-limit:]
+    assert table.due(most, limit, least) == [key for time, key in due if time <= most][:limit]
+    assert table.first_due(least) == (due[0][0] if due else None)
+    assert [*map(table.get, KEYS)] == [*map(rows.get, KEYS)]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_table_behaves_like_a_dict(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(store_module, "_MOST_BYTES", 4_000 if seed % 2 else 1 << 20)
+    chance, rows, committed, streams = Random(seed), {}, {}, []
+    store = Store(RowFile(tmp_path / "rows.db") if seed else None)
     table = Table(store, "receipts")
-    for op, key, due in steps:
-        if op in ("put", "large", "many"):
-            for each in map(str, range(_ROWS_AT_ONCE + 1)) if op == "many" else [key]:
-                rows[each] = Row(due, 1, 2, bytes(40_000 if op == "large" else due))
-                table.put(each, *rows[each])
-        elif op == "delete":
-            table.delete(key)
-            rows.pop(key, None)
-        elif op == "prefetch":
-            table.prefetch([*"abc0"])
-            continue
-        elif op == "list":
-            assert table.due(9, 99) == sorted(rows, key=lambda each: (rows[each].due, each))
-        elif op == "commit":
-            store.commit(b"")
-            committed = dict(rows)
-        else:
-            getattr(store, op)()
-            committed = committed if op == "undo" else {}
-            rows = dict(committed)
-        assert [*map(table.get, "abc0")] == [*map(rows.get, "abc0")]
-    assert table.keys("", "", 99) == sorted(rows)
+    for step in range(250):
+        key = chance.choice(KEYS)
+        match chance.choice(STEPS):
+            case "put":
+                rows[key] = Row(chance.choice([None, *range(-1, 8)]), step % 2, step, bytes(chance.choice([1, 900])))
+                table.put(key, *rows[key])
+            case "delete":
+                table.delete(key)
+                rows.pop(key, None)
+            case "pop":
+                for first in table.due(9, 2, -9):
+                    table.delete(first)
+                    del rows[first]
+            case "prefetch":
+                table.prefetch(KEYS)
+                continue
+            case "freeze":
+                (store.freeze if seed else store.commit)(b"")
+                committed = dict(rows)
+            case "capture":
+                committed = dict(rows)
+                streams.append((store.capture(b""), committed))
+            case "write" if store.frozen:
+                store.frozen.write()
+            case "finish":
+                store.finish_batch()
+            case "undo":
+                store.undo()
+                rows = dict(committed)
+        check_reads(table, rows, chance)
+    for stream, captured in streams:
+        found = [row for _, some in Frames(stream).rows() for row in some]
+        assert {key.decode(): (due, tag, size, body) for key, due, tag, size, _, body in found} == captured
+    store.close()
+
+
+def test_a_queue_does_not_pass_its_deleted_rows_again_and_again(tmp_path):
+    with closing(Store(RowFile(tmp_path / "rows.db"))) as store:
+        table, steps = Table(store, "messages"), []
+        for number in range(600):
+            table.put(str(number), number // 300, 0, 0, b"")
+        store.commit(b"")
+        store.file._db.set_progress_handler(lambda: steps.append(1), 100)
+        while first := table.due(9, 1):
+            table.delete(*first)
+        assert len(steps) < 1_200
 
 
 def test_small_rows_share_a_statement():
     store, statements = Store(), []
-    (table := Table(store, "receipts")).put("first", None, 0, 0, b"")
-    store._db.set_trace_callback(statements.append)
-    for key in range(2 * _ROWS_AT_ONCE):
+    table = Table(store, "receipts")
+    store.file._db.set_trace_callback(statements.append)
+    for key in range(_ROWS_AT_ONCE):
         table.put(str(key), None, 0, 0, b"")
-    assert len(statements) == 2
+    store.run("SELECT 1")
+    assert sum(text.startswith("INSERT") for text in statements) == 1
 
 
 def test_rows_that_are_read_in_advance_share_a_statement_unless_they_are_large():
@@ -52,7 +96,7 @@ def test_rows_that_are_read_in_advance_share_a_statement_unless_they_are_large()
     table = Table(store, "receipts")
     for key, size in ("a", 1), ("b", 2), ("large", 40_000):
         table.put(key, None, 0, 0, bytes(size))
-    store._db.set_trace_callback(statements.append)
+    store.file._db.set_trace_callback(statements.append)
     store.run("SELECT 1")
     statements.clear()
     table.prefetch(["a", "b", "missing", "large"])

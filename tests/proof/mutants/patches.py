@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 STORE, PATCHES, HEALING = "classes/store.py", "classes/keyed/patches.py", "replica/agreement/resync.py"
+ROW_FILE = "classes/row_file.py"
 LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/patch_source.py"
 GROUP, DISK = "tests/replica/agreement/test_patches.py::test_", "tests/classes/keyed/test_keyed_disk.py::test_"
 
@@ -12,8 +13,9 @@ MUTANTS = (
         Mutant(f"patch: {name}", *fields, tests=(test,))
         for test, mutants in {
             DISK + "a_patch_gives_the_donor_s_objects_whatever_both_have_done": (
-                ("keeps own changes", STORE, "Store.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
-                ("misses deletions", STORE, "Store.delete", "self.changes.keys[table].add(key)", "pass"),
+                ("keeps own changes", STORE, "Store.undo", "self._memtable = Memtable()", "pass"),
+                ("keeps spilled changes", ROW_FILE, "RowFile.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
+                ("misses deletions", ROW_FILE, "RowFile.write", "update(rows)", "update(filter(rows.get, rows))"),
                 ("keeps deleted rows", *LOADING, "store.delete(table, name)", "pass"),
             ),
             DISK + "no_patch_starts_before_the_rows_of_an_earlier_release_are_compared": (

@@ -114,8 +114,10 @@ def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_
 
 
 def test_the_last_checkpoint_waits_for_the_disk(fleet):
+    fleet.add(ADD)
     fleet.stop(fleet.one)
-    assert fleet.machines[fleet.one].store.run("PRAGMA synchronous") == [(2,)]
+    store = fleet.machines[fleet.one].store
+    assert store.frozen is None and store.run("PRAGMA synchronous") == [(2,)]
 
 
 def test_edited_code_goes_on_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):

@@ -44,6 +44,7 @@ from raftplug.classes.keyed.steps import Step, Steps, Upgrade
 from raftplug.classes.keyed.sweep import Sweep, failure_text
 from raftplug.classes.keyed.transactions import Transaction
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.row_file import RowFile
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.store import FILE, Frames, Store, Table, opening
 from raftplug.errors import InvalidArgument
@@ -60,8 +61,12 @@ _FREE_BYTES_TO_REBUILD: Final = 64 << 20
 class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     """Holds the keyed objects of one replica, and applies the group's log entries to them."""
 
-    def open(self, directory: Path, options: Mapping[str, int]) -> None:
-        """Begin without objects.  Call it after `start`, while the flyweight is as `__init__` has left it."""
+    def open(self, directory: Path, options: Mapping[str, int], open_file: Callable[..., RowFile] = RowFile) -> None:
+        """Begin without objects.  Call it after `start`, while the flyweight is as `__init__` has left it.
+
+        The simulator passes an `open_file` whose disk can fill up.
+        """
+        self._open_file = open_file
         self.is_attached = True
         self.state.follow(PRESENT)
         self._directory = directory
@@ -73,7 +78,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._begin_empty()
 
     def _begin_empty(self) -> None:
-        self.store = Store(self._directory / FILE, self._reset_after_full_disk)
+        self.store = Store(self._open_file(self._directory / FILE, self._reset_after_full_disk))
         self.patches = Patches(self.store)
         self.ledger = legacy.new_ledger(self.store, self._count)
         self._table = Table(self.store, "objects")
@@ -369,16 +374,21 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
 
+    def begin_checkpoint(self, index: int, term: int, note: bytes) -> None:
+        """Freeze the changed rows as `store.frozen`, with the replica's own state as `note`.  Nothing is written."""
+        self.store.freeze(self._head(index, term), note)
+
     def checkpoint(self, index: int, term: int, note: bytes) -> None:
-        """Commit the present state to the file, with the replica's own state as `note`.  No rows are copied."""
-        self.store.commit(self._head(index, term), note)
+        """Make a checkpoint without a writer, and wait until it is durable."""
+        self.begin_checkpoint(index, term, note)
+        self.store.finish_batch()
 
     def last_checkpoint(self) -> tuple[bytes, bytes] | None:
         """Return the note of the file's checkpoint, and the bytes with which `load_snapshot` returns to its state.
 
         Call it before any other use.  It returns None if the last commit was no checkpoint.
         """
-        head, note = self.store.saved()
+        head, note = self.store.file.saved()
         if not head or not note:
             return None
         return note, opening(head)

@@ -26,7 +26,7 @@ PATCH: Final = "patch"
 class Patches:
     """Makes patches from one store, and applies those of other members to it.
 
-    Each method but `loading` reads only the file's last commit, so any thread may call it.
+    `doubtful` and `make` read only the file's last commit, so any thread may call them.
     """
 
     def __init__(self, store: Store) -> None:
@@ -37,7 +37,7 @@ class Patches:
 
         This replica's code may have written those rows wrongly, so a patch must start at their `low`.
         """
-        commit = self._store.last_commit()
+        commit = self._store.file.last_commit()
         if commit is None:
             return None
         with closing(commit.reader):
@@ -48,7 +48,7 @@ class Patches:
 
         The patch raises LookupError when it is read if the store has forgotten the changes since that index.
         """
-        commit = self._store.last_commit()
+        commit = self._store.file.last_commit()
         if commit is None or commit.note is None:
             return None
 
@@ -69,6 +69,7 @@ class Patches:
 
         A row that only this replica has changed is not in the patch, and would stay wrong unnoticed.
         """
+        self._store.finish_batch()  # `loading` returns to that commit, so its rows must be examined too.
         own = self.doubtful(base)
         changes = _changes_in(codec.decode(Frames(pieces).head or b""))
         return own is not None and changes.low <= own.low and changes.includes(own)
@@ -91,7 +92,7 @@ class Patches:
                 store.upsert(table, row)
             if table == "objects":
                 object_keys += [key.decode() for key, *_ in rows]
-        store.changes.low = changes.low  # The next commit records these rows as changed since then.
+        store.file.changes.low = changes.low  # The next commit records these rows as changed since then.
         yield object_keys
 
 

@@ -4,6 +4,12 @@ Such a machine keeps its objects as rows in a file of its own.  A snapshot must 
 A *checkpoint* only commits the changed rows to that file, together with a *note*: the position in the log, and all
 that a snapshot has besides the rows (members, sessions, checksums).  docs/internals/formats.md has its layout.
 
+No call waits for a checkpoint.  It takes three steps:
+
+1. A job of the state machine freezes the changed rows as a *batch* (`job`).
+2. The node's writer commits and syncs that batch, while the machine goes on (`start_writer`).
+3. Another job drops the batch, or stops the replica if it has failed (`end_job`).  Only now the checkpoint counts.
+
 Any version of the code starts from a checkpoint as from a snapshot, and a clean stop saves nothing else.  A checkpoint
 is private to its replica: the log is not compacted, and other members still get the snapshot.
 """
@@ -12,15 +18,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._machine.fingerprint import Code
-from raftplug.errors import MalformedMessage
+from raftplug._util.threads import run_here
+from raftplug.errors import MalformedMessage, Unavailable
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import Reader, contents
+
+if TYPE_CHECKING:
+    from raftplug.classes.row_file import Batch
 
 SHARED_FIELDS: Final = 5
 """How many leading fields of a checkpoint's agreement data a snapshot has too.
@@ -34,6 +44,7 @@ _LEAST_DELAY_FACTOR: Final = 2
 _BUSY_DELAY_FACTOR: Final = 16
 _BUSY_DELAY_US: Final = 1_000_000
 _NOTE_BYTES_PER_US: Final = 2
+_POLL_ENTRIES: Final = 16  # During the delay, the size of the changed rows is checked after so many entries.
 
 
 class Position(NamedTuple):
@@ -42,6 +53,19 @@ class Position(NamedTuple):
     applied: int
     term: int
     checksum: int
+
+
+class _Unfinished(NamedTuple):
+    """A checkpoint between its first step and its last.
+
+    Attributes:
+        applied: the index of its state.
+        began_us: when its rows were frozen.
+    """
+
+    applied: int
+    batch: Batch
+    began_us: int
 
 
 def split_note(note: bytes) -> tuple[Position, bytes]:
@@ -65,7 +89,7 @@ class Checkpoints:
     """Times and saves the checkpoints of one replica, and finds the last one at a start.
 
     A checkpoint is due a short delay after the state has changed.  `Compaction` decides whether it may be made then.
-    Only the loop's thread uses this class, except for the function that `job` returns.
+    Only the loop's thread uses this class, except for the jobs that it returns.
 
     Args:
         code: identifies the state machine's code.
@@ -73,7 +97,7 @@ class Checkpoints:
 
     Attributes:
         are_kept: whether the state machine has checkpoints at all.
-        index: that of the last state that it was asked to save, or has started from.
+        index: that of the last state that is durable or must not be saved, or of the one that it has started from.
         final: the index of the checkpoint that a stop has made durable, or 0.
         due: when the delay ends and `turn` must be called, in µs.
     """
@@ -91,6 +115,7 @@ class Checkpoints:
         self._delay_us = _DELAY_US
         self._is_delay_over = False
         self._note_bytes = 0
+        self._unfinished: _Unfinished | None = None
 
     def last(self) -> Reader | None:
         """Return the machine's checkpoint in the form of a snapshot, if a start can use it.
@@ -123,23 +148,24 @@ class Checkpoints:
     def due_index(self, applied: int) -> int:
         """Return `applied` if a checkpoint is due, else the index at which to ask again.
 
-        The first call with an unsaved state begins the delay.  `turn` reports its end, so no index needs to.
+        The first call with an unsaved state begins the delay.  `turn` reports its end.  It ends early if the changed
+        rows take much memory.
         """
         if not self.are_kept or self._context.replica_status.is_witness:
             return NEVER
         is_saved = applied == self.index or applied <= self._raft.snapshot_index
         if is_saved:
             return applied + 1
-        if self._is_delay_over:
+        if self._is_delay_over or self._applier.machine.store.needs_batch():
             return applied
         if self.due == NEVER:
             self.due = self._raft.now + self._delay_us
             self._context.touch()
-        return NEVER
+        return applied + _POLL_ENTRIES
 
     def size(self) -> int:
         """Return the bytes of the last checkpoint, which is an upper bound for a snapshot of its state."""
-        return int(self._applier.machine.store.size + self._note_bytes)
+        return int(self._applier.machine.store.file.size + self._note_bytes)
 
     def hurry(self) -> None:
         """Let the next checkpoint be made without a delay."""
@@ -153,15 +179,15 @@ class Checkpoints:
         self._is_delay_over = True
         return True
 
-    def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
-        """Return a job for the state machine that saves its present state, which is that at `index`.
+    # -- the three steps ---------------------------------------------------------------------------------------------
 
-        Only the final checkpoint, that of a stop, is synced here.  If another is lost, the log still has its entries.
+    def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
+        """Return a job for the state machine that freezes its present state, which is that at `index`.
+
+        `start_writer` must follow.  The final checkpoint, that of a stop, needs no more steps: its job waits for it.
         """
         raft = self._raft
         applier = self._applier
-        clock = self._context.environment.clock
-        self.index = index
         self.due = NEVER
         self._is_delay_over = False
         # The job may run in another thread, so all that it needs from Raft is read here.
@@ -171,15 +197,50 @@ class Checkpoints:
         head = _NOTE.pack(index, term, raft.log.checksum_at(index), self._code.id)
 
         def save() -> None:
-            if agreement is not None:
-                began = clock()
+            if agreement is None:
+                self.index = index
+            else:
                 sessions = applier.sessions.snapshot()
                 note = b"".join([head, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
-                applier.machine.checkpoint(index, term, note)
+                applier.machine.begin_checkpoint(index, term, note)
                 self._note_bytes = len(note)
-                self._delay_us = _next_delay_us(clock() - began, len(note))
             if is_final:
-                applier.machine.store.sync()
-                self.final = index
+                applier.machine.store.finish_batch()
+                self.index = self.final = index
 
         return save
+
+    def start_writer(self, index: int, then: Callable[[], None]) -> None:
+        """Have the writer commit the rows that the last job has frozen at `index`, if any; then call a function."""
+        batch = self._applier.machine.store.frozen if self.are_kept else None
+        if batch is None:
+            return
+        environment = self._context.environment
+        self._unfinished = _Unfinished(index, batch, environment.clock())
+        try:
+            environment.row_writer(batch.write, lambda _: then())
+        except Unavailable:  # The process can have no more threads.
+            run_here(batch.write, lambda _: then())
+
+    def writing_index(self) -> int | None:
+        """Return the index of the state that is being written, or None."""
+        unfinished = self._unfinished
+        if unfinished is None or unfinished.batch.has_ended():
+            return None
+        return unfinished.applied
+
+    def can_end(self) -> bool:
+        """Return whether `end_job` is due."""
+        return self._unfinished is not None and self._unfinished.batch.has_ended()
+
+    def end_job(self) -> Callable[[], None]:
+        """Return a job for the state machine that ends a checkpoint.  It raises if the rows could not be written."""
+        unfinished = self._unfinished
+        assert unfinished is not None
+        self._unfinished = None
+        took_us = self._context.environment.clock() - unfinished.began_us
+        self._delay_us = _next_delay_us(took_us, self._note_bytes)
+        if unfinished.batch.is_durable():
+            self.index = unfinished.applied
+        finish_batch: Callable[[], None] = self._applier.machine.store.finish_batch
+        return finish_batch

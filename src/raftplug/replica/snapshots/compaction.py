@@ -274,10 +274,24 @@ class Compaction:
         if self._ends_with_checkpoint():
             self.due_from = 0
             return self._may_save_state(applied) and not self.is_saved(applied)
+        if self._checkpoints.can_end():
+            return True
+        writing_index = self._checkpoints.writing_index()
+        if writing_index is not None:
+            return self._is_due_beside_writer(applied, writing_index)
         if self._is_snapshot_due(applied):
             return True
         self.due_from = min(self.due_from, self._checkpoints.due_index(applied))
         return self._is_checkpoint_due(applied)
+
+    def _is_due_beside_writer(self, applied: int, writing_index: int) -> bool:
+        """Return whether there is work that would not wait for the rows that are being written.
+
+        Only the steps of a snapshot of another state are such work.
+        """
+        self.due_from = 0
+        making = self._store.making
+        return making is not None and making.index != writing_index and self._is_snapshot_due(applied)
 
     def _is_snapshot_due(self, applied: int) -> bool:
         """Return whether a step of the snapshot in the making is due, or a new one is both wanted and possible."""
@@ -348,17 +362,36 @@ class Compaction:
         """Begin what `is_due` has found: a checkpoint, a step of a snapshot, or a new one.  The state is at `index`."""
         is_final = self._ends_with_checkpoint()
         making = self._store.making
-        if is_final or self._is_checkpoint_due(index):
-            self.is_capturing = is_final
-            self._job.run(self._checkpoints.job(index, is_final), self._end_checkpoint)
+        checkpoints = self._checkpoints
+        is_writing = checkpoints.writing_index() is not None  # First, since the writer may end at any moment.
+        if checkpoints.can_end():
+            self._job.run(checkpoints.end_job(), lambda _: self._look_again())
+        elif is_final:
+            self._begin_checkpoint(index, is_final)
+        elif making is None and self._is_snapshot_due(index):
+            # It includes a checkpoint.  If those came first, a slow disk would never get to a snapshot.
+            self._begin_capture(index, is_witness)
+        elif not is_writing and self._is_checkpoint_due(index):
+            self._begin_checkpoint(index, is_final)
         elif making is not None:
             self._steps.run(making, index, partial(self._end_step, making))
-        else:
-            self._begin_capture(index, is_witness)
 
-    def _end_checkpoint(self, _: None) -> None:
-        self.is_capturing = False
+    def _begin_checkpoint(self, index: int, is_final: bool) -> None:
+        def start_writer(_: None) -> None:
+            self.is_capturing = False
+            self._start_writer(index)
+
+        self.is_capturing = is_final
+        self._job.run(self._checkpoints.job(index, is_final), start_writer)
+
+    def _start_writer(self, index: int) -> None:
         self.due_from = 0
+        self._checkpoints.start_writer(index, self._look_again)
+
+    def _look_again(self) -> None:
+        """Have the next turn ask what is due."""
+        self.due_from = 0
+        self._touch()
 
     def _begin_capture(self, index: int, is_witness: bool) -> None:
         """Have the state machine capture its state, which is that at `index`."""
@@ -395,6 +428,7 @@ class Compaction:
 
     def _end_capture(self, index: int, term: int, checksum: int, stream: Iterator[bytes] | Exception) -> None:
         self.is_capturing = False
+        self._start_writer(index)
         if isinstance(stream, Exception):
             self._fail(stream)
             return

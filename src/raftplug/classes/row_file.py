@@ -1,0 +1,449 @@
+"""The SQLite file of a `Store`, and the `Batch` in which changed rows get into it.
+
+One transaction is always open.  It is committed together with a *head*: the encoded rest of the state that the rows
+belong to.  A start uses the file only if it is asked for exactly that head, so rows are never paired with the wrong
+index of the log.  The commit of a checkpoint also has a *note*, the replica's own state.  Each commit is synced.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from enum import Enum, auto
+from functools import cache, cached_property
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from zlib import crc32
+
+from raftplug.classes import changes
+from raftplug.classes.changes import Changes
+from raftplug.classes.memtable import TOMBSTONE, Memtable
+from raftplug.classes.rows import BODY, COLUMNS, KEY, TABLES, checked_rows
+from raftplug.errors import LocalFailure, OutOfSpace
+from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+_logger = logging.getLogger("raftplug")
+
+FILE: Final = "raftplug-objects.db"
+_SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
+    f"CREATE TABLE {table}(key BLOB NOT NULL UNIQUE, due, tag, size, crc, body);"
+    f"CREATE INDEX {table}_due ON {table}(due, key) WHERE due IS NOT NULL;"
+    for table in TABLES
+)
+# The files of earlier releases lack these.
+_SCHEMA_ADDITIONS: Final = f"{changes.SCHEMA} CREATE INDEX IF NOT EXISTS objects_tag ON objects(tag);"
+_PRAGMAS: Final = (
+    "PRAGMA fullfsync=ON; PRAGMA checkpoint_fullfsync=ON;"  # On macOS, fsync leaves the data in the drive's cache.
+    "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA cache_size=-8000;"
+    "PRAGMA wal_autocheckpoint=8000; PRAGMA journal_size_limit=67108864;"
+)
+# A changed row costs a whole page, twice, so pages are small.  Each commit gives up the pages that it has emptied.
+_LAYOUT: Final = "PRAGMA page_size=1024; PRAGMA auto_vacuum=FULL;"
+# The files may exceed the pages in use by so many bytes, plus one part in `_SPARE_SHARE`.
+_SPARE_BYTES: Final = 4 << 20
+_SPARE_SHARE: Final = 16
+# Each statement gives up the GIL and must wait to get it back, so one statement writes many rows.
+_ROWS_AT_ONCE: Final = 128  # SQLite before 3.32 takes only 999 values.
+_BYTES_AT_ONCE: Final = 256 << 10  # A prepared statement keeps a copy of its last values.
+_CRC_BYTES: Final = 4
+
+
+class LastCommit(NamedTuple):
+    """The committed state of a store's file.  `reader` sees no later writes, and the caller closes it."""
+
+    reader: Connection
+    head: bytes
+    note: bytes | None
+
+
+class RowFile:
+    """The tables of a store on disk.
+
+    It has two connections.  The main one has the open transaction, and belongs to the thread that writes a `Batch`
+    while there is one.  The state machine reads through the second one meanwhile.
+
+    An error of SQLite may have undone earlier changes, so after one every use raises LocalFailure.
+
+    Args:
+        path: None keeps the tables in memory.
+        reset: called after a full disk, to have the owner start again from nothing; it returns whether it has.
+
+    Attributes:
+        changes: the keys that were written since the last commit, unless the tables are in memory.
+        size: the bytes of the file's pages at that commit.
+        is_in_use: whether it is open, and has not failed.
+    """
+
+    def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
+        self.path = path
+        self.changes = Changes()
+        self.size = 0
+        self.is_in_use = False
+        self._reset = reset
+        self._failure: LocalFailure | None = None
+        self._total_at_commit = 0  # SQLite's count of the changed rows, when the open transaction began.
+
+    # Opening and closing
+
+    @cached_property
+    def _db(self) -> Connection:
+        """An empty database, made at the first use.  Any file is stale then, or `reopen` would have been called."""
+        self._delete_files()
+        db = self._connect(_LAYOUT)
+        db.executescript(f"BEGIN; {_SCHEMA} {_SCHEMA_ADDITIONS} COMMIT; BEGIN;")
+        self.is_in_use = True
+        return db
+
+    @cached_property
+    def _second_db(self) -> Connection:
+        """It keeps no transaction open, which would stop SQLite from ever emptying its write-ahead log."""
+        return self._connect()
+
+    def is_open(self) -> bool:
+        return "_db" in vars(self)
+
+    def open(self) -> None:
+        """Make the file unless it is open, and raise if it has failed."""
+        self.run("SELECT 1")
+
+    def reopen(self) -> None:
+        """Continue with the existing file.  One of release 0.4.0 is rewritten once, so that it can shrink."""
+        db = self._db = self._connect()
+        self.is_in_use = True
+        if self.run("PRAGMA auto_vacuum") == [(0,)]:
+            try:
+                db.executescript(f"{_LAYOUT} VACUUM;")
+            except db.Error as error:  # Damage is dealt with where a request meets it.
+                _logger.warning("%s: %s; it cannot shrink until a start has rewritten it", self.path, error)
+        self._run_all(*_SCHEMA_ADDITIONS.split(";"))
+        self._shrink()
+        self._begin()
+
+    def _connect(self, layout: str = "") -> Connection:
+        import sqlite3  # Some Pythons lack it, and most classes never need it.
+
+        class Closing(sqlite3.Connection):
+            __del__ = sqlite3.Connection.close
+
+        db = Closing(self.path or ":memory:", isolation_level=None, check_same_thread=False, cached_statements=256)
+        db.executescript(layout + _PRAGMAS)
+        return db
+
+    def _delete_files(self) -> None:
+        if self.path is not None:
+            for suffix in ("", "-wal", "-shm"):
+                Path(f"{self.path}{suffix}").unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Close the file, and lose what was written since the last commit."""
+        self.is_in_use = False
+        self._total_at_commit = 0
+        for connection in ("_second_db", "_db"):
+            if connection in vars(self):
+                vars(self).pop(connection).close()
+
+    # Statements and failures
+
+    def run(self, statement: str, *values: Any) -> list[Any]:
+        """Execute a statement in the open transaction, and return its rows."""
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
+        try:
+            return self._execute(statement, values)
+        except Exception as error:
+            self.fail(error)
+
+    def _execute(self, statement: str, values: Sequence[Any]) -> list[Any]:
+        """Pass a statement to SQLite.  The simulator overrides this to fill the disk."""
+        return self._db.execute(statement, values).fetchall()
+
+    def _run_all(self, *statements: str) -> None:
+        for statement in statements:
+            self.run(statement)
+
+    def read_committed(self, statement: str, *values: Any) -> list[Any]:
+        """Execute a query on the last commit, without waiting for a thread that writes."""
+        self.check()
+        try:
+            return self._second_db.execute(statement, values).fetchall()
+        except Exception as error:
+            self.fail(error)
+
+    def check(self) -> None:
+        """Raise if the file has failed."""
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
+
+    def fail(self, cause: object) -> NoReturn:
+        """Stop using the rows, and raise.  They are rebuilt by the next start, or once a full disk has room."""
+        text = f"{self.path or 'a table in memory'}: {cause}"
+        if self._lacks_space(cause):
+            self._failure = OutOfSpace(text, self._reset_if_room)
+        else:
+            self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")
+            with suppress(OSError):
+                self._delete_files()
+        self.is_in_use = False
+        raise self._failure
+
+    def _lacks_space(self, cause: object) -> bool:
+        """Return whether the cause of a failure is a full disk, from which the owner can recover."""
+        if self.path is None or self._reset is None:
+            return False
+        if isinstance(cause, OSError):
+            return cause.errno in NO_SPACE
+        return sqlite_lacks_space(getattr(cause, "sqlite_errorcode", 0), self.path.parent)
+
+    def _reset_if_room(self) -> bool:
+        """Have the owner start again, unless the file still cannot grow: a quota does not show in the free space."""
+        assert self.path is not None and self._reset is not None
+        return has_room(self.path.parent) and self._reset()
+
+    # Writing
+
+    def write(self, memtable: Memtable) -> None:
+        """Put the rows and tombstones of a memtable into the open transaction."""
+        for table, rows in memtable.rows.items():
+            if rows and self.path is not None:
+                self.changes.keys[table].update(rows)
+            keys = sorted(rows)  # The order of the table's index, so that each of its pages is visited once.
+            self._delete(table, [key for key in keys if rows[key] is TOMBSTONE])
+            self.upsert(table, [rows[key] for key in keys if rows[key] is not TOMBSTONE])
+
+    def _delete(self, table: str, keys: list[bytes]) -> None:
+        for some_keys in _in_runs(keys, len):
+            self.run(_delete_statement(table, len(some_keys)), *map(bytearray, some_keys))
+
+    def upsert(self, table: str, rows: list[Any]) -> None:
+        """Put whole rows into the open transaction."""
+        for some_rows in _in_runs(rows, lambda row: len(row[BODY])):
+            values = [*chain.from_iterable(some_rows)]
+            # sqlite3 binds a bytearray directly, but for bytes it first searches for an adapter, which is slow.
+            for column in (KEY, BODY):
+                values[column::COLUMNS] = map(bytearray, values[column::COLUMNS])
+            self.run(_upsert_statement(table, len(some_rows)), *values)
+
+    # Commits
+
+    def has_uncommitted(self) -> bool:
+        """Return whether the open transaction has changed rows, which `read_committed` would miss."""
+        return self._db.total_changes != self._total_at_commit
+
+    def commit(self, head: bytes, note: bytes | None = None) -> None:
+        """Make the present rows durable, with a head."""
+        stored_note = note and _with_crc(note)
+        self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _with_crc(head), stored_note)
+        self.changes.record(self.run, head, self.size)
+        self.run("COMMIT")
+        self._shrink()
+        self._begin()
+
+    def _begin(self) -> None:
+        self.run("BEGIN")
+        self.changes = Changes()
+        self._total_at_commit = self._db.total_changes
+
+    def _shrink(self) -> None:
+        """Measure the file, and truncate a write-ahead log that has grown large.  No transaction may be open."""
+        ((page_count,),) = self.run("PRAGMA page_count")
+        ((page_size,),) = self.run("PRAGMA page_size")
+        self.size = page_count * page_size
+        if self.path is None:
+            return
+        files = [self.path, Path(f"{self.path}-wal")]
+        spare = sum(file.stat().st_size for file in files if file.exists()) - self.size
+        if spare > _SPARE_BYTES + self.size // _SPARE_SHARE:
+            # Do not wait for the reader of a snapshot, which may take minutes.  A later commit tries again.
+            self._run_all("PRAGMA busy_timeout=0", "PRAGMA wal_checkpoint(TRUNCATE)", "PRAGMA busy_timeout=5000")
+
+    def undo(self) -> bytes:
+        """Return to the last commit, and return its head."""
+        self.run("ROLLBACK")
+        self._begin()
+        head, _ = _head_and_note(self._db)
+        return head or b""
+
+    def note_of(self, head: bytes) -> bytes | None:
+        """Return the note of the last commit, if that has this head."""
+        for (stored_note,) in self.run("SELECT note FROM saved WHERE head = ? AND note NOT NULL", _with_crc(head)):
+            return _without_crc(stored_note)
+        return None
+
+    def open_reader(self) -> Connection:
+        """Return a new connection that sees the last commit, and no later one.  The caller closes it."""
+        reader = self._connect()
+        if self.path is None:
+            self._db.backup(reader)  # Connections cannot share a database in memory.
+        reader.execute("BEGIN")
+        reader.execute("SELECT count(*) FROM saved").fetchall()  # A transaction takes its view at its first read.
+        return reader
+
+    def last_commit(self) -> LastCommit | None:
+        """Open the last commit for reading; None unless the file is in use and has one.  Any thread may call it."""
+        if self.path is None or not self.is_in_use:
+            return None
+        reader = self.open_reader()
+        head, note = _head_and_note(reader)
+        return LastCommit(reader, head, note) if head else None
+
+    def saved(self) -> tuple[bytes | None, bytes | None]:
+        """Return the head and the note that an earlier run has left in the file; None for both after the first use.
+
+        A file that cannot be read is deleted.
+        """
+        if self.path is not None and not self.is_open() and self.path.exists():
+            try:
+                with closing(self._connect()) as db:
+                    return _head_and_note(db)
+            except Exception as error:
+                _logger.warning("%s: %s; it is rebuilt from the snapshot and the log", self.path, error)
+                self._delete_files()
+        return None, None
+
+
+class BatchState(Enum):
+    """How far a batch has got."""
+
+    WAITING = auto()  # For a thread, or in the middle of its writes.
+    DURABLE = auto()
+    LOST = auto()  # The file has failed, or was closed first.
+
+
+class Batch:
+    """A frozen memtable on its way into the file, with the head and the note of its commit.
+
+    The first thread that calls `write` does the work.  Normally that is the node's writer.  But whoever cannot go on
+    without the commit calls it too, and so never waits for a writer that is busy with other groups, or is only
+    simulated.
+
+    Attributes:
+        memtable: the rows, which nobody changes any more.
+        follows_spill: whether the file's transaction had other rows already; see `Store`.
+        reader: sees exactly this commit, once it is durable, if `keep_reader` was called.
+    """
+
+    def __init__(self, file: RowFile, memtable: Memtable, head: bytes, note: bytes | None) -> None:
+        self.memtable = memtable
+        self.head = head
+        self.state = BatchState.WAITING
+        self.follows_spill = file.has_uncommitted()
+        self.reader: Connection | None = None
+        self._file = file
+        self._note = note
+        self._keeps_reader = False
+        self._lock = threading.Lock()
+
+    def write(self) -> None:
+        """Write and commit the rows, or wait for the thread that does.  A failure is left for `RowFile.check`."""
+        with self._lock, suppress(LocalFailure):
+            if self.state is BatchState.WAITING:
+                self._commit()
+            if self.state is BatchState.DURABLE and self._keeps_reader:
+                self.reader = self._file.open_reader()
+                self._keeps_reader = False
+
+    def _commit(self) -> None:
+        try:
+            self._file.write(self.memtable)
+            self._file.commit(self.head, self._note)
+        except Exception as error:
+            self.state = BatchState.LOST
+            self._file.check()  # It has failed already if the error is SQLite's.
+            self._file.fail(error)
+        self.state = BatchState.DURABLE
+
+    def has_ended(self) -> bool:
+        """Return whether it is durable or lost."""
+        return self.state is not BatchState.WAITING
+
+    def is_durable(self) -> bool:
+        return self.state is BatchState.DURABLE
+
+    def keep_reader(self) -> None:
+        """Have the next `write` open `reader`.  A store calls that before it commits anything else."""
+        self._keeps_reader = True
+
+    def cancel(self) -> None:
+        """Wait for a thread that is writing, and let no other use the file."""
+        with self._lock:
+            self._keeps_reader = False
+            if self.state is BatchState.WAITING:
+                self.state = BatchState.LOST
+
+
+def _in_runs(items: list[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
+    """Split items into runs for one statement each.  Their lengths are powers of two, so few statements are needed."""
+    first = 0
+    while first < len(items):
+        count = _ROWS_AT_ONCE
+        while first + count > len(items):
+            count //= 2
+        while count > 1 and sum(map(size_of, items[first : first + count])) > _BYTES_AT_ONCE:
+            count //= 2
+        yield items[first : first + count]
+        first += count
+
+
+@cache
+def _delete_statement(table: str, count: int) -> str:
+    """Return the statement that deletes `count` rows by key."""
+    return f"DELETE FROM {table} WHERE key IN ({','.join('?' * count)})"
+
+
+@cache
+def _upsert_statement(table: str, count: int) -> str:
+    """Return the statement that inserts or replaces `count` rows."""
+    return (
+        f"INSERT OR FAIL INTO {table} VALUES {','.join(['(?,?,?,?,?,?)'] * count)} ON CONFLICT(key) DO UPDATE "
+        "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
+    )
+
+
+def damage_of(path: Path) -> str | None:
+    """Read the whole file of a store that is not in use, and return what is wrong with it.  Nothing is written."""
+    import sqlite3
+
+    # `immutable` would ignore the commits that are still in a write-ahead log.
+    mode = "mode=ro&vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as db:
+            db.execute("PRAGMA locking_mode=EXCLUSIVE")  # Then the index of the WAL is kept in memory.
+            if db.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+                return "a page is damaged"
+            _head_and_note(db)
+            for table in TABLES:
+                for _ in checked_rows(db, table):
+                    pass
+    except (sqlite3.Error, TypeError, ValueError) as error:
+        return str(error)
+    return None
+
+
+def _head_and_note(db: Connection) -> tuple[bytes | None, bytes | None]:
+    """Return the head and the note of the last commit, and None for what it lacks.
+
+    Raises:
+        ValueError: one of them is damaged.
+    """
+    stored = db.execute("SELECT head, note FROM saved").fetchone() or (None, None)
+    intact = [value and _without_crc(value) for value in stored]
+    if intact.count(None) > stored.count(None):
+        raise ValueError("its head is damaged")
+    head, note = intact
+    return head, note
+
+
+def _with_crc(data: bytes) -> bytes:
+    return crc32(data).to_bytes(_CRC_BYTES) + data
+
+
+def _without_crc(stored: bytes) -> bytes | None:
+    """Return the data after a checksum, or None if they do not match it."""
+    data = stored[_CRC_BYTES:]
+    return data if _with_crc(data) == stored else None
