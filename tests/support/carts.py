@@ -143,6 +143,11 @@ class Driven:
     def snapshot(self):
         return list(self.machine.stream_snapshot(self.at.index, 1))
 
+    def fill_disk(self):
+        """Stop the file from growing, and have each change written to it at once."""
+        self.machine.store.run("PRAGMA max_page_count = 1")
+        self.machine.store._most_bytes = 0
+
     def restart(self, kind=None, pieces=None):
         pieces = self.snapshot() if pieces is None else pieces
         self.machine.store.close()

@@ -235,6 +235,7 @@ class Store:
 
     def find(self, table: str, key: bytes) -> Any:
         """Return a whole row, or None."""
+        self.file.check()  # After a failure the memtable may have a part of an entry's changes.
         row = self._memtable.rows[table].get(key, _UNREAD)
         if row is _UNREAD and self.frozen is not None:
             row = self.frozen.memtable.rows[table].get(key, _UNREAD)
@@ -307,6 +308,7 @@ class Store:
         self, table: str, order: Order, low: Position, high: Position, limit: int, backwards: bool = False
     ) -> list[Position]:
         """Return the positions of the first rows in [low, high), or of the last ones in descending order."""
+        self.file.check()
         if backwards:
             older = [*islice(self._scan_older(table, order, low, high, limit, backwards), limit)]
         else:

@@ -253,7 +253,7 @@ def test_a_damaged_row_stops_the_replica_and_a_restart_repairs_it(carts, tmp_pat
 def test_after_a_full_disk_nothing_is_stored_until_a_reset(carts):
     carts.call("a", "add", "tea")
     pieces = carts.snapshot()
-    carts.machine.store.run("PRAGMA max_page_count = 1")
+    carts.fill_disk()
     for times in (100_000, 1):
         with pytest.raises(errors.OutOfSpace) as caught:
             carts.call("b", "annotate", "x", times)
@@ -443,7 +443,7 @@ def test_a_call_of_a_cached_object_neither_reads_nor_writes_its_row(carts, monke
 
 
 def test_a_reset_waits_for_room_on_the_disk(carts, monkeypatch):
-    carts.machine.store.run("PRAGMA max_page_count = 1")
+    carts.fill_disk()
     with pytest.raises(errors.OutOfSpace) as caught:
         carts.call("a", "annotate", "x", 100_000)
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=1 << 20))

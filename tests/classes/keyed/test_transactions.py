@@ -232,7 +232,7 @@ def test_a_full_disk_is_no_result_and_leaves_no_part(tmp_path):
     wallets, request = Driven(Wallet, tmp_path), together(("a", "add", 1), ("b", "annotate", 100_000))
     wallets.call("a", "add", 1)
     pieces = wallets.snapshot()
-    wallets.machine.store.run("PRAGMA max_page_count = 1")
+    wallets.fill_disk()
     with pytest.raises(errors.OutOfSpace):
         wallets.apply(request)
     assert wallets.machine._reset_after_full_disk()

@@ -18,7 +18,7 @@ MUTANTS = tuple(
         ("overtakes a snapshot", COMPACTION, "Compaction._may_checkpoint", "self._pinned_index", "0"),
         ("at a stop, overtakes a snapshot", COMPACTION, "Compaction._ends_with_checkpoint", "self._pinned_index", "0"),
         ("none at a stop", COMPACTION, "Compaction._ends_with_checkpoint", "self._steps.is_urgent", "False"),
-        ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.sync()", "pass"),
+        ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.finish_batch()", "pass"),
         (
             "no snapshot follows an edit",
             VERIFIER,
@@ -37,4 +37,30 @@ MUTANTS = tuple(
         ("forgets its own seal", VERIFIER, "Verifier.checkpoint", "self._own_seal", "0"),
         ("forgets the last code", VERIFIER, "Verifier.checkpoint", "self.seals.code", "NO_CODE"),
     )
+)
+
+STORE, CHECKPOINTS = "classes/store.py", LAST[0]
+MUTANTS += tuple(
+    Mutant(f"row writer: {name}", *fields, tests=(test,))
+    for test, mutants in {
+        "tests/replica/snapshots/test_row_writer.py": (
+            ("counts a lost batch", CHECKPOINTS, "Checkpoints.end_job", "unfinished.batch.is_durable()", "True"),
+            ("hides a full disk", STORE, "Store.finish_batch", "self.file.check()", "pass"),
+            ("has no bound", STORE, "Store._change", "size > self._most_bytes", "False"),
+            ("forgets the frozen bytes", STORE, "Store._change", "size += self.frozen.memtable.size", "pass"),
+            ("never hurries", STORE, "Store.needs_batch", "self._memtable.size", "0"),
+            ("stalls a snapshot", COMPACTION, "Compaction._is_due_beside_writer", "!= writing_index", ">= 0"),
+            ("encodes all at once", COMPACTION, "Compaction.begin", "checkpoints.needs_preparation()", "False"),
+        ),
+        "tests/classes/keyed/test_store.py": (
+            ("misses frozen rows", STORE, "Store.find", "self.frozen is not None", "False"),
+            ("misses spilled rows", STORE, "Store._read", "self.frozen.follows_spill", "False"),
+            ("scans hidden rows", STORE, "Store._scan_older", "position[-1] not in changed_rows", "True"),
+            ("scans rows twice", STORE, "Store._scan_older", "position[-1] not in frozen_rows", "True"),
+            ("keeps old shortcuts", STORE, "Store.freeze", "self._shortcuts.clear()", "pass"),
+            ("has no shortcuts", STORE, "Store._first_older", "self._shortcuts.get((table, low), low)", "low"),
+            ("captures an earlier batch", STORE, "Store.capture", " or self._memtable.size", ""),
+        ),
+    }.items()
+    for name, *fields in mutants
 )

@@ -15,9 +15,12 @@ from raftplug.core import _cy as cython
 if not cython.compiled:
     from raftplug.classes.tracking.sizes import Size
 
-# A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
+# A snapshot or a checkpoint must first write the changed objects, so they are bounded.
 _MOST_CHANGED: Final = 2_000
 _MOST_CHANGED_BYTES: Final = 4 << 20
+# It writes them in steps of this size, so that calls can run in between.
+_STEP_OBJECTS: Final = 128
+_STEP_BYTES: Final = 256 << 10
 # Python needs several times the bytes that the quota counts, but 1.6 KB even for an empty object.  So a small object
 # counts for this much, or the same bound would take far more memory for small objects than for large ones.
 _LEAST_BYTES = cython.declare(cython.longlong, 256)
@@ -78,6 +81,8 @@ class Cache:
     _changed: Any  # Those that are newer than their rows, in the order of their first change.
     _bytes: cython.longlong
     _changed_bytes: cython.longlong
+    _most_changed: cython.longlong
+    _most_changed_bytes: cython.longlong
     _additions: cython.longlong
     __weakref__: Any  # The collector's tuning must not keep a cache alive.
 
@@ -89,6 +94,7 @@ class Cache:
         self._changed = OrderedDict()
         self._bytes = 0
         self._changed_bytes = 0
+        self._restore_bounds()
         self._additions = 0
 
     @cython.ccall
@@ -123,10 +129,7 @@ class Cache:
         else:
             self._changed_bytes += loaded.size
         self._changed[key] = loaded
-        # One changed object may stay whatever its size, or each call to a large one would encode it.
-        while len(self._changed) > 1 and (
-            len(self._changed) > _MOST_CHANGED or self._changed_bytes > _MOST_CHANGED_BYTES
-        ):
+        while self._has_more_changed(self._most_changed, self._most_changed_bytes):
             self.save(next(iter(self._changed)))
         if self._bytes > self._most_bytes:
             self._evict()
@@ -140,10 +143,34 @@ class Cache:
             del self._changed[key]
             self._changed_bytes -= loaded.size
 
+    @cython.cfunc
+    def _has_more_changed(self, objects: cython.longlong, size: cython.longlong) -> cython.bint:
+        """One changed object may stay whatever its size, or each call to a large one would encode it."""
+        count: cython.longlong = len(self._changed)
+        return count > 1 and (count > objects or self._changed_bytes > size)
+
+    def needs_steps(self) -> bool:
+        """Return whether `save_all` would take longer than `save_step`."""
+        return self._has_more_changed(_STEP_OBJECTS, _STEP_BYTES)
+
+    def save_step(self) -> None:
+        """Write a few changed objects.  Until `save_all` the rest cannot grow again, so the steps come to an end."""
+        most_objects = len(self._changed) - _STEP_OBJECTS
+        most_bytes = self._changed_bytes - _STEP_BYTES
+        while self._changed and len(self._changed) > most_objects and self._changed_bytes > most_bytes:
+            self.save(next(iter(self._changed)))
+        self._most_changed = max(len(self._changed), _STEP_OBJECTS)
+        self._most_changed_bytes = max(self._changed_bytes, _STEP_BYTES)
+
+    def _restore_bounds(self) -> None:
+        self._most_changed = _MOST_CHANGED
+        self._most_changed_bytes = _MOST_CHANGED_BYTES
+
     def save_all(self) -> None:
-        """Write all changed objects, in the order of the table's index."""
-        for key in sorted(self._changed):
+        """Write all changed objects."""
+        for key in list(self._changed):
             self.save(key)
+        self._restore_bounds()
 
     @cython.ccall
     def remove(self, key: str) -> None:
@@ -159,6 +186,7 @@ class Cache:
         self._changed.clear()
         self._bytes = 0
         self._changed_bytes = 0
+        self._restore_bounds()
 
     @cython.cfunc
     def _evict(self) -> None:

@@ -374,6 +374,14 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
 
+    def needs_preparation(self) -> bool:
+        """Return whether so many objects have changed that a checkpoint or a snapshot would stall calls."""
+        return self._cache.needs_steps()
+
+    def prepare_to_save(self) -> None:
+        """Encode a few of the changed objects."""
+        self._cache.save_step()
+
     def begin_checkpoint(self, index: int, term: int, note: bytes) -> None:
         """Freeze the changed rows as `store.frozen`, with the replica's own state as `note`.  Nothing is written."""
         self.store.freeze(self._head(index, term), note)

@@ -10,6 +10,8 @@ No call waits for a checkpoint.  It takes three steps:
 2. The node's writer commits and syncs that batch, while the machine goes on (`start_writer`).
 3. Another job drops the batch, or stops the replica if it has failed (`end_job`).  Only now the checkpoint counts.
 
+If many objects have changed, short jobs encode most of them before the first step, in turn with entries.
+
 Any version of the code starts from a checkpoint as from a snapshot, and a clean stop saves nothing else.  A checkpoint
 is private to its replica: the log is not compacted, and other members still get the snapshot.
 """
@@ -180,6 +182,10 @@ class Checkpoints:
         return True
 
     # -- the three steps ---------------------------------------------------------------------------------------------
+
+    def needs_preparation(self) -> bool:
+        """Return whether `job` would take long, unless the machine's `prepare_to_save` comes first."""
+        return self.are_kept and bool(self._applier.machine.needs_preparation())
 
     def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
         """Return a job for the state machine that freezes its present state, which is that at `index`.

@@ -110,6 +110,7 @@ class Compaction:
         has_objects = applier.abilities.tracks and not checkpoints.are_kept
         self._steps = SnapshotSteps(context, is_on_disk=checkpoints.are_kept, has_objects=has_objects)
         self._writing: StoredSnapshot | None = None  # The snapshot that the present write completes.
+        self._prepared_at = -1  # The applied index at the last job of `_prepare`.
 
         # Requests.  Each is met by a snapshot at that index or a later one.
         self._requested_index = 0  # See `want`.
@@ -279,6 +280,8 @@ class Compaction:
         writing_index = self._checkpoints.writing_index()
         if writing_index is not None:
             return self._is_due_beside_writer(applied, writing_index)
+        if applied == self._prepared_at and self._raft.applicable() > applied and self._replica_status.may_apply:
+            return False  # Waiting entries get a job between any two of those.
         if self._is_snapshot_due(applied):
             return True
         self.due_from = min(self.due_from, self._checkpoints.due_index(applied))
@@ -368,13 +371,25 @@ class Compaction:
             self._job.run(checkpoints.end_job(), lambda _: self._look_again())
         elif is_final:
             self._begin_checkpoint(index, is_final)
+        elif making is not None and (is_writing or not self._is_checkpoint_due(index)):
+            self._steps.run(making, index, partial(self._end_step, making))
+        elif checkpoints.needs_preparation() and not self._is_snapshot_requested():
+            self._prepare(index)
         elif making is None and self._is_snapshot_due(index):
             # It includes a checkpoint.  If those came first, a slow disk would never get to a snapshot.
             self._begin_capture(index, is_witness)
-        elif not is_writing and self._is_checkpoint_due(index):
+        else:
             self._begin_checkpoint(index, is_final)
-        elif making is not None:
-            self._steps.run(making, index, partial(self._end_step, making))
+
+    def _is_snapshot_requested(self) -> bool:
+        """Return whether a request waits for its snapshot to begin.  It may need the state before the next entry."""
+        is_unmet = max(self._requested_index, self._preserved_index) > self._raft.snapshot_index
+        return is_unmet and self._store.making is None
+
+    def _prepare(self, index: int) -> None:
+        """Have the state machine encode a few of its changed objects, which shortens the job that saves its state."""
+        self._prepared_at = index
+        self._job.run(self._applier.machine.prepare_to_save, lambda _: self._look_again())
 
     def _begin_checkpoint(self, index: int, is_final: bool) -> None:
         def start_writer(_: None) -> None:

@@ -38,6 +38,8 @@ FAULTS: Final = {
     "stop_unsealed": "a leader is cut off before its seal is committed, and all nodes stop",
     "stop_quorum": "a quorum stops cleanly under load and returns with another edition, while the others are away",
     "mid_patch": "a member that copies the changed rows, or their donor, ends before they are saved",
+    "mid_checkpoint": "a node ends while the rows of a checkpoint are being written, or just after their commit",
+    "full_disk": "a write to the file of keyed objects finds the disk full",
     "rollout": "all nodes get another edition",
     "canary": "one node gets a generated edit",
     "refactoring": "an edit that keeps the program's meaning is rolled out",
@@ -320,6 +322,30 @@ class Faults:
             yield from (True for _ in host.stopping())
         else:
             getattr(host, how)()
+
+    def _mid_checkpoint(self, host: Host) -> None:
+        """End a replica of keyed objects between the first step of a checkpoint and the last."""
+        self._load.burst(6)
+        if self._stage.wait(2_000, host.has_frozen_rows):
+            self._load.burst(6)
+            self._stage.wait(self._choice((0, 1, 30, 100)))
+            if host.has_frozen_rows():
+                self._stage.fault("mid_checkpoint", host.id)
+            self.end(host)
+            self._start(host)
+
+    def _full_disk(self, host: Host) -> None:
+        """For a while the file of keyed objects cannot be written, from any statement on.  The node may end then."""
+        host.writes_left = self._stage.random.randrange(8)
+        for _ in range(3):
+            self._load.burst(6)
+            self._stage.wait(self._choice((100, 500)))
+        restarts = self._choice((False, True))
+        if restarts:
+            self.end(host)
+        host.writes_left = None
+        if restarts:
+            self._start(host)
 
     def _mid_patch(self, host: Host) -> None:
         """End a replica that is copying a patch (the rows in which it differs), or the source of that patch."""

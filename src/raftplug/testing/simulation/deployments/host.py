@@ -11,9 +11,10 @@ It also checks two things all the time.  A node may end by itself only to refuse
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -23,7 +24,8 @@ from raftplug._base.constants import NEVER
 from raftplug._base.ids import names_digest
 from raftplug._machine.adapters import driven
 from raftplug._util.threads import Done, Job, run_here
-from raftplug.classes.keyed.machine import keyed
+from raftplug.classes.keyed.machine import KeyedMachine, keyed
+from raftplug.classes.row_file import RowFile
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.node.assembly import Executors
@@ -43,6 +45,8 @@ from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.report import Violation
 
 TIMEOUT_MS: Final = 3_000
+_WRITER_DELAYS_US: Final = (0, 2_000, 100_000, 400_000)  # The longest, before the rows' commit and after it.
+_WRITING_STATEMENTS: Final = ("INSERT", "REPLACE", "DELETE", "COMMIT")
 
 
 class _FaultyOutcomeFile(OutcomeFile):
@@ -66,6 +70,19 @@ class _FaultyOutcomeFile(OutcomeFile):
         return super().append(data[: len(data) // 2] if self.is_full else data)
 
 
+class _FaultyRowFile(RowFile):
+    """The file of keyed objects, on a disk that can be full.  `refuses` says whether the next write fails."""
+
+    def __init__(self, refuses: Callable[[], bool], path: Path, reset: Callable[[], bool]) -> None:
+        super().__init__(path, reset)
+        self._refuses = refuses
+
+    def _execute(self, statement: str, values: Sequence[Any]) -> list[Any]:
+        if statement.startswith(_WRITING_STATEMENTS) and self._refuses():
+            raise OSError(errno.ENOSPC, "no space left")
+        return super()._execute(statement, values)
+
+
 class Host(SimulatedHost):
     """One member of a group.  Without `setup` and `network`, that is the stage's group.
 
@@ -73,6 +90,7 @@ class Host(SimulatedHost):
         edition: the name of the installed code.
         failure: why its process last ended by itself, until `start`, or until it answers a read again.
         must_keep_running: whether its process has accepted its code, so that it may not end by itself any more.
+        writes_left: how many statements the file of keyed objects takes before its disk is full; None for no limit.
     """
 
     def __init__(self, stage: Stage, id: str, setup: Setup | None = None, network: Network | None = None) -> None:
@@ -81,6 +99,7 @@ class Host(SimulatedHost):
         self.edition = EDITS[0]
         self.failure = ""
         self.must_keep_running = False
+        self.writes_left: int | None = None
         self.is_witness = id in stage.setup.witnesses
         self._stage = stage
         self._turns = Turns(stage, self._turn)
@@ -197,6 +216,7 @@ class Host(SimulatedHost):
             commit=partial(self._submit, setup.disk_us),
             commit_here=None if setup.disk_us else run_here,
             apply=self._apply_slowly if setup.apply_us else run_here,
+            write_rows=self._write_rows,
         )
         try:
             self._start_node(
@@ -222,9 +242,36 @@ class Host(SimulatedHost):
         """Return a single instance of a `Replicated` class, or a machine of keyed objects with a tiny cache."""
         if self._setup.kind is Kind.REPLICATED:
             return replicated_class()
-        options = {"cache_objects": self._stage.random.choice((1, 10))}
-        machine = keyed(replicated_class)(self._directory, options)
+        factory: Any = keyed(replicated_class)
+        options = factory.check_options({"cache_objects": self._stage.random.choice((1, 10))})
+        machine = KeyedMachine.around(replicated_class, (), {})
+        machine.open(Path(self._directory), options, partial(_FaultyRowFile, self._refuses_write))
         return self._process.enter_context(closing(machine))
+
+    def _refuses_write(self) -> bool:
+        """Count a write to the file of keyed objects, and return whether the disk is too full for it."""
+        if self.writes_left is None:
+            return False
+        if self.writes_left == 0:
+            self._stage.fault("full_disk", self.id)
+            return True
+        self.writes_left -= 1
+        return False
+
+    def _write_rows(self, job: Job, done: Done) -> None:
+        """Play the writer's thread: commit the rows after a while, and report that after another while."""
+        longest_us = self._stage.random.choice(_WRITER_DELAYS_US)
+
+        def report(error: BaseException | None) -> None:
+            self._submit(longest_us, partial(done, error), _raise_if_failed)
+
+        self._submit(longest_us, job, report)
+
+    def has_frozen_rows(self) -> bool:
+        """Return whether a checkpoint of its keyed objects has begun and not ended."""
+        if self.node is None or self.is_witness:
+            return False
+        return self.driver().applier.machine.store.frozen is not None
 
     def transfer(self) -> None:
         """Hand over leadership, if that is possible."""
@@ -382,3 +429,8 @@ class Host(SimulatedHost):
             return f"{self.edition} down"
         fields = [f"{name}={row[name]}" for name in ("role", "term", "last", "commit", "applied")]
         return " ".join([self.edition, *fields])
+
+
+def _raise_if_failed(error: BaseException | None) -> None:
+    if error is not None:
+        raise error

@@ -63,6 +63,7 @@ class Scenario(NamedTuple):
 
 _KEEPING_DISKS: Final = ("stop", "kill", "power_loss", "blackout", "outcome_write", "skip")
 _ALL: Final = (*_KEEPING_DISKS, "lose_disk")
+_OF_ROWS: Final = ("mid_checkpoint", "full_disk")
 SCENARIOS: Final = {
     "unedited": Scenario(Code.UNEDITED, _ALL, Promise.HEALS),
     "clean": Scenario(Code.EDITED, ("stop", "stop_unsealed"), Promise.HEALS),
@@ -74,6 +75,7 @@ SCENARIOS: Final = {
     "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed", "remove"), Promise.NAMES_CODE),
     "removal": Scenario(Code.EDITED, ("stop", "kill", "remove"), Promise.NAMES_CODE, script=("remove", "restart")),
     "patches": Scenario(Code.EDITED, (*_ALL, "mid_patch", "mid_patch", "mid_patch"), Promise.NAMES_CODE),
+    "rows": Scenario(Code.UNEDITED, (*_ALL, *_OF_ROWS), Promise.HEALS, script=(None, *_OF_ROWS) * 4),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
@@ -129,6 +131,8 @@ def draw(seed: int, name: str | None) -> Setup:
     if name == "patches":  # Only keyed objects are copied as patches, and that takes a second replica.
         kind = Kind.KEYED
         replicas = max(2, replicas)
+    if name == "rows":
+        kind = Kind.KEYED
     witnesses = ["w1"] if replicas == 2 else []
     edition_count = choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1
     settings = _draw_settings(random)
