@@ -138,6 +138,7 @@ class Store:
         """Wait until the frozen memtable is durable, if there is one, and drop it."""
         if self.frozen is not None:
             self.frozen.write()
+            self.frozen.memtable = _EMPTY  # A snapshot, or the queue of a busy writer, may keep the batch for long.
             self.frozen = None
         self.file.check()
 
@@ -188,7 +189,6 @@ class Store:
         batch.write()
         self.file.check()
         reader = batch.reader
-        del batch  # A snapshot may take minutes, and must not keep the memtable for so long.
         if reader is None:
             raise LocalFailure(f"{self.file.path} was closed")
         with closing(reader):
