@@ -2,7 +2,6 @@
 
     python benchmarks/passes.py [--small N] [--large N] [--json FILE]
 
-    export     `open_backup(...).items()`
     rehearse   `raftplug rehearse` with a migration
     start      the first start of an edit that drops an attribute, which loads every object
     sweep      the conversion of every object after a migration, without its pauses
@@ -61,7 +60,7 @@ def timed(figures: dict[str, float], name: str) -> Iterator[None]:
     figures[name] = time.process_time() - began
 
 
-def opened(kind: type[Wallet], directory: Path) -> Any:
+def opened(kind: type[raftplug.Replicated], directory: Path) -> Any:
     """Return the machine of keyed objects, as a replica makes it."""
     machine = attached(raftplug.keyed(kind)(directory, {}))
     machine.effects_for(True)
@@ -84,14 +83,19 @@ def build(directory: Path, count: int) -> bytes:
             at.index += 1
             machine.apply_at({"key": f"{number:08}", "call": ["deposit", 1]}, at)
             at.take_touched()
-        head, *rows = machine.stream_snapshot(at.index, 1)
+        return write_backup(directory / "all.backup", "wallets", machine, at.index)
+
+
+def write_backup(path: Path, group: str, machine: Any, index: int) -> bytes:
+    """Write a backup of a machine, and return the first piece of its snapshot."""
+    head, *rows = machine.stream_snapshot(index, 1)
     sessions = core.Sessions()
     sessions.tick = Tick(0, 10**15, bytes(8), machine.version)
     members = core.Configuration(["n1"]).plain()
     contents = snapshot_format.contents(members, sessions.snapshot(), snapshot_format.STREAM, iter([head, *rows]))
-    builder = snapshot_format.SnapshotBuilder(at.index, 1, 0, 0, contents, 256 << 10)
+    builder = snapshot_format.SnapshotBuilder(index, 1, 0, 0, contents, 256 << 10)
     pieces = [piece.data for piece in builder.step(lambda: False)]
-    writer = Writer(directory / "all.backup", "wallets", builder.made())
+    writer = Writer(path, group, builder.made())
     for piece in pieces:
         writer.write(piece)
     writer.finish()
@@ -103,9 +107,6 @@ def measure(directory: Path, count: int) -> dict[str, float]:
     figures: dict[str, float] = {}
     head = build(directory, count)
     backup = directory / "all.backup"
-
-    with timed(figures, "export"), raftplug.open_backup(raftplug.keyed(Wallet), backup) as wallets:
-        assert sum(wallet.balance for _, wallet in wallets.items()) == count
 
     with timed(figures, "rehearse"), groups_in(backup) as (group,):
         report = rehearse(group, f"{__name__}:InCents", {}, lambda done, total: None)

@@ -1,0 +1,193 @@
+"""`raftplug objects show`, `keys` and `export`, and `export_objects`."""
+
+import errno
+import io
+import json
+import os
+import signal
+from decimal import Decimal
+
+import pydantic
+import pytest
+
+import raftplug
+from raftplug import logged
+from raftplug.cli.objects import export as export_command
+from raftplug.errors import InvalidArgument, MalformedMessage
+from support.processes import invoke, refused, succeeded
+
+URL = "memory://export"
+BALANCES = {"007": Decimal("12345678901234567890.123456789012345678"), "alice": Decimal("0.10"), "böb\n": Decimal(-3)}
+
+
+class Wallet(raftplug.Replicated):
+    def __init__(self):
+        self.balance = Decimal(0)
+        self.points = 0
+        self.pin = pydantic.SecretStr("hush")
+
+    @raftplug.replicated
+    def deposit(self, amount: Decimal, points: int = 1):
+        self.balance = amount
+        self.points = points
+
+    @raftplug.replicated
+    def remind(self):
+        logged.call_later(3600, self.deposit, Decimal(1), points=2)
+
+    @raftplug.replicated
+    def grow(self):
+        self.filler = "x" * (2 << 20)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    groups = {"many": raftplug.keyed(Wallet), "none": raftplug.keyed(Wallet), "one": Wallet(), "kv": "kv"}
+    directory = tmp_path_factory.mktemp("export")
+    with raftplug.Node("n1", peers=["n1"], url=URL, data_dir=directory, groups=groups, bootstrap=True) as node:
+        wallets = raftplug.objects(Wallet, node, group="many")
+        for key, balance in BALANCES.items():
+            wallets[key].deposit(balance, 2**70 if key == "007" else 1)
+        wallets["alice"].remind()
+        raftplug.idempotent(raftplug.proxy(Wallet, node, group="one"), "a row of the ledger").deposit(Decimal(5))
+        yield node
+
+
+@pytest.fixture
+def objects(node):
+    return lambda *words, group="many": invoke("objects", *map(str, words), "--redis", URL, "--group", group)
+
+
+@pytest.fixture(scope="module")
+def backup(node, tmp_path_factory):
+    path = tmp_path_factory.mktemp("backup") / "all.backup"
+    succeeded(invoke("backup", str(path), "--redis", URL, "--group", "many", "--group", "one", "--group", "kv"))
+    return path
+
+
+def balances(items):
+    return {item["key"]: Decimal(item["state"]["balance"]) for item in items}
+
+
+def test_show_prints_attributes_version_and_timers(objects):
+    shown = json.loads(succeeded(objects("show", "alice")).stdout)
+    (timer,) = shown.pop("timers")
+    assert shown == {"key": "alice", "version": 1, "state": {"balance": "0.10", "points": 1, "pin": "**********"}}
+    assert (timer["method"], timer["args"], timer["kwargs"]) == ("deposit", ["1"], {"points": 2})
+    assert timer["status"] == "pending" and timer["due"]
+    assert json.loads(objects("show", "alice", "--show-secrets", "--json").stdout)["state"]["pin"] == "hush"
+
+
+def test_a_single_instance_is_shown_and_exported_whatever_its_size(objects, node):
+    assert json.loads(objects("show", group="one").stdout)["state"]["balance"] == "5"
+    raftplug.proxy(Wallet, node, group="one").grow()
+    shown = json.loads(objects("show", group="one").stdout)
+    assert len(shown["state"]["filler"]) == 2 << 20
+    assert json.loads(objects("export", group="one").stdout) == {"key": None, "state": shown["state"]}
+
+
+def test_a_request_that_does_not_fit_the_group_is_one_line(objects):
+    refused(objects("show", "nobody"), 1, "no object 'nobody'")
+    refused(objects("show"), 2, "give a key")
+    refused(objects("show", ""), 2, "1 to 1,000")
+    refused(objects("show", "alice", group="one"), 2, "single instance")
+    refused(objects("keys", group="one"), 2, "single instance")
+    for command in ("show", "keys", "export"):
+        refused(objects(command, group="kv"), 2, "no Replicated class")
+    refused(objects("export", "--timeout", "0.2", group="misspelt"), 1, "misspelt")
+    refused(invoke("objects", "export"), 2, "--redis", "--backup")
+
+
+def test_keys_are_listed_across_pages(objects, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.calls.MOST_KEYS", 2)
+    assert json.loads(objects("keys", "--json").stdout) == {"keys": list(BALANCES)}
+    assert objects("keys", "al").stdout == "alice\n"
+    assert objects("keys", "--after", "007", "--limit", 1).stdout == "alice\n"
+    assert json.loads(objects("keys", "--json", group="none").stdout) == {"keys": []}
+
+
+def test_standard_output_has_only_the_lines(objects, backup):
+    done = succeeded(objects("export"))
+    assert balances(map(json.loads, done.stdout.splitlines())) == BALANCES
+    assert "exported 3 objects" in done.stderr and "hush" not in done.stdout
+    assert invoke("objects", "export", "--backup", str(backup), "--group", "many").stdout == done.stdout
+    assert "hush" in objects("export", "--show-secrets").stdout
+    assert json.loads(objects("export", "--as-stored").stdout.splitlines()[0])["version"] == 1
+    assert succeeded(objects("export", group="none")).stdout == ""
+
+
+def test_an_export_has_the_writes_before_it_and_none_after_it(node):
+    wallets = raftplug.objects(Wallet, node, group="many")
+    with raftplug.Client(URL, "many") as client:
+        wallets["zoe"].deposit(Decimal(1))
+        export = raftplug.export_objects(client)
+        del wallets["zoe"]
+    assert (export.count, balances(export)) == (4, {**BALANCES, "zoe": 1})
+
+
+def test_a_closed_export_does_not_look_complete(backup):
+    with raftplug.export_objects(io.BytesIO(backup.read_bytes()), group="many") as export:
+        next(export)
+    with pytest.raises(InvalidArgument, match="closed"):
+        list(export)
+
+
+def test_a_wrong_or_damaged_backup_gives_no_object(backup):
+    with pytest.raises(InvalidArgument, match="several groups"):
+        raftplug.export_objects(backup)
+    with pytest.raises(InvalidArgument, match="no Replicated class"):
+        raftplug.export_objects(backup, group="kv")
+    with pytest.raises(MalformedMessage):
+        raftplug.export_objects(io.BytesIO(backup.read_bytes()[:-1]), group="many")
+
+
+def test_an_existing_file_is_replaced_only_on_request(objects, backup, tmp_path):
+    file = tmp_path / "wallets.jsonl"
+    file.write_text("old")
+    refused(objects("export", file), 2, "--force")
+    refused(objects("export", backup, "--backup", backup, "--force"), 2, "the backup itself")
+    refused(objects("export", tmp_path / "missing" / "file"), 1, "could not be written")
+    assert json.loads(objects("export", file, "--force", "--json").stdout)["objects"] == 3
+    assert balances(map(json.loads, file.read_text().splitlines())) == BALANCES
+
+
+def press_ctrl_c():
+    raise KeyboardInterrupt
+
+
+def fill_the_disk():
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.mark.parametrize(
+    ("accident", "code"),
+    [
+        (fill_the_disk, 1),
+        (press_ctrl_c, 130),
+        (lambda: signal.raise_signal(signal.SIGTERM), 130),
+    ],
+)
+def test_a_failed_export_leaves_the_directory_as_it_was(objects, tmp_path, monkeypatch, accident, code):
+    def write_and_fail(export, destination, shows_progress):
+        destination.write(b"a part")
+        destination.flush()
+        accident()
+
+    monkeypatch.setattr(export_command, "_write_lines", write_and_fail)
+    file = tmp_path / "wallets.jsonl"
+    file.write_text("old")
+    assert objects("export", file, "--force").returncode == code
+    assert (list(tmp_path.iterdir()), file.read_text()) == ([file], "old")
+
+
+@pytest.mark.slow
+def test_duckdb_and_pandas_read_every_digit(objects, tmp_path):
+    duckdb = pytest.importorskip("duckdb")
+    pandas = pytest.importorskip("pandas")
+    file = tmp_path / "wallets.jsonl"
+    succeeded(objects("export", file))
+    query = "SELECT key, state.balance::DECIMAL(38, 18), state.points::HUGEINT FROM read_json(?)"
+    rows = duckdb.execute(query, [str(file)]).fetchall()
+    assert {key: balance for key, balance, _ in rows} == BALANCES
+    assert sum(points for _, _, points in rows) == 2**70 + 2
+    assert balances(pandas.read_json(file, lines=True, dtype=False).to_dict("records")) == BALANCES
