@@ -86,7 +86,7 @@ def restored_cluster(stack: ExitStack, directory: Path, backup: Path) -> NodePro
 
 def p99_ms(call: Callable[[], object], is_over: Callable[[], bool]) -> float:
     """Repeat a call, and return the 99th percentile of its latency."""
-    latencies = []
+    latencies: list[float] = []
     while not latencies or not is_over():
         began = time.perf_counter()
         call()

@@ -91,7 +91,7 @@ def write_backup(path: Path, group: str, machine: Any, index: int) -> bytes:
     head, *rows = machine.stream_snapshot(index, 1)
     sessions = core.Sessions()
     sessions.tick = Tick(0, 10**15, bytes(8), machine.version)
-    members = core.Configuration(["n1"]).plain()
+    members = core.Configuration(["n1", "n2", "n3"]).plain()
     contents = snapshot_format.contents(members, sessions.snapshot(), snapshot_format.STREAM, iter([head, *rows]))
     builder = snapshot_format.SnapshotBuilder(index, 1, 0, 0, contents, 256 << 10)
     pieces = [piece.data for piece in builder.step(lambda: False)]

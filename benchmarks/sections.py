@@ -307,7 +307,6 @@ def passes(smoke: bool) -> Section:
     small, large = (100, 200) if smoke else (100_000, 1_000_000)
     found = script("passes.py", timeout_s=7_200, small=small, large=large)
     labels = {
-        "export": "reading every object of a backup",
         "rehearse": "`raftplug rehearse` with a migration",
         "sweep": "the sweep after a migration",
         "start": "a start that loads every object",
@@ -317,6 +316,29 @@ def passes(smoke: bool) -> Section:
         few, many = found["small"][name], found["large"][name]
         rows.append([label, number(few, 2), number(many, 2), number((many / large) / (few / small), 2)])
     return Section(table(["", f"{small:,} objects, s", f"{large:,} objects, s", "ratio per object"], rows))
+
+
+def export(smoke: bool) -> Section:
+    small, large = (100, 200) if smoke else (100_000, 1_000_000)
+    found = script("export.py", timeout_s=3_600, small=small, large=large)
+    labels = {
+        "cpu_s": "export of a running group: CPU time in all, s",
+        "wall_s": "its elapsed time, s",
+        "backup_cpu_s": "export of a backup: CPU time, s",
+        "copy_cpu_s": "PostgreSQL's `COPY`: CPU time in all, s",
+        "copy_wall_s": "its elapsed time, s",
+        "p99_alone_ms": "a writer's p99 without an export, ms",
+        "p99_during_ms": "its p99 during an export, ms",
+        "elections": "elections during the exports",
+    }
+    rows = []
+    for name, label in labels.items():
+        few, many = found["small"].get(name), found["large"].get(name)
+        if few is None:
+            rows.append([label, "not measured", "not measured", ""])
+        else:
+            rows.append([label, number(few, 2), number(many, 2), number(many / few, 2) if few else ""])
+    return Section(table(["", f"{small:,} objects", f"{large:,} objects", "ratio"], rows))
 
 
 def edits(smoke: bool) -> Section:
@@ -372,6 +394,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "objects": objects,
     "bulk": bulk,
     "passes": passes,
+    "export": export,
     "edits": edits,
     "queue": work_queue,
     "sqlite": sql,
