@@ -101,6 +101,8 @@ class Atomic:
     _factories: Factories = cython.declare(object, visibility="public")
     # The frozen constants of the class's code, by the names that they have in a snapshot.
     _frozen: dict[str, Any] = cython.declare(dict, visibility="public")
+    # The capture of the last `dump`, for the next one; None before the first, and after one that has failed.
+    _idle_capture: Capture | None = cython.declare(Capture)
 
     @cython.ccall
     def has_schema(self) -> cython.bint:
@@ -212,20 +214,31 @@ class Atomic:
         self.changes = (self.changes * FACTOR + checksum + reduced_detail) % _PRIME_32
 
     @cython.ccall
-    def _capture(self, is_small: cython.bint) -> Capture:
-        """Begin a snapshot of the present object, without its hidden attributes."""
+    def _capture(self) -> Capture:
+        """Begin a snapshot of the present object, which may be written while calls go on."""
+        capture = Capture(self.subject, self.commit.check_key, True)
+        self._begin_capture(capture)
+        return capture
+
+    @cython.cfunc
+    def _begin_capture(self, capture: Capture) -> None:
+        """Give a capture the present object, without its hidden attributes."""
         commit = self.commit
         attributes = dict.copy(self.subject.__dict__)
         for name in commit.hidden_attributes:
             attributes.pop(name, None)
-        roots = [attributes, self.timers.table]
-        return Capture(
-            self.subject, roots, commit.types, self._factories, self._frozen, commit.check_key, self.aside, is_small
-        )
+        capture.begin(attributes, self.timers.table, commit.types, self._factories, self._frozen, self.aside)
 
     def dump(self) -> bytes:
         """Return the snapshot of a small state without its header, as the row of a keyed object has it."""
-        return b"".join(self._capture(True).parts(b"", int))  # `int` ignores the count that it is given.
+        capture = self._idle_capture
+        if capture is None:
+            capture = Capture(self.subject, self.commit.check_key, False)
+        self._idle_capture = None
+        self._begin_capture(capture)
+        body = capture.dump()
+        self._idle_capture = capture
+        return body
 
     def load_next(self, loader: Loader, layout: tuple[Any, ...], chain: int, body: bytes) -> bool:
         """Go on with the object in a `dump`, which has the loader's header and this layout (see `parts`).

@@ -6,6 +6,9 @@ changes an object (`preserve`), and if that object is not written yet, the captu
 
 That fails for an *untracked* object: one that entered the state past the tracking, as through `heapq`.  Nothing tells
 of its changes.  A capture that meets one is valid only if no call has begun, and `State.capture` then pauses the calls.
+
+The row of a keyed object is written at once, in the machine's thread (`dump`).  Such objects are small and many, so one
+capture serves them all in turn, and keeps its packer and what it has learned about their classes.
 """
 
 import enum
@@ -13,7 +16,6 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import datetime, time
-from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -39,9 +41,10 @@ if not cython.compiled:
 _POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}  # How a snapshot names containers.
 _NATIVE: Final = frozenset({list, dict, bytearray, memoryview, msgpack.ExtType, msgpack.Timestamp})
 """The types that msgpack would pack by itself, although `_form` must see them."""
-_BATCH: Final = 15
+_BATCH = cython.declare(cython.longlong, 15)
 """So many values are packed by one call of msgpack, as a list.  Up to 15, its header is one byte, which is dropped."""
 _SHARDS: Final = 31
+_NO_ENTRIES: Final[Iterator[Any]] = iter(())
 
 
 class _Boxed(NamedTuple):
@@ -54,7 +57,8 @@ class _Boxed(NamedTuple):
 def _boxed(values: list[Any]) -> list[Any]:
     """Return the values with the `_NATIVE` ones boxed.  Those are rare, so it usually copies nothing."""
     for value in values:
-        if type(value) in _NATIVE:
+        kind = type(value)
+        if kind is not str and kind is not int and kind in _NATIVE:  # The first two tests only save time.
             return [_Boxed(item) if type(item) in _NATIVE else item for item in values]
     return values
 
@@ -62,15 +66,12 @@ def _boxed(values: list[Any]) -> list[Any]:
 @cython.final
 @cython.cclass
 class Capture:
-    """The state at one moment.  One thread takes its `parts`, while the machine's thread calls `preserve`.
+    """The state at the moment of `begin`.  One thread takes its `parts`, while the machine's thread calls `preserve`.
 
     Args:
         subject: the user's object.
-        roots: a copy of its attributes, and its timers.
-        types, factories, constants: give names to classes, to the factories of defaultdicts, and to frozen constants.
         check_key: raises for a value that cannot be a key.
-        aside: stored fields that this code does not see.  They are written with their objects.
-        is_small: whether the state has few objects.
+        is_concurrent: whether calls may go on while it is written.  If not, it is only for `dump`.
 
     Attributes:
         is_overtaken: whether a call has begun since that moment.
@@ -83,63 +84,85 @@ class Capture:
     has_untracked: bool = cython.declare(cython.bint, visibility="public")
     is_canonical: bool = cython.declare(cython.bint, visibility="public")
     __weakref__: object
-    _aside: Aside
-    _types: Types
-    _factories: Factories
+    _subject: Tracked
     _check_key: Callable[..., None]
+    _is_concurrent: cython.bint
+    _lock: Any
+    _dump_pack: Any  # The packer's method that `dump` uses; None before the first.
+    _aside: Aside
+    _types: Any
+    _factories: Factories
     _constants: dict[int, str]  # Their names, by id.
+    _class_names: dict[type, str]  # The results of `_name`, by the type of the value.
+    _frozen_classes: set[type]  # The types that `_form` has found to be those of frozen objects.
+    _adjusts_fields: cython.bint  # Whether some fields are hidden or set aside.
     _frozen: list[Any]  # The frozen objects that were met.  Holding them keeps their ids from being reused.
     _table: list[Any]  # The mutable objects that were met.  An object's position is its number in the snapshot.
     _numbers: list[Any]  # Dicts with the positions in those two lists, by id.
     _written: cython.longlong  # The number of the next object to write.
     _preserved: dict[int, tuple[Tracked, Any]]  # By id: an object that has changed, and its earlier content.
-    _lock: Any
     _attributes: Any
+    # The object that is being written: its content, or None between two objects, and the entries that are left of it.
+    _content: Any
+    _entries: Any
 
-    def __init__(
-        self,
-        subject: Tracked,
-        roots: list[Any],
-        types: Types,
-        factories: Factories,
-        constants: dict[str, Any],
-        check_key: Callable[..., None],
-        aside: Aside,
-        is_small: bool,
-    ) -> None:
-        self._aside = aside
-        self.is_overtaken = self.has_untracked = self.is_canonical = False
-        self._types = types
-        self._factories = factories
+    def __init__(self, subject: Tracked, check_key: Callable[..., None], is_concurrent: bool) -> None:
+        self._subject = subject
         self._check_key = check_key
+        self._is_concurrent = is_concurrent
+        self._lock = threading.Lock()
+        self._dump_pack = None
+        self._types = None
+        self._preserved = {}
+        # Many dicts, since growing or freeing a single one would hold the GIL for too long.
+        self._numbers = [{} for _ in range(_SHARDS if is_concurrent else 1)]
+
+    @cython.ccall
+    def begin(
+        self, attributes: Any, timers: Any, types: Types, factories: Factories, constants: dict[str, Any], aside: Aside
+    ) -> None:
+        """Take the present state as the one to write.
+
+        Args:
+            attributes: a copy of the object's attributes.
+            timers: the table of its timers.
+            types, factories, constants: give names to classes, to the factories of defaultdicts, and to constants.
+            aside: stored fields that this code does not see.  They are written with their objects.
+        """
+        if types is not self._types:
+            self._types = types
+            self._class_names = {}
+            self._frozen_classes = set()
+        self._aside = aside
+        self._adjusts_fields = bool(types.hidden or aside.names)
+        self._factories = factories
         # In reverse, so that a constant with several names gets the first.
         self._constants = {id(value): name for name, value in reversed(constants.items())} if constants else {}
+        self.is_overtaken = self.has_untracked = self.is_canonical = False
         self._frozen = []
-        self._table = [subject, *roots]
-        # Many dicts, since growing or freeing a single one would hold the GIL for too long.
-        self._numbers = [{}] if is_small else [{} for _ in range(_SHARDS)]
+        self._table = [self._subject, attributes, timers]
         for number, known in enumerate(self._table):
             self._number(known, number)
         self._written = 1  # Object 0, the user's own, has no content.
-        self._preserved = {}
-        self._lock = threading.Lock()
-        self._attributes = vars(subject)  # A value in the state may be this dict itself.
+        self._content = None
+        self._attributes = self._subject.__dict__  # A value in the state may be this dict itself.
         self._number(self._attributes, 1)
-        for value in roots[0].values():
-            if type(value) is TrackedList:  # `heapq` would change it without notice, so copy it now.
-                self.preserve(value)
+        if self._is_concurrent:
+            for value in attributes.values():
+                if type(value) is TrackedList:  # `heapq` would change it without notice, so copy it now.
+                    self.preserve(value)
 
     @cython.cfunc
     def _number(self, value: Any, new: Any) -> Any:
         """Return the number of an object, which is `new` if it has none yet."""
         key = id(value)
-        shard: dict[int, Any] = self._numbers[key % len(self._numbers)]
+        shard: dict[int, Any] = self._numbers[key % _SHARDS if self._is_concurrent else 0]
         return shard.setdefault(key, new)
 
     def preserve(self, target: Tracked) -> None:
         """Keep the content of an object that is about to change, unless it is kept or written already."""
         key = id(target)
-        number = self._numbers[key % len(self._numbers)].get(key)
+        number = self._numbers[key % _SHARDS].get(key)
         is_unwritten = number is None or number >= self._written
         if is_unwritten and key not in self._preserved:
             with self._lock:  # The writer may be copying this object right now.
@@ -151,49 +174,122 @@ class Capture:
         Raises:
             InvalidTransition: a value could not be loaded again, or an untracked object may have changed.
         """
-        pack = msgpack.Packer(default=self._form, strict_types=True).pack
-        part = bytearray(header)
-        while self._written < len(self._table):  # It grows meanwhile.
-            target = self._table[self._written]
-            content = self._take_content(target)
-            batches = _batches(content) if 2 * len(content) >= _BATCH else (_whole(content),)
-            for batch in batches:
-                part += pack(_boxed(batch))[1:]
-                if len(part) >= PART_BYTES:
-                    yield bytes(part)
-                    part.clear()
-            if self.has_untracked and isinstance(target, dict | set):
-                for key in content:  # No call has checked the keys that entered past the tracking.
-                    self._check_key(key, types=self._types)
+        pack = self._new_pack()  # It refers to this capture, which must be freed as soon as it ends.
+        part = header + self._next_part(pack)
+        while not self._is_finished():
+            yield part
+            part = self._next_part(pack)
         done(len(self._table))
         if self.has_untracked and self.is_overtaken:
             raise InvalidTransition("untracked objects may have changed meanwhile; the next snapshot pauses the calls")
         for numbers in self._numbers:  # One by one, for the same reason as there are many.
             numbers.clear()
-        yield bytes(part)
+        yield part
+
+    @cython.ccall
+    def dump(self) -> bytes:
+        """Return all bytes at once, without a header.  If that succeeds, the capture can `begin` again.
+
+        Raises:
+            InvalidTransition: a value could not be loaded again.
+        """
+        if self._dump_pack is None:
+            self._dump_pack = self._new_pack()
+        parts = []
+        while not self._is_finished():
+            parts.append(self._next_part(self._dump_pack))
+        # Keep none of the state's objects alive.
+        self._numbers = [{}]
+        self._table = []
+        self._frozen = []
+        self._attributes = None
+        return b"".join(parts)
+
+    @cython.cfunc
+    def _new_pack(self) -> Any:
+        """Return a function that packs a list of values."""
+        return msgpack.Packer(default=self._form, strict_types=True).pack
+
+    @cython.cfunc
+    def _is_finished(self) -> cython.bint:
+        """Return whether all objects are written.  The table grows as long as their values refer to new ones."""
+        return self._content is None and self._written == len(self._table)
+
+    @cython.cfunc
+    def _next_part(self, pack: Any) -> bytes:
+        """Return the next bytes: about `PART_BYTES`, or all that are left."""
+        pieces = []
+        room: cython.longlong = PART_BYTES
+        while room > 0 and not self._is_finished():
+            batch = self._next_batch()
+            packed: bytes = pack(_boxed(batch))
+            pieces.append(packed[1:])
+            room -= len(packed)
+            if self._entries is _NO_ENTRIES:
+                self._end_object()
+        return b"".join(pieces)
+
+    @cython.cfunc
+    def _next_batch(self) -> list[Any]:
+        """Return the next values of the present object, or the first of the next one.  Their number precedes them."""
+        batch: list[Any] = []
+        if self._content is None:
+            content = self._content = self._take_content(self._table[self._written])
+            count: cython.longlong = len(content)
+            if not count:  # Most objects have no timers.
+                batch.append(0)
+                self._entries = _NO_ENTRIES
+            elif type(content) is list:
+                batch.append(count)
+                self._entries = iter(content)
+            else:
+                batch.append(2 * count)
+                self._entries = iter(content.items())
+        has_pairs: cython.bint = type(self._content) is not list
+        for entry in self._entries:
+            if has_pairs:
+                key, value = entry
+                batch.append(key)
+                batch.append(value)
+            else:
+                batch.append(entry)
+            if len(batch) + 2 > _BATCH:  # Another pair would not fit.
+                return batch
+        self._entries = _NO_ENTRIES
+        return batch
+
+    @cython.cfunc
+    def _end_object(self) -> None:
+        """Finish the object whose values are all packed."""
+        if self.has_untracked and isinstance(self._table[self._written - 1], dict | set):
+            for key in self._content:  # No call has checked the keys that entered past the tracking.
+                self._check_key(key, types=self._types)
+        self._content = None
 
     @cython.cfunc
     def _take_content(self, target: Any) -> Any:
-        """Return the items or the fields that the next object had at the capture's moment."""
-        with self._lock:
-            preserved = self._preserved.pop(id(target), None) if self._preserved else None
-            if preserved:
-                _, content = preserved
-            elif isinstance(target, Tracked):
-                content = target._content_()
-            else:
-                content = _untracked_content(target)
+        """Return the items or the fields that the next object had at the capture's moment, as they are stored."""
+        if self._is_concurrent:
+            with self._lock:
+                preserved = self._preserved.pop(id(target), None) if self._preserved else None
+                content = preserved[1] if preserved else _present_content(target)
+                self._written += 1
+        else:
+            content = _present_content(target)
             self._written += 1
-        is_record = issubclass(type(target), Record)
+        is_record: cython.bint = issubclass(type(target), Record)
         if is_record and target._rest_:  # Stored fields for which this code's class has no slot.
             content.update(target._rest_)
-        if self._types.hidden:
-            content = self._types.visible(content, target.__class__)
-        if self._aside.names:
-            content = self._aside.whole(target, content)
+        if self._adjusts_fields:
+            content = self._stored_fields(target, target.__class__, content)
         if self.is_canonical and (is_record or target is self._table[1]):  # Object 1 has the attributes.
             content = dict(sorted(content.items()))
         return content
+
+    @cython.cfunc
+    def _stored_fields(self, instance: Any, kind: Any, fields: Any) -> Any:
+        """Return an object's fields without the hidden ones, and with those that were set aside."""
+        return self._aside.whole(instance, self._types.visible(fields, kind))
 
     def _form(self, value: Any) -> Any:
         """Return the map that stands for a value in the snapshot.  msgpack calls this for all but plain scalars."""
@@ -205,6 +301,8 @@ class Capture:
             return {"~tuple": _boxed(list(value))}
         types = self._types
         kind = STANDS_FOR.get(type(value), type(value))
+        if kind in self._frozen_classes:
+            return self._frozen_form(value, kind)
         if kind in SCALARS:
             if (kind is datetime or kind is time) and not reloads_zone(value):
                 # A zone that cannot be loaded by its name would fail the load.  Only that of pydantic has a form.
@@ -224,6 +322,7 @@ class Capture:
         if kind in TRACKED or not shape_of(kind).is_frozen:
             self.has_untracked = True
             return self._reference(value, UNTRACKED)
+        self._frozen_classes.add(kind)
         return self._frozen_form(value, kind)
 
     @cython.cfunc
@@ -241,25 +340,30 @@ class Capture:
         if number == len(self._frozen):
             self._frozen.append(value)
         identity = self._constants.get(id(value), number)
-        fields = self._types.visible(shape_of(kind).read(value), kind)
-        fields = self._aside.whole(value, fields)
+        fields = shape_of(kind).read(value)
+        if self._adjusts_fields:
+            fields = self._stored_fields(value, kind, fields)
         if self.is_canonical:
             fields = dict(sorted(fields.items()))
             identity = 0
         return {"~object": [self._name(value), list(fields), _boxed(list(fields.values())), identity]}
 
-    def _name(self, value: Any) -> str:
+    @cython.cfunc
+    def _name(self, value: Any) -> Any:
         """Return the declared name of an object's class.  Raise if a load could not rebuild the object."""
-        kind = value.__class__
-        name: str | None = kind.__name__ if issubclass(kind, CarriedRecord) else self._types.name_of(kind)
-        if name is None or not (shape_of(kind).is_whole or issubclass(kind, enum.Enum)):
-            raise self._types.unsupported(value)
+        name = self._class_names.get(type(value))
+        if name is None:
+            kind = value.__class__
+            name = kind.__name__ if issubclass(kind, CarriedRecord) else self._types.name_of(kind)
+            if name is None or not (shape_of(kind).is_whole or issubclass(kind, enum.Enum)):
+                raise self._types.unsupported(value)
+            self._class_names[type(value)] = name
         return name
 
     @cython.cfunc
     def _reference(self, value: Any, tag: int | None) -> Any:
         """Return the map for a mutable object.  One that is met for the first time joins the table, to be written."""
-        number = self._number(value, len(self._table))
+        number: cython.longlong = self._number(value, len(self._table))
         if number < len(self._table):
             return {SEEN: number}
         self._table.append(value)
@@ -283,28 +387,10 @@ def _carried_form(value: Any) -> Any:
 
 
 @cython.cfunc
-def _whole(content: Any) -> list[Any]:
-    """Return the only batch of a small object: the number of its values, and these."""
-    if type(content) is list:
-        return [len(content), *content]
-    values = [2 * len(content)]
-    for pair in content.items():
-        values += pair
-    return values
-
-
-def _batches(content: Any) -> Iterator[list[Any]]:
-    """Yield the number of an object's values, and these, in batches."""
-    if type(content) is list:
-        values = chain([len(content)], content)
-    else:
-        values = chain([2 * len(content)], chain.from_iterable(content.items()))
-    while batch := [*islice(values, _BATCH)]:
-        yield batch
-
-
-def _untracked_content(target: Any) -> Any:
-    """Return a shallow copy of an ordinary object: a dict of its items or fields, or a list."""
+def _present_content(target: Any) -> Any:
+    """Return a shallow copy of a mutable object: a dict of its items or fields, or a list."""
+    if isinstance(target, Tracked):
+        return target._content_()
     if isinstance(target, dict):
         return dict(target.items())
     kind = STANDS_FOR.get(type(target), type(target))

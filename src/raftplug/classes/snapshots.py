@@ -53,7 +53,8 @@ AS_STORED: Final = -2
 """For `Loader.part`, in place of a tag: each object keeps its stored one."""
 PART_BYTES: Final = 16 << 10
 _CUT_OFF: Final = "the snapshot ends within an object"
-_FEW: Final = 128  # An object with up to so many values is probably a record.
+_NO_VALUE: Final = object()
+_FEW = cython.declare(cython.longlong, 128)  # An object with up to so many values is probably a record.
 
 
 def packed_header(header: dict[str, Any]) -> bytes:
@@ -107,6 +108,7 @@ class Loader:
     _types: Types
     _factories: Factories
     _constants: dict[str, Any]
+    _record_classes: dict[str, Any]  # The results of `_record_class`.
     _built: dict[int | str, Any]  # The frozen objects, by identity.
     _table: list[Any]  # The mutable objects, by number.
     _tag: Any  # See `part`.
@@ -146,6 +148,7 @@ class Loader:
         self._tag = AS_STORED
         self._carried = []
         self._names = {}
+        self._record_classes = {}
         self._pieces = pieces
         self._start_body(b"")
         self._values = msgpack.Unpacker(
@@ -199,7 +202,7 @@ class Loader:
             number += 1
             if cython.compiled and not number & 63:
                 give_turn()
-            count = self._values.unpack()
+            count: cython.longlong = self._next_value()
             if issubclass(type(target), Record):
                 self._fill_record(target, self._pairs(count))
             elif isinstance(target, Tracked):
@@ -208,12 +211,13 @@ class Loader:
                 self._fill_untracked(target, count)
 
     @cython.cfunc
-    def _fill_container(self, target: Any, count: Any, grown: Callable[[int], object]) -> None:
+    def _fill_container(self, target: Any, count: cython.longlong, grown: Callable[[int], object]) -> None:
         """Read a tracked container's values in batches, so that a large one lets other threads have the GIL."""
         is_dict: cython.bint = isinstance(target, dict)
+        turn: cython.longlong = TURN
         left = count
         while left:
-            batch = left if left < TURN else TURN
+            batch: cython.longlong = min(left, turn)
             target._fill_(self._pairs(batch) if is_dict else self._items(batch))
             left -= batch
             if left:
@@ -277,7 +281,7 @@ class Loader:
         self._values = None
 
     @cython.cfunc
-    def _check_size(self, made: Any, size: int) -> Any:
+    def _check_size(self, made: Any, size: cython.longlong) -> Any:
         """Return a container that was given `size` entries, and raise if it has fewer.
 
         That happens if an edit has made different stored keys equal.  Going on would silently lose entries.
@@ -309,19 +313,21 @@ class Loader:
         layout = record._shape_
         if self.extend is not None:
             self.extend(self._types.name_of(layout.kind) or layout.kind.__name__, fields, record)
-        self.aside.keep(record, fields)
+        if self.aside.names:
+            self.aside.keep(record, fields)
         fields = self._completed(layout, fields, record)
-        record._fill_(fields)
+        layout.write(record, fields)
         has_only_slots = not layout.kind.__dictoffset__
         if has_only_slots and self.keeps_rest:
             rest = {name: value for name, value in fields.items() if not hasattr(layout.kind, name)}
             object.__setattr__(record, "_rest_", rest or None)
 
-    def _completed(self, layout: Shape, stored: dict[str, Any], record: Record | None = None) -> Any:
+    @cython.cfunc
+    def _completed(self, layout: Shape, stored: dict[str, Any], record: Any) -> Any:
         """Return the fields that an object gets: the stored ones that this code may see, and the added ones."""
         if layout.kind in self.refusals:
             raise self.refusals[layout.kind]
-        fields = self.aside.shown(layout.kind, stored)
+        fields = self.aside.shown(layout.kind, stored) if self.aside.names else stored
         for completer in self.completers:
             fields = completer.completed(layout, fields, record)
         return fields
@@ -341,10 +347,18 @@ class Loader:
             if self.extend is not None:
                 self.extend(self._types.name_of(layout.kind) or "", fields, None)
             self.aside.keep(target, fields)
-            layout.write(target, self._completed(layout, fields))
+            layout.write(target, self._completed(layout, fields, None))
 
     @cython.cfunc
-    def _items(self, count: int) -> list[Any]:
+    def _next_value(self) -> Any:
+        """Read one value."""
+        value = next(self._values, _NO_VALUE)
+        if value is _NO_VALUE:
+            raise MalformedMessage(_CUT_OFF)
+        return value
+
+    @cython.cfunc
+    def _items(self, count: cython.longlong) -> list[Any]:
         """Read so many values."""
         items = list(islice(self._values, count))
         if len(items) < count:
@@ -352,24 +366,20 @@ class Loader:
         return items
 
     @cython.cfunc
-    def _pairs(self, count: Any) -> dict[Any, Any]:
+    def _pairs(self, count: cython.longlong) -> dict[Any, Any]:
         """Read so many values, as keys and values in turn."""
         if count > _FEW:
             items = self._items(count)
             return dict(zip(items[::2], items[1::2], strict=True))
-        left: cython.longlong = count
         pairs = {}
         names = self._names
-        take = self._values.unpack
-        try:
-            while left > 0:
-                left -= 2
-                key = take()
-                if type(key) is str:  # Probably a field's name, of which one copy suffices.
-                    key = names.setdefault(key, key)
-                pairs[key] = take()
-        except msgpack.OutOfData:
-            raise MalformedMessage(_CUT_OFF) from None
+        left = count
+        while left > 0:
+            left -= 2
+            key = self._next_value()
+            if type(key) is str:  # Probably a field's name, of which one copy suffices.
+                key = names.setdefault(key, key)
+            pairs[key] = self._next_value()
         if len(names) > TURN:
             names.clear()
         return pairs
@@ -378,11 +388,12 @@ class Loader:
         """Return what a map in the snapshot stands for.  The unpacker calls this for each map."""
         if len(form) != 1:  # Release 0.3.0 wrote an untracked dict as a map.
             return form
-        ((marker, body),) = form.items()
+        if NEW in form:
+            return self._new_object(form[NEW])
+        (marker,) = form
+        body = form[marker]
         if marker == SEEN:
             return self.shared[body] if body in self.shared else self._table[body]
-        if marker == NEW:
-            return self._new_object(body)
         if marker in READERS:
             return READERS[marker](body)
         if marker == "~tuple":
@@ -453,11 +464,12 @@ class Loader:
         layout = shape_of(kind)
         if not layout.is_frozen:
             raise InvalidTransition(f"the state holds frozen instances of {kind.__name__}: it must stay frozen")
-        fields = self._completed(layout, stored.copy())
+        fields = self._completed(layout, stored.copy(), None)
         is_constant = type(constant) is kind and _with_types(layout.read(constant)) == _with_types(fields)
         # A constant stands for values that later calls store too, so it cannot have stored ones of its own.
         made = constant if is_constant and not self.aside.has_provisional(kind, stored) else layout.build(fields)
-        self.aside.keep(made, stored)
+        if self.aside.names:
+            self.aside.keep(made, stored)
         return made
 
     @cython.cfunc
@@ -465,17 +477,26 @@ class Loader:
         """Return a mutable object without content.  `kind` is the name of a class, or the number of a container."""
         if type(kind) is str:
             try:
-                declared = self._types.declared(kind)
+                declared = self._record_class(kind)
             except Undeclared as error:
                 return self._carry(new_record(carried_class(kind), tag), str(error))
-            if issubclass(declared, tuple):
-                raise InvalidTransition(f"the state holds mutable instances of {kind}: it must stay a mutable class")
             return object.__new__(declared) if tag == UNTRACKED else new_record(declared, tag)
         assert type(kind) is int
         if type(option) is str:  # It names the factory of a defaultdict.
             option = self._factories.named(option, self._may_be_rollback)
         made = _CLASSES[kind].empty(tag, option)
         return made._copy() if tag == UNTRACKED else made  # A copy is an ordinary container.
+
+    @cython.cfunc
+    def _record_class(self, name: Any) -> Any:
+        """Return the class of the stored records with this name, or raise Undeclared."""
+        kind = self._record_classes.get(name)
+        if kind is None:
+            kind = self._types.declared(name)
+            if issubclass(kind, tuple):
+                raise InvalidTransition(f"the state holds mutable instances of {name}: it must stay a mutable class")
+            self._record_classes[name] = kind
+        return kind
 
 
 def _complete_interface(interface: dict[str, Any], types: Types) -> None:

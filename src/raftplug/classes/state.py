@@ -297,7 +297,7 @@ class State(Atomic):
 
     def capture(self) -> Iterator[bytes]:
         """Return the bytes of a snapshot of the present state.  Any thread may take them while calls go on."""
-        capture = self._capture(False)
+        capture = self._capture()
         # Forget the snapshots that have ended: a pass over keyed objects takes one of each, and may make no call.
         unfinished = [reference for reference in self.captures if reference() is not None]
         self.captures = [*unfinished, weakref.ref(capture)]
@@ -319,7 +319,7 @@ class State(Atomic):
 
     def canonical(self) -> Iterator[bytes]:
         """Return bytes that are equal for equal states, whatever code holds them.  They cannot be loaded."""
-        capture = self._capture(False)
+        capture = self._capture()
         capture.is_canonical = True
         return capture.parts(b"", int)
 

@@ -178,9 +178,12 @@ class Shape:
         """A new dict of the instance's fields."""
         fields: dict[str, Any] = self._attributes(instance).copy() if self._attributes else {}
         fields.pop("__orig_class__", None)  # `Box[int]()` sets it.
-        for name, slot in self._slots.items():
-            with suppress(AttributeError):
-                fields[name] = slot.__get__(instance)
+        if self._slots:
+            for name, slot in self._slots.items():
+                try:
+                    fields[name] = slot.__get__(instance)
+                except AttributeError:  # The slot is empty.
+                    continue
         return fields
 
     def write(self, instance: Any, fields: dict[str, Any]) -> None:

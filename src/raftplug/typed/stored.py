@@ -122,6 +122,7 @@ _PYTHON: Final[dict[str, type]] = {
     "fractions.Fraction": Fraction,
     **{f"ipaddress.{name}": getattr(ipaddress, name) for name in _ADDRESSES},
 }
+_PYTHON_NAMES: Final = {kind: name for name, kind in _PYTHON.items()}
 
 
 @lru_cache(4_096)
@@ -146,7 +147,7 @@ def standard_name(kind: type) -> str | None:
     """The name of a class that needs no declaration; None for any other."""
     if kind.__module__ in _PYDANTIC and standard(kind):
         return f"pydantic.{kind.__name__}"
-    return next((name for name, each in _PYTHON.items() if each is kind), None)
+    return _PYTHON_NAMES.get(kind)
 
 
 def standard_class(name: str) -> type | None:

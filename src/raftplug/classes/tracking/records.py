@@ -10,11 +10,13 @@ from __future__ import annotations
 from abc import ABCMeta
 from functools import cache
 from types import MappingProxyType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from raftplug.classes.tracking.current import Tracked, changing, here
 from raftplug.typed.shapes import Shape, Unannounced, is_model, shape_of
 from raftplug.typed.types import STANDS_FOR
+
+_set: Final = object.__setattr__  # A record's own `__setattr__` would log the change.
 
 
 class _StandIn(Unannounced):
@@ -142,10 +144,10 @@ def _subclass(meta: type, bases: tuple[type, ...], members: dict[str, Any]) -> t
 def new_record(kind: type, tag: int | None) -> Record:
     """Return a tracked instance of a user's class, as yet without fields.  Its `__init__` does not run."""
     record: Record = object.__new__(_tracked_class(kind))
-    object.__setattr__(record, "_tag_", tag)
-    object.__setattr__(record, "_refs_", 0)
+    _set(record, "_tag_", tag)
+    _set(record, "_refs_", 0)
     if not kind.__dictoffset__:
-        object.__setattr__(record, "_rest_", None)
+        _set(record, "_rest_", None)
     return record
 
 

@@ -44,8 +44,17 @@ _STEPS_PER_OBJECT: Final = 4  # A new object pays for the steps that would find 
 _STEPS_PER_CALL: Final = 0.125
 _FEWEST_STEPS: Final = 16  # The search resumes only when this much credit has accrued.
 _MOST_STEPS: Final = 2_000  # The most credit of earlier calls that one call spends.
-_set: Final = object.__setattr__  # A record's own `__setattr__` would log the change.
+_set: Final = object.__setattr__
 _zeros: Final = count(1 << 32, 1 << 32)
+
+
+@cython.cfunc
+def _set_references(target: Any, references: Any) -> None:
+    """Set the reference count of a mutable object."""
+    if issubclass(type(target), Record):
+        _set(target, "_refs_", references)  # Its own `__setattr__` would log the change.
+    else:
+        target._refs_ = references
 
 
 @cython.final
@@ -219,9 +228,9 @@ class Size:
             if self._touched is not None:
                 self._touched.add(id(target))
             if target._refs_ > self._zero:
-                _set(target, "_refs_", target._refs_ + 1)
+                _set_references(target, target._refs_ + 1)
             else:
-                _set(target, "_refs_", self._one)
+                _set_references(target, self._one)
                 size += _OBJECT_BYTES + self._weigh(self._values(target), pending)
                 self._credit += _STEPS_PER_OBJECT
         self._credit += size >> 8  # Large values hasten the search too, since garbage may hold them.
@@ -237,10 +246,10 @@ class Size:
             if self._touched is not None:
                 self._touched.add(id(target))
             if target._refs_ > self._one:
-                _set(target, "_refs_", target._refs_ - 1)
+                _set_references(target, target._refs_ - 1)
                 self._suspects[id(target)] = target
             elif target._refs_ == self._one:
-                _set(target, "_refs_", 0)
+                _set_references(target, 0)
                 self._suspects.pop(id(target), None)
                 size += _OBJECT_BYTES + self._weigh(self._values(target), pending)
         self.total -= size
@@ -249,7 +258,10 @@ class Size:
     def _values(self, target: Any) -> list[Any]:
         """Return the keys and values that a mutable object holds, without the hidden ones."""
         if issubclass(type(target), Record):
-            target = self._types.visible(target._content_(), target.__class__)
+            shape = target._shape_
+            target = shape.read(target)
+            if self._types.hidden:
+                target = self._types.visible(target, shape.kind)
         elif self._hidden and target is self._attributes:
             target = {name: value for name, value in target.items() if name not in self._hidden}
         return [*target, *target.values()] if isinstance(target, dict) else [*target]
@@ -266,7 +278,8 @@ class Size:
                     give_turn()
             kind = type(value)
             if kind is str:
-                size += len(value) if value.isascii() else len(value.encode(errors="replace"))
+                text: str = value  # The type lets compiled code call its methods directly.
+                size += len(text) if text.isascii() else len(text.encode(errors="replace"))
             elif kind is int:
                 if abs(value) >= _WORD:
                     size += value.bit_length() >> 2
@@ -373,7 +386,7 @@ class Size:
     def _drop(self, garbage: Any) -> None:
         """Stop counting an unreachable object, whatever its reference count."""
         if garbage._refs_ > self._zero:
-            _set(garbage, "_refs_", 0)
+            _set_references(garbage, 0)
             self.total -= _OBJECT_BYTES
             self.release(self._values(garbage))
 
