@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from zlib import crc32
 
 from raftplug._base.constants import NEVER
+from raftplug._util.overhead import Overhead
 from raftplug.classes.changes import Changes
 from raftplug.classes.memtable import TOMBSTONE, Memtable, Order, Position
 from raftplug.classes.row_file import FILE as FILE
@@ -136,11 +137,12 @@ class Store:
 
     def finish_batch(self) -> None:
         """Wait until the frozen memtable is durable, if there is one, and drop it."""
-        if self.frozen is not None:
-            self.frozen.write()
-            self.frozen.memtable = _EMPTY  # A snapshot, or the queue of a busy writer, may keep the batch for long.
-            self.frozen = None
-        self.file.check()
+        with Overhead():
+            if self.frozen is not None:
+                self.frozen.write()
+                self.frozen.memtable = _EMPTY  # A snapshot, or the queue of a busy writer, may keep the batch for long.
+                self.frozen = None
+            self.file.check()
 
     def commit(self, head: bytes, note: bytes | None = None) -> None:
         """Make the present rows durable with a head, and wait for that."""
@@ -155,10 +157,11 @@ class Store:
 
     def _spill(self) -> None:
         """Move all changes to the file's open transaction."""
-        self.finish_batch()
-        self.file.write(self._memtable)
-        self._memtable = Memtable()
-        self._forget_reads()
+        with Overhead():
+            self.finish_batch()
+            self.file.write(self._memtable)
+            self._memtable = Memtable()
+            self._forget_reads()
 
     def undo(self) -> bytes:
         """Return to the last commit, and return its head.  A frozen memtable is committed first."""

@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftplug._util import overhead
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.tracking import collector
 from support.carts import Cart, Driven
@@ -46,3 +47,12 @@ def test_a_large_cache_counts_as_a_large_state_for_the_garbage_collector(monkeyp
     fill(cache, 10_000, 100)
     state, objects, is_exact = note.call_args.args
     assert state is cache and objects >= collector.LARGE and is_exact
+
+
+def test_writing_the_changes_of_earlier_calls_is_overhead(monkeypatch):
+    monkeypatch.setattr(overhead, "perf_counter_ns", Mock(side_effect=[100, 170]))
+    before = overhead.total.ns
+    cache = Cache(9, 9_000, Mock())
+    cache.mark_changed("a", Loaded((), 0, 0, None, 1), 0)
+    cache.save_all()
+    assert overhead.total.ns - before >= 70  # A garbage collection would add to it.

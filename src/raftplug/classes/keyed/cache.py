@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug import core
+from raftplug._util.overhead import Overhead
 from raftplug.classes.tracking import collector
 from raftplug.core import _cy as cython
 
@@ -139,7 +140,8 @@ class Cache:
         """Write an object if it has changed."""
         loaded: Loaded | None = self._changed.get(key)
         if loaded is not None:
-            self._write(key, loaded)
+            with Overhead():  # Earlier calls made these changes, so the present one is not slow for writing them.
+                self._write(key, loaded)
             del self._changed[key]
             self._changed_bytes -= loaded.size
 
