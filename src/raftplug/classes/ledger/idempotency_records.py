@@ -87,8 +87,8 @@ class IdempotencyRecords:
             return self._replay(row, request)
 
         # All that could refuse the record comes before the call, whose changes could no longer be undone.
-        request.check()
-        fingerprints = request.fingerprints_to_keep()
+        call_count = request.check()
+        fingerprints = request.fingerprints_to_keep(call_count)
         # A record identifies its call either by fingerprints or, before protocol 4, by a digest.
         digest = next(self._digests(request)) if fingerprints is None else b""
         serial = [at.serial] if request.rules.has_field_history else []

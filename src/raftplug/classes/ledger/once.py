@@ -47,20 +47,22 @@ class IdempotentRequest:
             self.fingerprints = fingerprints
             self.size = rules.quota_for_fingerprints(self.request, fingerprints, were_sent)
 
-    def check(self) -> None:
-        """Raise if a method is unknown, or does not take its arguments.
+    def check(self) -> int:
+        """Raise if a method is unknown, or does not take its arguments.  Return the number of calls.
 
         That error must not be kept as the outcome: the same call may succeed once the nodes run the caller's code.
         """
-        for _, call in calls_in(self.request, self.definition):
+        parts = calls_in(self.request, self.definition)
+        for _, call in parts:
             if call is None:  # A deletion.
                 continue
             name, args, kwargs = call
             # `bind` raises the error.  It is skipped if the number of arguments shows that they fit.
             if kwargs or len(args) not in self.definition.arities[name]:
                 self.definition.writes[name].bind(*args, **kwargs)
+        return len(parts)
 
-    def fingerprints_to_keep(self) -> list[Any] | None:
+    def fingerprints_to_keep(self, call_count: int) -> list[Any] | None:
         """Return the fingerprints for the record.  They are outside the quota, so their number and size are bounded.
 
         Raises:
@@ -68,9 +70,9 @@ class IdempotentRequest:
         """
         if self.fingerprints is None or not self.rules.limits_fingerprints:
             return self.fingerprints
-        if len(self.fingerprints) != len(calls_in(self.request, self.definition)):
+        if len(self.fingerprints) != call_count:
             raise InvalidArgument("a request needs the marks of each of its calls, or none")
-        return [bounded(fingerprint) for fingerprint in self.fingerprints]
+        return [*map(bounded, self.fingerprints)]
 
     def is_outcome(self, raised: Exception) -> bool:
         """Return whether an exception is the call's outcome, which a retry gets again without running the method."""
