@@ -59,7 +59,14 @@ _FREE_BYTES_TO_REBUILD: Final = 64 << 20
 
 
 class KeyedMachine(KeyedExecutor, ReplicatedMachine):
-    """Holds the keyed objects of one replica, and applies the group's log entries to them."""
+    """Holds the keyed objects of one replica, and applies the group's log entries to them.
+
+    `ReplicatedMachine` (../machine.py) gives it the flyweight's `state`, the `ledger` and the interface of a state
+    machine.  `KeyedExecutor` (execution.py) gives it the cache, the table, and the call of one object.
+
+    A class changes in two ways.  A new *schema* describes other attributes; a new *version* runs `migrate`.  Neither
+    rewrites all rows: each is recorded as a *step*, which an object takes when it is next loaded (steps.py).
+    """
 
     def open(self, directory: Path, options: Mapping[str, int], open_file: Callable[..., RowFile] = RowFile) -> None:
         """Begin without objects.  Call it after `start`, while the flyweight is as `__init__` has left it.
@@ -229,7 +236,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         `migrate` sees the entry of that upgrade, not the present one.  Otherwise the result would depend on when a
         replica loads the object, and a read could see another state than the next call.
         """
-        if self.state.version >= version - 1:
+        if self.state.version >= version - 1:  # The log numbers the machine's versions: the class's plus one.
             return
         at = ApplyContext()
         at.index = index
@@ -450,8 +457,9 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         group = self._group
         in_use = self._table.tags()
         template_schema_version, _ = group.initial
+        base_schema_version = self._steps.base[:1]  # Of `Steps.base`, which is empty before the first schema.
         # A schema version that nothing refers to any more must not refuse the edit.
-        self._schema_versions.keep({*in_use, template_schema_version, *self._steps.base[:1]})
+        self._schema_versions.keep({*in_use, template_schema_version, *base_schema_version})
         check = EditCheck(self)
         if group.version != self.state.definition.version:
             check.check_object("")  # The template for new objects.
