@@ -86,6 +86,15 @@ class MakeSnapshot(NamedTuple):
     least: int | None
 
 
+class Erase(NamedTuple):
+    """Remove from the node's files what the state at an index no longer has.  Index 0 only asks whether it can.
+
+    The reply says what the node waits for, or is None once it is done.
+    """
+
+    least: int
+
+
 class ShowStatus(NamedTuple):
     """Give the replica's row of `raftplug status`."""
 
@@ -102,6 +111,7 @@ Operation = (
     | ShowLeadership
     | TransferLeadership
     | MakeSnapshot
+    | Erase
     | ShowStatus
 )
 
@@ -117,6 +127,7 @@ _OPERATIONS: Final[dict[str, tuple[type[Operation], tuple[Any, ...]]]] = {
     "leadership": (ShowLeadership, ()),
     "transfer": (TransferLeadership, (object, int, int)),
     "snapshot": (MakeSnapshot, ((int, NoneType),)),
+    "erase": (Erase, (int,)),
     "status": (ShowStatus, ()),
 }
 

@@ -22,6 +22,7 @@ from raftplug.classes import changes
 from raftplug.classes.changes import Changes
 from raftplug.classes.memtable import TOMBSTONE, Memtable
 from raftplug.classes.rows import BODY, COLUMNS, KEY, TABLES, checked_rows
+from raftplug.classes.scrub import Scrub
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
 
@@ -77,6 +78,7 @@ class RowFile:
     Attributes:
         changes: the keys that were written since the last commit, unless the tables are in memory.
         size: the bytes of the file's pages at that commit.
+        scrub: removes the bytes of deleted rows after a commit, on request.
         is_in_use: whether it is open, and has not failed.
     """
 
@@ -84,6 +86,7 @@ class RowFile:
         self.path = path
         self.changes = Changes()
         self.size = 0
+        self.scrub = Scrub()
         self.is_in_use = False
         self._reset = reset
         self._failure: LocalFailure | None = None
@@ -241,6 +244,7 @@ class RowFile:
         self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _with_crc(head), stored_note)
         self.changes.record(self.run, head, self.size)
         self.run("COMMIT")
+        self.scrub.run(self._db)
         self._shrink()
         self._begin()
 

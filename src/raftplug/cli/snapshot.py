@@ -9,6 +9,7 @@ import click
 
 from raftplug._base.ids import Id
 from raftplug.cli import options, output
+from raftplug.client.erasure import Report, erase
 from raftplug.errors import Unavailable, Unconfirmed
 
 
@@ -19,17 +20,38 @@ from raftplug.errors import Unavailable, Unconfirmed
     metavar="ID",
     help="Take a snapshot only on this node. Default: every reachable node except witnesses.",
 )
+@click.option(
+    "--erase",
+    "texts",
+    multiple=True,
+    metavar="TEXT",
+    help="Remove all deleted data from the files of every member, and check that the group no longer holds TEXT, "
+    "such as the key of a deleted object. May be repeated.",
+)
 @options.request_options(300.0)
-def command(id: Id | None, target: options.Target, timeout: float, as_json: bool) -> None:
+def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeout: float, as_json: bool) -> None:
     """Take a snapshot and compact the log.
 
     The snapshot covers all applied entries. Nodes take one automatically as their logs grow; use this
     command before adding a node.
 
+    With --erase, the command deletes no object itself. It fails until TEXT is gone from every member, and
+    lists what is left; run it again later.
+
     \b
-    Example:
+    Examples:
       raftplug snapshot --redis redis://localhost:6379 --group accounts
+      raftplug snapshot --group accounts --erase alice@example.com
     """
+    if texts:
+        if id is not None:
+            raise click.UsageError("--erase applies to every member, so it cannot be combined with --id")
+        if not all(texts):
+            raise click.UsageError("--erase needs a text that is not empty")
+        with target.connect() as client:
+            report = erase(client, texts, timeout)
+        _show_erasure(report, target.group, as_json)
+        return
     until = time.monotonic() + timeout
     made: list[dict[str, Any]] = []
     failed: list[str] = []
@@ -52,3 +74,28 @@ def command(id: Id | None, target: options.Target, timeout: float, as_json: bool
         output.table(("id", "index", "term", "bytes", "digest"), rows)
     if failed:
         raise Unconfirmed("; ".join(failed))
+
+
+def _show_erasure(report: Report, group: str, as_json: bool) -> None:
+    """Print the result of an erasure, and raise Unconfirmed unless it is complete."""
+    unfinished = [str(id) for id, obstacle in report.nodes.items() if obstacle is not None]
+    reasons = []
+    if report.remnants.count:
+        places = "place" if report.remnants.count == 1 else "places"
+        reasons.append(f"the group's state holds the text in {report.remnants.count:,} {places}")
+    if unfinished:
+        reasons.append(f"old data may remain on {', '.join(unfinished)}")
+    if as_json:
+        nodes = [{"id": id, "done": obstacle is None, "reason": obstacle} for id, obstacle in report.nodes.items()]
+        remnants = [remnant._asdict() for remnant in report.remnants.first]
+        result = {"group": group, "erased": not reasons, "index": report.index, "nodes": nodes}
+        output.emit_json({**result, "remnants": remnants, "remnant_count": report.remnants.count})
+    else:
+        for id, obstacle in report.nodes.items():
+            output.say(f"{id}: {obstacle or 'old data removed'}")
+        for remnant in report.remnants.first:
+            output.say(f"still in {remnant.describe()}")
+        if not reasons:
+            output.say("erased: no member's files hold the text")
+    if reasons:
+        raise Unconfirmed(f"not erased yet: {', and '.join(reasons)}")

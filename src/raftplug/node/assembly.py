@@ -328,6 +328,7 @@ class Parts:
                 environment=self._make_environment(group, is_watched, outcomes),
                 node=view,
                 core=loop.core,
+                erase_stored=functools.partial(storage.erase, group),
             )
             if driver.initial_write is not None:
                 initial_writes.append(driver.initial_write)

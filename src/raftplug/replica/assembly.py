@@ -8,6 +8,7 @@ lambda that finds the later one through the driver.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -36,6 +37,7 @@ from raftplug.replica.requests.waits import Waits
 from raftplug.replica.skips import Skips
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.erasure import Erasure
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
@@ -58,6 +60,7 @@ def make_driver(
     node: NodeView,
     noop_transition: Any = None,
     core: Any = None,
+    erase_stored: Callable[[int], bool] | None = None,
 ) -> Driver:
     """Return the driver of one replica, with its stored state loaded.
 
@@ -73,6 +76,7 @@ def make_driver(
         node: what the node knows about itself and other nodes.
         noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
         core: the compiled or the Python core; None is the one that was chosen for this process.
+        erase_stored: `Storage.erase` for this group; None refuses erasures.
 
     Raises:
         Corrupt: the stored log or snapshot is damaged.
@@ -119,7 +123,8 @@ def make_driver(
     _add_request_parts(driver, context)
     checkpoints = _add_snapshot_parts(driver, context, stored, identity)
     resync = _add_agreement(driver, context, identity, checkpoints)
-    _add_coordinators(driver, context)
+    erasure = Erasure(context, driver.applier, driver.snapshots, driver.installer, driver.compaction, erase_stored)
+    _add_coordinators(driver, context, erasure)
 
     driver.abilities = driver.applier.abilities
     driver.initial_write = recovered.initial_write
@@ -239,7 +244,7 @@ def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpo
     return resync
 
 
-def _add_coordinators(driver: Driver, context: Context) -> None:
+def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> None:
     """Add the parts that call most of the others."""
     driver.execution = context.core.Execution(
         context,
@@ -279,6 +284,7 @@ def _add_coordinators(driver: Driver, context: Context) -> None:
         waits=driver.waits,
         upgrades=driver.upgrades,
         status=lambda: {**driver.status(), "overview": context.node.overview()},
+        erase=erasure.advance,
     )
 
 

@@ -31,6 +31,7 @@ from raftplug._base.operations import (
     Ask,
     Await,
     CloseSession,
+    Erase,
     Keep,
     MakeSnapshot,
     OpenSession,
@@ -86,6 +87,7 @@ class Requests:
         context: what the parts of a replica share.
         leadership, membership, proposals, reads, execution, compaction, waits, upgrades: the parts that do the work.
         status: returns the answer to ShowStatus.
+        erase: returns the answer to Erase, given its index and the applied one.
 
     Attributes:
         held: the arguments of `receive` for each held request, in the order of arrival.
@@ -109,6 +111,7 @@ class Requests:
     _waits: Waits
     _upgrades: Upgrades
     _status: Callable[[], dict[str, Any]]
+    _erase: Callable[[int, int], str | None]
 
     def __init__(
         self,
@@ -122,6 +125,7 @@ class Requests:
         waits: Waits,
         upgrades: Upgrades,
         status: Callable[[], dict[str, Any]],
+        erase: Callable[[int, int], str | None],
     ) -> None:
         self.held = []
         self._held_bytes = 0
@@ -141,6 +145,7 @@ class Requests:
         self._waits = waits
         self._upgrades = upgrades
         self._status = status
+        self._erase = erase
 
     @cython.ccall
     def receive(self, source: Id, nonce: int, request: bytes) -> cython.bint:
@@ -282,6 +287,8 @@ class Requests:
             if not self._replica_status.may_vote:
                 raise ChangeRefused("this replica has stopped: `raftplug status` says why")
             caller.reply(OK, self._compaction.ask(operation.least, self._execution.applied))
+        elif type(operation) is Erase:
+            caller.reply(OK, self._erase(operation.least, self._execution.applied))
         elif type(operation) is ShowStatus:
             caller.reply(OK, self._status())
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug._compat.deprecations import accept_repair
 from raftplug._deprecations import renamed
-from raftplug.errors import WrongDirectory
+from raftplug.errors import InvalidArgument, WrongDirectory
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 
@@ -228,7 +228,7 @@ class Storage(ABC):
     """Whether `verify` checks anything."""
 
     is_reclaiming: bool = False
-    """Whether a `commit`, also one without writes, would free space that an abandoned snapshot has taken."""
+    """Whether a `commit`, also one without writes, would free the space of an abandoned snapshot, or help `erase`."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -356,6 +356,17 @@ class Storage(ABC):
             InvariantViolated: the term decreases, the vote changes within a term, or the log has a gap; nothing was
                 written.
         """
+
+    def erase(self, group: str, index: int) -> bool:
+        """Return whether the files have lost the group's entries up to `index`, and all pieces that were discarded.
+
+        If not, the next commits work on that; call it again until they have.  The group's durable snapshot must cover
+        `index`.  Called by the node's loop, possibly during a commit.
+
+        Raises:
+            InvalidArgument: this storage cannot erase.
+        """
+        raise InvalidArgument(f"{type(self).__name__} cannot erase data")
 
     def outcome_file(self) -> OutcomeFile:
         """Return the file with the record of outcomes.  Called by the thread that starts the node.

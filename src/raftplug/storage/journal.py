@@ -431,6 +431,31 @@ class Journal(Transactional):
             place = place_of(self._pair, lane, offset)
             self._index.put_small(TABLE["state"], self._tail_name, 0, change[head:], place, change)
 
+    # ----------------------------------------------------------------- erasure
+
+    def seal_off(self) -> int:
+        """Continue in a new pair, so that all deleted rows lie in older ones.  Return the last of those."""
+        last = self._pair
+        needed = _LINK + _RESERVE + 2 * BLOCK
+        if self._newest == last:
+            self._begin_next(needed, _LEAST_BYTES)  # Small files, since this thread waits for them.
+        self._turn(needed)
+        self._append((), _LINK)  # Only a pair with a record can become the oldest.
+        return last
+
+    def purge(self, mark: int) -> bool:
+        """Have the next transactions move the live rows out of the pairs up to `mark`; return whether these are gone.
+
+        A full disk ends that work, and the next call takes it up again.
+        """
+        with os_errors(self.where, "written"):
+            if min(pairs_of(self._files.names()).values()) > mark:
+                self._files.sync_names()  # Or a power loss could bring the files back.
+                return True
+        self._reclaimed = max(self._reclaimed, mark)
+        self.is_reclaiming = True
+        return False
+
     # ------------------------------------------------------------------- pairs
 
     def _use(self, pair: int) -> None:

@@ -24,11 +24,12 @@ reports.
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache, partial
 from struct import Struct
 from typing import Any, Final, NamedTuple, NoReturn
@@ -155,6 +156,22 @@ def _checksum_of(block: bytes, start: int, end: int, before: int) -> int:
     return crc32(block[start + ENTRY_HEADER_BYTES : end], crc32(block[start : start + _CHECKED_BYTES], before))
 
 
+@dataclass(slots=True)
+class _Erasure:
+    """A group's last request to `RecordStorage.erase`.  The loop sets `is_due`, and the thread that commits the rest.
+
+    Attributes:
+        index: of the last entry to erase.
+        mark: from `Transactional.seal_off`, once the entries are deleted.
+        is_due: whether the next commit should take a step.
+    """
+
+    index: int
+    mark: int | None = None
+    is_due: bool = False
+    is_done: bool = False
+
+
 class RecordStorage(Storage):
     """The record layer over any `Transactional`: identity, seals, truncation and checks.
 
@@ -187,6 +204,7 @@ class RecordStorage(Storage):
         self._rows = rows
         self._lock = threading.RLock()
         self._states: dict[str, _State] = {}
+        self._erasures: dict[str, _Erasure] = {}
         self._failed: str | None = None
         self._entropy = entropy
         self._packer = msgpack.Packer()  # Protected by `_lock`.
@@ -495,7 +513,7 @@ class RecordStorage(Storage):
         with self._lock:
             if self._failed is not None:
                 raise StorageFailed(self._failed)
-            if self._tail is not None and heard is None and len(writes) == 1:
+            if self._tail is not None and heard is None and len(writes) == 1 and not self.is_reclaiming:
                 encoded = self._tail.encode(writes[0])
                 if encoded is not None:
                     self._apply(encoded, self._rows.write_tail)
@@ -515,8 +533,10 @@ class RecordStorage(Storage):
             if changes or self.is_reclaiming:
                 self._apply(changes)
                 self._states.update(after)
-                self.is_reclaiming = self._rows.is_reclaiming
                 self.heard = self.heard if heard is None else heard
+                if self.is_reclaiming:
+                    self._advance_erasures()
+                self.is_reclaiming = self._rows.is_reclaiming
             usual = writes[0].group if heard is None and len(writes) == 1 and writes[0][5:] == NO_OTHERS else ""
             if usual and usual == self._appended:
                 self._begin_tail(usual)
@@ -677,6 +697,49 @@ class RecordStorage(Storage):
         keep = starts[at - 1] if at else row[0] if row is not None else 0
         if keep:
             changes.append(Delete("log", group, 0, keep - 1))
+
+    # ----------------------------------------------------------------- erasure
+
+    def erase(self, group: str, index: int) -> bool:
+        erasure = self._erasures.get(group)
+        if erasure is None or erasure.index < index:
+            erasure = self._erasures[group] = _Erasure(index)
+        if erasure.is_done:
+            return True
+        # The loop must not wait for the lock.  If a commit under way resets this flag, the next call sets it again.
+        erasure.is_due = True
+        self.is_reclaiming = True
+        return False
+
+    def _advance_erasures(self) -> None:
+        """Take a step of each erasure that was asked about since its last step."""
+        for group, erasure in list(self._erasures.items()):
+            if erasure.is_due:
+                erasure.is_due = False
+                # The writes of this commit are durable already, so a full disk must not fail it.
+                with contextlib.suppress(DiskFull):
+                    self._advance_erasure(group, erasure)
+
+    def _advance_erasure(self, group: str, erasure: _Erasure) -> None:
+        if erasure.mark is None:
+            self._apply(self._without_entries(group, erasure.index))
+        self._apply(erasure, self._purge)
+
+    def _purge(self, erasure: _Erasure) -> None:
+        if erasure.mark is None:
+            erasure.mark = self._rows.seal_off()
+        erasure.is_done = self._rows.purge(erasure.mark)
+
+    def _without_entries(self, group: str, covered: int) -> list[Put | Delete]:
+        """Return the changes that delete the entries up to `covered`.  Unlike `_compact`, they split a row for that."""
+        changes: list[Put | Delete] = [Delete("log", group, 0, covered)]
+        row = self._rows.floor("log", group, covered)
+        if row is not None:
+            number, block = row
+            for index, (start, *_) in enumerate(_entries(block, number), number):
+                if index == covered + 1:
+                    changes.append(Put("log", group, index, block[start:]))
+        return changes
 
     def close(self) -> None:
         with self._lock:

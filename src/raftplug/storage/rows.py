@@ -89,6 +89,20 @@ class Transactional(ABC):
     def require_room(self, size: int) -> None:  # noqa: B027  (Memory has no such limit.)
         """Before an `apply` with pieces: raise DiskFull unless `size` bytes fit, and leave room for the log."""
 
+    def seal_off(self) -> int:
+        """Begin to remove the bytes of all rows that are deleted by now.  Return a mark for `purge`.
+
+        Raises as `apply`, and is called by the same thread.
+        """
+        return 0
+
+    def purge(self, mark: int) -> bool:
+        """Return whether the rows that were deleted at `seal_off` are in no file; else have `apply` work on that.
+
+        Raises as `apply`, and is called by the same thread.
+        """
+        return True
+
     def begin_tail(self, group: str, *state: Any) -> Any:
         """Begin a shorter way for the usual transactions: see `Journal.begin_tail`.  None: there is none."""
         return None

@@ -9,6 +9,7 @@ shortage.py        paces the attempts after one did not fit on the disk
 install.py         downloads another member's snapshot, and hands it to the state machine
 checkpoints.py     lets keyed objects start from a later state than the snapshot
 patch_source.py    sends a member whose state differs only the rows that have changed
+erasure.py         removes deleted data from the replica's files, on request
 activity.py        tells from the log and the snapshot whether the group has data, and gets more
 """
 

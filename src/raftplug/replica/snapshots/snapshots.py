@@ -210,6 +210,10 @@ class Snapshots:
         """Return the index of the oldest snapshot that is being fetched, whose receivers need the entries after it."""
         return min((snapshot.index for snapshot in self._durable() if self._is_fetched(snapshot, now)), default=None)
 
+    def may_hold_state_before(self, index: int) -> bool:
+        """Return whether the disk may have pieces of a snapshot before `index`, obsolete ones included."""
+        return bool(self._garbage) or any(snapshot.index < index for snapshot in self._durable())
+
     def _record_request(self, slot: int, source: Id, now: int) -> None:
         requested_at = self._requested_at.setdefault(slot, {})
         if source not in requested_at:

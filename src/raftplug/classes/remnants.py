@@ -1,0 +1,118 @@
+"""Searches the snapshot of a `Replicated` class for texts, and says which parts of the state hold them.
+
+Deleting an object does not delete the idempotency records and messages of its calls, nor the copies that other objects
+have.  An erasure can only report those.  The search needs no class: texts are stored as UTF-8 in every part.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+from raftplug.classes.rows import BODY, KEY, Frames
+
+_MOST_LISTED: Final = 20
+
+
+class Part(StrEnum):
+    """A part of a group's state."""
+
+    OBJECT = "object"
+    IDEMPOTENCY_RECORD = "idempotency_record"
+    MESSAGE = "message"
+    TIMER = "timer"
+    SESSION = "session"
+    INSTANCE = "instance"
+    METADATA = "metadata"
+
+
+_DESCRIPTIONS: Final = {
+    Part.OBJECT: "the object {name!r}: delete or change it",
+    Part.IDEMPOTENCY_RECORD: "the idempotency record {name!r}: it expires in {seconds:,} s",
+    Part.MESSAGE: "the message {name}: a worker must acknowledge it",
+    Part.TIMER: "the record of a timer: cancel or discard it, or delete its object",
+    Part.SESSION: "the session {name!r}: it goes with its client's later calls, or in {seconds:,} s if idle",
+    Part.INSTANCE: "the attributes or timers of the instance: remove it there",
+    Part.METADATA: "the group's metadata, such as the names and defaults of attributes",
+}
+
+
+class Remnant(NamedTuple):
+    """A place in the state that holds one of the texts.
+
+    Attributes:
+        name: the key of an object, an idempotency key, or the id of a message or session; else empty.
+        expires_in_s: the logged time until it goes by itself, if it does.
+    """
+
+    part: Part
+    name: str = ""
+    expires_in_s: int | None = None
+
+    def describe(self) -> str:
+        """Return the place, and what removes the text from it."""
+        return _DESCRIPTIONS[self.part].format(name=self.name, seconds=self.expires_in_s)
+
+
+class Remnants:
+    """The places that hold any of some texts.
+
+    Attributes:
+        count: the number of places.
+        first: the first of them, up to a bound.
+    """
+
+    def __init__(self, texts: Sequence[bytes]) -> None:
+        self.count = 0
+        self.first: list[Remnant] = []
+        self._texts = texts
+
+    def are_in(self, data: bytes) -> bool:
+        """Return whether `data` contains one of the texts."""
+        return any(text in data for text in self._texts)
+
+    def add(self, remnant: Remnant) -> None:
+        self.count += 1
+        if len(self.first) < _MOST_LISTED:
+            self.first.append(remnant)
+
+    def search(self, state: Iterator[bytes], now_us: int) -> None:
+        """Add the places in the state machine's part of a snapshot, whose logged time is `now_us`."""
+        frames = Frames(state)
+        if self.are_in(frames.head or b""):
+            self.add(Remnant(Part.METADATA))
+        for table, rows in frames.rows():
+            for row in rows:
+                if self.are_in(row[KEY]) or self.are_in(row[BODY]):
+                    self.add(_remnant_in(table, row, now_us))
+        if self._are_in_stream(frames.rest()):
+            self.add(Remnant(Part.INSTANCE))
+
+    def _are_in_stream(self, pieces: Iterable[bytes]) -> bool:
+        overlap = max(map(len, self._texts))  # A text may span pieces.
+        window = b""
+        for piece in pieces:
+            window = window[-overlap:] + piece
+            if self.are_in(window):
+                return True
+        return False
+
+
+def seconds_until(end_us: int, now_us: int) -> int:
+    """Return the whole seconds from one logged time to another, at least 0."""
+    return max(0, round((end_us - now_us) / 1e6))
+
+
+def _remnant_in(table: str, row: Sequence[Any], now_us: int) -> Remnant:
+    name = row[KEY].decode()
+    if table == "objects":
+        return Remnant(Part.OBJECT, name)
+    if table == "messages":
+        return Remnant(Part.MESSAGE, name)
+    # The name of an idempotency record is the length of its object's key, a space, that key, and the idempotency key.
+    length, _, keys = name.partition(" ")
+    if not length.isdecimal():
+        return Remnant(Part.TIMER)  # Alarms and failed timers share that table.
+    _key, due_us, *_ = row
+    return Remnant(Part.IDEMPOTENCY_RECORD, keys[int(length) :], seconds_until(due_us, now_us))

@@ -1,0 +1,83 @@
+"""Removes deleted data from one replica's files, on the request of `raftplug snapshot --erase`.
+
+A deletion changes only the state.  The old bytes stay in earlier entries and snapshots, in the journal's dead records,
+and in the unused space of the file of keyed objects.  Nobody knows which of those bytes are whose, so an *erasure*
+removes all that is older than the state at some index:
+
+1. The replica makes a snapshot at that index or later, and deletes older ones.
+2. It drops the entries up to the index from memory, or it could send them to a member that has erased them already.
+3. It rewrites the file of keyed objects (`classes/scrub.py`).
+4. The storage deletes those entries, and moves all live rows to new files (`Storage.erase`).
+
+The client repeats its request until all is done, and nothing about it is stored.  Each step is safe by itself, so after
+a crash the next request simply begins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftplug.errors import InvalidArgument
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.environment import Context
+from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.snapshots import Snapshots
+
+
+class Erasure:
+    """Takes one replica through the steps of an erasure.  Only the loop's thread calls it.
+
+    Args:
+        erase_stored: `Storage.erase` for this group; None if the replica's owner offers none.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        applier: Applier,
+        snapshots: Snapshots,
+        installer: Installer,
+        compaction: Compaction,
+        erase_stored: Callable[[int], bool] | None,
+    ) -> None:
+        self._raft = context.raft
+        self._replica_status = context.replica_status
+        self._applier = applier
+        self._snapshots = snapshots
+        self._installer = installer
+        self._compaction = compaction
+        self._erase_stored = erase_stored
+
+    def advance(self, index: int, applied: int) -> str | None:
+        """Begin the next step of an erasure up to `index`.  Return what it waits for, or None once it is complete.
+
+        Raises:
+            InvalidArgument: this replica cannot erase, or cannot make the snapshot.
+        """
+        is_witness = self._replica_status.is_witness
+        # Another kind of state machine may have files of its own, and snapshots that the client cannot search.
+        if self._erase_stored is None or not (self._applier.abilities.tracks or is_witness):
+            raise InvalidArgument("only a group that runs a subclass of raftplug.Replicated can erase data")
+        if index <= 0:
+            return None
+        if not self._replica_status.may_vote:
+            raise InvalidArgument("its replica has stopped: `raftplug status` says why")
+        if applied < index or not self._installer.is_idle():
+            return "it is catching up"
+        _, snapshot = self._compaction.ask(index, applied)
+        if snapshot is None:
+            return "it is making a snapshot"
+        if self._snapshots.may_hold_state_before(index):
+            return "it keeps an older snapshot, as long as that is being downloaded"
+        self._raft.log.compact(index)
+        if self._applier.abilities.is_keyed and not is_witness:
+            scrub = self._applier.machine.store.file.scrub
+            if not scrub.request(index):
+                self._compaction.want_checkpoint()  # The rewrite follows its commit.
+                if scrub.obstacle:
+                    return f"it cannot rewrite the file of its objects yet: {scrub.obstacle}"
+                return "it is rewriting the file of its objects"
+        if not self._erase_stored(index):
+            return "it is rewriting its journal, which needs free space"
+        return None

@@ -1,0 +1,82 @@
+"""`Storage.erase` removes old entries from all files, and no crash or full disk on the way loses another one."""
+
+import errno
+import random
+
+from raftplug import core
+from raftplug._base.constants import TRANSITION
+from raftplug.storage.interface import Piece, StoredSnapshot, Write
+from raftplug.storage.journal import Journal
+from raftplug.storage.records import RecordStorage, entries_in
+from raftplug.testing.simulation.files import RecordedFiles
+
+SECRET = b"alice@example.com"
+PAYLOADS = [SECRET, b"covered", b"later"]
+
+
+def stored(files):
+    """Return a storage whose groups have their three entries in one row.  A snapshot of "erased" covers two."""
+    Journal.make(files)
+    journal = Journal(files, "memory")
+    journal.begin(is_new=True)
+    storage = RecordStorage(journal, "n1", bootstrap=True)
+    storage.create_all(["erased", "other"], b"members")
+    for group, payloads in (("other", [b"a", b"b", b"c"]), ("erased", PAYLOADS)):
+        log = core.Log()
+        for payload in payloads:
+            log.append(1, TRANSITION, payload)
+        storage.commit([Write(group, 1, None, 1, log.slice(1, 4))])
+    snapshot = StoredSnapshot(2, 1, log.checksum_at(2), size=5, count=1, digest=bytes(32), slot=0)
+    storage.commit([Write("erased", 1, None, snapshot=snapshot, compact=2, pieces=[Piece(0, 0, b"state")])])
+    return storage
+
+
+def erase(storage):
+    """Ask and commit as a node does; return whether the erasure ends."""
+    for _ in range(10):
+        if storage.erase("erased", 2):
+            return True
+        while storage.is_reclaiming:
+            storage.commit([])
+    return False
+
+
+def reopened(files):
+    journal = Journal(files, "memory")
+    journal.begin()
+    storage = RecordStorage(journal, "n1")
+    assert [payload for *_, payload in entries_in(storage.load("other"))] == [b"a", b"b", b"c"]
+    assert [payload for *_, payload in entries_in(storage.load("erased"))] in (PAYLOADS, [b"later"])
+    assert storage.piece("erased", 0, 0) == b"state"
+    return storage
+
+
+def has_secret(image):
+    return any(SECRET in data for data in image.values())
+
+
+def test_after_a_crash_at_any_moment_the_rows_are_there_and_the_erasure_can_be_repeated():
+    files = RecordedFiles()
+    storage = stored(files)
+    assert has_secret(files.image)
+    generator = random.Random(1)
+    images = []
+    files.on_event = lambda: images.extend(files.crashed(generator, 3))
+    assert erase(storage)
+    assert not any(map(has_secret, files.crashed(generator, 3)))
+    assert len(images) > 20
+    for image in images:
+        restarted = RecordedFiles(image)
+        assert erase(reopened(restarted))
+        assert not has_secret(restarted.image)
+
+
+def test_a_full_disk_postpones_the_erasure_and_fails_no_commit():
+    files = RecordedFiles()
+    storage = stored(files)
+    files.fails = lambda what, number: OSError(errno.ENOSPC, "full") if what == "create" else None
+    assert not erase(storage)
+    files.fails = lambda what, number: None
+    assert erase(storage)
+    assert not has_secret(files.image)
+    reopened(RecordedFiles(files.image))
