@@ -172,7 +172,8 @@ class RowFile:
 
     def read_committed(self, statement: str, *values: Any) -> list[Any]:
         """Execute a query on the last commit, without waiting for a thread that writes."""
-        self.check()
+        if not isinstance(self._failure, OutOfSpace):  # A full disk does the last commit no harm.
+            self.check()
         try:
             return self._second_db.execute(statement, values).fetchall()
         except Exception as error:

@@ -238,7 +238,7 @@ class Store:
 
     def find(self, table: str, key: bytes) -> Any:
         """Return a whole row, or None."""
-        self.file.check()  # After a failure the memtable may have a part of an entry's changes.
+        self._check_readable()
         row = self._memtable.rows[table].get(key, _UNREAD)
         if row is _UNREAD and self.frozen is not None:
             row = self.frozen.memtable.rows[table].get(key, _UNREAD)
@@ -255,6 +255,15 @@ class Store:
         if type(body) is not bytes or crc32(body, crc32(key)) != row[CRC]:
             self.fail("a row is damaged")
         return row
+
+    def _check_readable(self) -> None:
+        """Raise after a failure, since the memtable may have only a part of an entry's changes.
+
+        The failure of a batch waits for `finish_batch`, which stops the replica.  Until then the three layers are
+        whole, and a read must not get the writer's error as its answer.
+        """
+        if self.frozen is None:
+            self.file.check()
 
     def _read(self, statement: str, *values: Any) -> list[Any]:
         """Query the file.  The result may or may not have the frozen rows, so the caller must hide them."""
@@ -296,7 +305,8 @@ class Store:
 
     def _change(self, table: str, key: bytes, row: Any) -> None:
         if not self.file.is_in_use:
-            self.file.open()  # The first row opens the database, and a store that has failed must raise now.
+            self.finish_batch()  # A store that has failed must raise now.
+            self.file.open()
         self._memtable.put(table, key, row)
         self._prefetched[table].pop(key, None)
         size = self._memtable.size
@@ -311,7 +321,7 @@ class Store:
         self, table: str, order: Order, low: Position, high: Position, limit: int, backwards: bool = False
     ) -> list[Position]:
         """Return the positions of the first rows in [low, high), or of the last ones in descending order."""
-        self.file.check()
+        self._check_readable()
         if backwards:
             older = [*islice(self._scan_older(table, order, low, high, limit, backwards), limit)]
         else:

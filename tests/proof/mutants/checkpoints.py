@@ -46,6 +46,7 @@ MUTANTS += tuple(
         "tests/replica/snapshots/test_row_writer.py": (
             ("counts a lost batch", CHECKPOINTS, "Checkpoints.end_job", "unfinished.batch.is_durable()", "True"),
             ("hides a full disk", STORE, "Store.finish_batch", "self.file.check()", "pass"),
+            ("fails a read", STORE, "Store._check_readable", "self.frozen is None", "True"),
             ("has no bound", STORE, "Store._change", "size > self._most_bytes", "False"),
             ("forgets the frozen bytes", STORE, "Store._change", "size += self.frozen.memtable.size", "pass"),
             ("never hurries", STORE, "Store.needs_batch", "self._memtable.size", "0"),

@@ -2,6 +2,7 @@
 
 import errno
 import threading
+from functools import partial
 from itertools import count
 
 import pytest
@@ -206,7 +207,8 @@ def test_a_full_disk_at_any_statement_leaves_the_last_commit(tmp_path):
         batch.write()
         if batch.is_durable():
             break
-        for use in (store.finish_batch, lambda table=table: table.delete("new")):
+        assert (table.keys("", "", 9), table.get("missing")) == (["new"], None)  # Until the failure is reported.
+        for use in (store.finish_batch, partial(table.delete, "new"), partial(table.get, "new")):
             with pytest.raises(OutOfSpace):
                 use()
         store.close()

@@ -142,7 +142,8 @@ class Checkpoints:
         except MalformedMessage:
             return None
         # The same code has another id in each of this release, 0.5.0 and 0.4.0.
-        own_ids = (self._code.id, self._code.previous, self._code.plain()[0])
+        stored_id, _label = self._code.plain()
+        own_ids = (self._code.id, self._code.previous, stored_id)
         if code not in own_ids and reader.agreement:
             reader.agreement = reader.agreement[:SHARED_FIELDS]  # Edited code must not take the rest for its own.
         return reader
@@ -204,6 +205,8 @@ class Checkpoints:
 
         def save() -> None:
             if agreement is None:
+                # Before the group's first seal no start could use a checkpoint.  The state counts as dealt with, so
+                # that it does not fall due again and a stop can end: the log has all its entries.
                 self.index = index
             else:
                 sessions = applier.sessions.snapshot()
