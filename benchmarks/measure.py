@@ -31,22 +31,13 @@ from raftplug.bench.record import machine, present_cores
 from raftplug.transport.embedded_server import EmbeddedServer
 
 ROOT = Path(__file__).resolve().parents[1]
+# The README's rows: the key in `Section.headlines`, and the row's label.
 HEADLINES = {
-    "core": "consensus core alone, Cython against pure Python, batches of 64",
-    "e2e": "durable 16-byte writes in the leader's process, 1,024 in flight",
-    "batch": "1 KB puts, 256 concurrent from one Python process, sustained",
-    "lone": "1 KB puts, one at a time",
-    "fleet": "32 independent clients, half puts and half gets",
-    "large": "1 KB puts into a store of 200 MB",
-    "distance": "round trips for a put among other requests, on a delayed network",
+    "core": "the consensus core alone, Cython against pure Python, batches of 64",
+    "batch": "1 KB puts, 256 concurrent from one Python process",
     "failover": "pause of writes after the leader is killed",
-    "per_key.lone": "keyed objects, one call at a time",
-    "per_key.hot": "keyed objects, 64 concurrent calls to one object",
-    "per_key.spread": "keyed objects, 64 concurrent calls among 50,000 objects",
-    "per_key.retried": "keyed objects, the same with idempotency keys",
-    "per_key.read": "keyed objects, 64 concurrent linearizable reads",
-    "per_key.fleet": "keyed objects, 16 blocking client processes",
-    "per_key.large": "keyed objects, 64 concurrent calls among 500,000 objects",
+    "per_key.spread": "one object per key, 64 concurrent calls among 50,000 objects",
+    "per_key.lone": "one object per key, one call at a time",
 }
 
 
@@ -63,11 +54,8 @@ def fill(root: Path, name: str, text: str) -> None:
 
 
 def set_headline(readme: Path, label: str, text: str) -> None:
-    """Rewrite the row with this label, or add it after the last headline."""
-    rows = re.findall(rf"(?m)^\| (?:{'|'.join(map(re.escape, HEADLINES.values()))}) \|.*", readme.read_text())
+    """Rewrite the README's row with this label."""
     start = f"| {label} |"
-    if rows and not any(row.startswith(start) for row in rows):
-        rewrite(readme, re.escape(rows[-1]), f"{rows[-1]}\n{start}")
     rewrite(readme, re.escape(start) + ".*", f"{start} {text} |")
 
 
@@ -91,7 +79,8 @@ def conditions(server: str) -> str:
 def save(root: Path, name: str, section: Section, measured_on: str, server: str) -> None:
     fill(root, name, section.text)
     for key, headline in section.headlines.items():
-        set_headline(root / "README.md", HEADLINES[key], headline)
+        if key in HEADLINES:
+            set_headline(root / "README.md", HEADLINES[key], headline)
     if section.records:
         file = root / "benchmarks/bench.json"
         records = [
