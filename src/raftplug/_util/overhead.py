@@ -1,7 +1,7 @@
 """Counts the time that the process spends on upkeep, so that no state machine is blamed for it.
 
-A garbage collection, or the writing of rows that earlier calls have changed, falls into whichever call happens to be
-running.  `Pace` subtracts that time before it judges the call.
+The writing of rows that earlier calls have changed falls into whichever call happens to be running.  `Pace` subtracts
+that time before it judges the call.
 
 One total serves all threads.  Where stretches overlap, too much is subtracted: a slow call may then go unreported once,
 but a fast one is never reported.

@@ -63,15 +63,18 @@ def test_many_fast_calls_are_not_one_slow_call(core, how):
         assert thread.job(*[{how: 2}] * 30) is None
 
 
-def test_a_garbage_collection_is_overhead(monkeypatch):
+def test_a_full_garbage_collection_is_overhead_and_needs_no_callback(monkeypatch):
+    counted = SimpleNamespace(cpu_ms=0, collections=0)
+    clocks = SimpleNamespace(monotonic=lambda: 0, thread_time_ns=lambda: counted.cpu_ms * 10**6, process_time_ns=int)
+    monkeypatch.setattr(pace, "time", clocks)
+    monkeypatch.setattr(gc, "get_stats", lambda: [{"collections": 7}, {"collections": counted.collections}])
     monkeypatch.setattr(gc, "callbacks", [])
-    pace.used_by_thread()
-    pace.used_by_thread()
-    (callback,) = gc.callbacks
-    before = overhead.total.ns
-    callback("start", {})
-    callback("stop", {})
-    assert overhead.total.ns > before
+    monkeypatch.setattr(overhead.total, "ns", 0)
+    used = pace.used_by_thread()
+    counted.cpu_ms = 10
+    assert used(True)[3] == 0
+    vars(counted).update(cpu_ms=66, collections=1)
+    assert used(True)[3] == 56 * MS and gc.callbacks == []
 
 
 @pytest.mark.parametrize(

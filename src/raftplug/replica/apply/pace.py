@@ -40,37 +40,24 @@ _FADING = cython.declare(cython.longlong, 16)  # Each job takes one part in so m
 _RETRY_US: Final = 1_000_000  # Where no thread could be started, the next attempt is made after so long.
 _RUN_QUEUE_AGE_S: Final = 0.02  # How old a reading of the time in the run queue may be when a job begins.
 
-_collection_began_ns = 0
-
 Used = Callable[[bool], tuple[int, int, int, int]]
 """Returns four counters of the calling thread:
 
 * its CPU time, µs;
 * how often it has given up the CPU by itself;
 * for how long it was *held up*, by a lack of the interpreter lock or of a processor, µs;
-* the overhead of the process, µs: see `raftplug._util.overhead`.
+* its overhead, µs: full garbage collections, and what `raftplug._util.overhead` counts.
 
 The argument says whether they must be exact.  If not, the third may be a little old, which saves reading a file."""
 
 
 def used_by_thread(held_up_us: Callable[[], int] = lambda: 0) -> Used:
-    """Return the `Used` function for this operating system, and begin to count garbage collections as overhead.
+    """Return the `Used` function for this operating system.
 
     Args:
         held_up_us: returns for how long all threads of the process were held up together.
     """
-    if _time_collection not in gc.callbacks:
-        gc.callbacks.append(_time_collection)
     return _ThreadCounters(held_up_us).read
-
-
-def _time_collection(phase: str, info: dict[str, int]) -> None:
-    """Count a garbage collection as overhead.  It stops all threads, and there is only one at a time."""
-    global _collection_began_ns
-    if phase == "start":
-        _collection_began_ns = time.perf_counter_ns()
-    elif _collection_began_ns:  # Else this callback was added during the collection.
-        overhead.total.ns += time.perf_counter_ns() - _collection_began_ns
 
 
 class _ThreadCounters(threading.local):
@@ -83,6 +70,9 @@ class _ThreadCounters(threading.local):
         self._lock_waits_us = 0
         self._run_queue_us = 0
         self._run_queue_due = 0.0
+        self._cpu_us = time.thread_time_ns() // 1000
+        self._collections = _full_collections()
+        self._collections_us = 0
 
     def read(self, is_exact: bool) -> tuple[int, int, int, int]:
         now = time.monotonic()
@@ -93,7 +83,20 @@ class _ThreadCounters(threading.local):
         waits = _voluntary_waits()
         self._count_lock_waits(waits, time.process_time_ns() // 1000 - cpu_us)
         held_up_us = self._held_up_us() + self._lock_waits_us + self._run_queue_us
-        return cpu_us, waits, held_up_us, overhead.total.ns // 1000
+        self._count_collections(cpu_us)
+        return cpu_us, waits, held_up_us, self._collections_us + overhead.total.ns // 1000
+
+    def _count_collections(self, cpu_us: int) -> None:
+        """If there was a full garbage collection, take all CPU time since the last reading for that.
+
+        A slow call may so go unreported once.  `gc.callbacks` could time the collection exactly, but Python ignores a
+        KeyboardInterrupt that is raised in such a callback, so the program would sometimes miss a Ctrl-C.
+        """
+        collections = _full_collections()
+        if collections != self._collections:
+            self._collections = collections
+            self._collections_us += cpu_us - self._cpu_us
+        self._cpu_us = cpu_us
 
     def _count_lock_waits(self, waits: int, others_cpu_us: int) -> None:
         """Add the longest time that this thread can have waited for the interpreter lock since the last reading.
@@ -107,6 +110,11 @@ class _ThreadCounters(threading.local):
             self._lock_waits_us += min(computed_us, intervals_us)
         self._waits = waits
         self._others_cpu_us = others_cpu_us
+
+
+def _full_collections() -> int:
+    """Return how many collections of the oldest generation the process has had.  The others are short."""
+    return int(gc.get_stats()[-1]["collections"])
 
 
 def _voluntary_waits() -> int:
