@@ -5,7 +5,6 @@ RAFTPLUG_REQUIRE_EXT=1 makes a failure an error; RAFTPLUG_NO_EXT=1 asks for pure
 
 import gc
 import os
-import re
 import runpy
 import sys
 import sysconfig
@@ -19,11 +18,6 @@ from setuptools.command.build_ext import build_ext
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
 MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
-
-# A fifth of all ways to an error in the C source.  No method runs on None: Python and compiled callers check first.
-SELF_IS_NONE = r"if \(unlikely\(\(\(PyObject \*\)__pyx_v_self\) == Py_None\)\) \{\n.*\n.*\n *\}"
-# What a function releases after an error.  Calls compile sooner than the inline code, which has two branches for each.
-RELEASES_AFTER_ERROR = r"(?<=_error:;\n)(?: *__Pyx_XDECREF\(.*\n)+"
 
 
 def why_not() -> str:
@@ -104,12 +98,6 @@ class BuildCore(build_ext):
         super().run()
 
 
-def simplified(text: str) -> str:
-    """Cython's C source with less work for the compiler.  If a pattern finds nothing, the build only takes longer."""
-    text = re.sub(SELF_IS_NONE, "", text)
-    return re.sub(RELEASES_AFTER_ERROR, lambda each: each[0].replace("__Pyx_XDECREF(", "Py_DecRef((PyObject *)"), text)
-
-
 def translated(name: str, arguments: list[str]) -> Extension:
     """An extension with its C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
 
@@ -128,7 +116,6 @@ def translated(name: str, arguments: list[str]) -> Extension:
         Cython.Build.cythonize([module], build_dir=str(GENERATED), force=True)
         gc.freeze()
         gc.enable()
-        source.write_text(simplified(source.read_text("utf-8")), "utf-8")
         stamp.write_text(inputs)
     macros = [("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')]
     return Extension(f"raftplug.{name}", [str(source)], define_macros=macros, extra_compile_args=arguments)
