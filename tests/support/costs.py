@@ -1,6 +1,6 @@
-"""Keeps a run of the whole suite short: there, the tests in costly.txt are slow ones.
+"""Keeps the default suite short: the tests in costly.txt are slow ones, unless their file is named as an argument.
 
-A run of named files or folders has them all.  `pytest --record-costs tests plugins/*/tests` rewrites the list.
+`pytest --record-costs` runs them too, and rewrites the list.
 """
 
 import os
@@ -41,8 +41,13 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    keeps_one = listed() if config.args_source is pytest.Config.ArgsSource.TESTPATHS else {}
+    if config.getoption("record_costs"):
+        return
+    keeps_one = listed()
+    named = {(config.invocation_params.dir / argument.partition("::")[0]).resolve() for argument in config.args}
     for item in items:
+        if item.path in named:
+            continue
         name = item.nodeid.partition("[")[0]
         if keeps_one.get(name) is False:
             item.add_marker("slow")
