@@ -28,40 +28,37 @@ plugins:
   - search
 nav:
   - Overview: index.md
-  - Tutorial: tutorial.md
-  - Architecture: architecture.md
-  - Replicated classes: replicated.md
-  - One object per key: objects.md
-  - See and correct your data: inspecting.md
-  - Retries and side effects: side-effects.md
-  - Deploying code: deploying-code.md
-  - Changing the stored state: migrations.md
+  - tutorial.md
+  - Your own plugin: plugins/index.md
+  - operations.md
+  - troubleshooting.md
+  - Writing applications:
+      - Replicated classes: replicated.md
+      - One object per key: objects.md
+      - Retries and side effects: side-effects.md
+      - Embedding: embedding.md
+      - See and correct your data: inspecting.md
+      - Deploying code: deploying-code.md
+      - Changing the stored state: migrations.md
   - Running a cluster:
-      - operations.md
       - deployment.md
+      - redis.md
+      - security.md
       - sizing.md
       - monitoring.md
       - membership.md
       - failover.md
+      - groups.md
       - backup.md
-      - upgrading.md
-  - Incidents:
-      - troubleshooting.md
       - recovery.md
-      - machine-failures.md
-      - rival-clusters.md
-  - Redis: redis.md
-  - Security: security.md
-  - Embedding: embedding.md
-  - Platforms: platforms.md
-  - Many groups: groups.md
-  - Performance: performance.md
+      - upgrading.md
+      - platforms.md
+      - performance.md
   - Plugin packages:
       - raftplug-kv: kv.md
       - raftplug-primitives: primitives.md
       - raftplug-queue: queue.md
       - Celery: celery.md
-      - The sql command: sql-command.md
       - raftplug-sqlite: sqlite.md
       - Django: django.md
       - rqlite's HTTP API: rqlite.md
@@ -69,7 +66,6 @@ nav:
       - raftplug-grpc: grpc.md
       - raftplug-tcp: tcp.md
   - Writing plugins:
-      - plugins/index.md
       - plugins/machines.md
       - plugins/time-and-leases.md
       - plugins/transports.md
@@ -90,6 +86,7 @@ nav:
       - reference/problems.md
       - reference/metrics.md
   - Internals:
+      - architecture.md
       - internals/concepts.md
       - internals/turn.md
       - internals/agreement.md
@@ -98,6 +95,5 @@ nav:
       - internals/formats.md
       - internals/rivals.md
       - internals/departures.md
-      - internals/features.md
   - Contributing: CONTRIBUTING.md
   - Changelog: changelog.md

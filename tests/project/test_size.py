@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 
 from raftplug._base import constants
-from raftplug._base.settings import Settings
-from raftplug.testing.simulation import FAULTS
 from support import costs
 
 SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
@@ -218,23 +216,6 @@ def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> No
 def test_nothing_pickles() -> None:
     for path in SOURCE.rglob("*.py"):
         assert not {"pickle", "marshal", "shelve", "dill"} & {module.split(".")[0] for module in _imports(path)}
-
-
-def test_the_table_of_features_names_what_exists() -> None:
-    """Each test, scenario, fault and setting that docs/internals/features.md names."""
-    tests = Path(__file__).parents[1]
-    text = (tests.parent / "docs" / "internals" / "features.md").read_text()
-    for file, _, name in re.findall(r"`(test_\w+\.py)(::(\w+))?`", text):
-        assert f"def {name}" in "".join(path.read_text() for path in tests.rglob(file)), (file, name)
-    for line in re.findall(r"`test_scenarios.py`\s+\(([^)]*)\)", text):
-        assert all((tests / "proof" / "scenarios" / f"{name}.txt").exists() for name in re.findall(r"`(\w+)`", line)), (
-            line
-        )
-    faults = re.findall(r"`(\w+)`", "".join(re.findall(r"- Simulator:.*(?:\s  .*)*", text)))
-    assert len(faults) > 15 and set(faults) <= set(FAULTS)
-    for name in re.findall(r"`Settings\.(\w+)`|`(max_\w+|keep_\w+)`", text):
-        field = "".join(name)
-        assert field == "load" or field in Settings.__dataclass_fields__, field
 
 
 ROOT = Path(__file__).parents[2]

@@ -490,6 +490,7 @@ def test_what_a_state_machine_said_keeps_its_words() -> None:
 ROOT = Path(__file__).parents[2]
 PAGES = (
     "docs/operations.md",
+    "docs/deployment.md",
     "docs/embedding.md",
     "docs/groups.md",
     "docs/kv.md",
@@ -524,8 +525,8 @@ def paste(lines: list[str], tmp_path: Path, starts: int) -> tuple[list[str], lis
     return said.splitlines(), sorted(path.name for path in here.iterdir())
 
 
-def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
-    block = next(each for each in (ROOT / "docs/operations.md").read_text().split("```") if "for n in n1 n2 n3" in each)
+def test_the_commands_without_a_config_file_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+    block = next(each for each in (ROOT / "docs/deployment.md").read_text().split("```") if "for n in n1 n2 n3" in each)
     lines = block.replace("redis://localhost:6379", valkey_server.url).splitlines()[1:]
     words, made = paste(lines, tmp_path, 6)
     assert words[:2] == ["null", "1"]

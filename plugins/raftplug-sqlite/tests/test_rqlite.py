@@ -23,6 +23,7 @@ from raftplug_sqlite.rqlite.requests import parse
 from raftplug import Node
 from raftplug.errors import InvalidArgument
 from support.dev import dev
+from support.manual import section
 from support.ports import free_ports
 from support.waiting import wait_until
 
@@ -244,8 +245,7 @@ def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_the_examples_run_as_printed(tmp_path):
     (port,), docs = free_ports(1), Path(__file__).parents[3] / "docs"
-    pages = (docs / "rqlite.md", docs / "sql-command.md")
-    text = "".join(page.read_text() for page in pages).replace("4001", str(port))
+    text = (docs / "rqlite.md").read_text().replace("4001", str(port)) + section("sqlite.md", "The sql command")
     with dev(*re.search(r"(?m)^raftplug dev (.*)", text)[1].split()) as cluster:
         wait_until(lambda: is_ready(port), "it serves")
         script = "".join(re.findall(r"(?s)```sh\n(.*?)```", text))

@@ -3,7 +3,7 @@
 The danger is that two clusters serve one group, or that two processes act as one member.  Raft prevents neither, and
 ordinary mishaps cause both: a lost volume, a copied directory, a wrong prefix, old nodes that return after a restore.
 `decide` is a pure function, which a node calls before it starts, and again whenever it has read the other nodes'
-discovery records.  docs/membership.md and docs/rival-clusters.md have its results as tables.
+discovery records.  docs/membership.md and docs/recovery.md have its results as tables.
 
 It first distinguishes how much the node has:
 
