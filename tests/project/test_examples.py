@@ -40,6 +40,14 @@ def running(directory: Path, url: str, commands: list[list[str]]) -> Iterator[li
         yield processes
 
 
+def test_the_calculator_keeps_its_sum_when_its_leader_stops() -> None:
+    command = [sys.executable, EXAMPLES / "calculator/calculator.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0 and "Traceback" not in done.stderr, done.stderr
+    assert done.stdout == "[5, 5, 5]\n[42, 42]\n"
+    assert done.stdout in (EXAMPLES / "calculator/README.md").read_text()
+
+
 def test_a_chat_misses_no_message_when_a_server_is_killed(
     valkey_server: EmbeddedServer,  # noqa: F811
     tmp_path: Path,

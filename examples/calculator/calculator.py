@@ -1,0 +1,104 @@
+"""Three replicas of a calculator on the API of little-raft, each in a thread.  The sum outlives their leader."""
+
+import threading
+import time
+from collections import deque
+from queue import SimpleQueue
+
+from raftplug import Cluster, Replica, StateMachine
+
+IDS = (1, 2, 3)
+
+
+def drain(items):
+    """Remove and return the items of a deque, to which another thread may append meanwhile."""
+    return [items.popleft() for _ in range(len(items))]
+
+
+class Calculator(StateMachine):
+    """A sum.  A transition has an id and a number to add."""
+
+    def __init__(self):
+        self.value = 0
+        self.last_id = 0
+        self.pending = deque()
+
+    def get_pending_transitions(self):
+        return drain(self.pending)
+
+    def apply_transition(self, transition):
+        if transition["id"] > self.last_id:  # A transition that was submitted twice counts once.
+            self.value += transition["add"]
+            self.last_id = transition["id"]
+
+
+class Member(Cluster):
+    """One replica with its thread, and its end of a network in memory."""
+
+    def __init__(self, own_id, network):
+        self.network = network
+        self.inbox = deque()
+        self.wake_ups = SimpleQueue()
+        self.is_stopped = False
+        self.calculator = Calculator()
+        self.replica = Replica(
+            id=own_id,
+            peer_ids=[peer for peer in IDS if peer != own_id],
+            cluster=self,
+            state_machine=self.calculator,
+            snapshot_delta=0,
+            noop_transition={"id": 0, "add": 0},
+            heartbeat_timeout=0.05,
+            election_timeout_range=(0.25, 0.5),
+        )
+        # One queue announces both messages and transitions.
+        self.thread = threading.Thread(target=self.replica.start, args=(self.wake_ups, self.wake_ups), daemon=True)
+
+    def send_message(self, to_id, message):
+        if peer := self.network.get(to_id):
+            peer.inbox.append(message)
+            peer.wake_ups.put(None)
+
+    def receive_messages(self):
+        return drain(self.inbox)
+
+    def halt(self):
+        return self.is_stopped
+
+    def stop(self):
+        self.is_stopped = True
+        self.thread.join()
+
+
+def add(network, transition_id, number):
+    """Add a number, print each replica's sum, and return the id of the replica that was last seen leading."""
+    leader_id = None
+    # Only a leader accepts a transition, and it may lose its office before the commit.  So repeat until it is applied.
+    while any(member.calculator.last_id < transition_id for member in network.values()):
+        for member_id, member in network.items():
+            if member.replica.is_leader:
+                leader_id = member_id
+                member.calculator.pending.append({"id": transition_id, "add": number})
+                member.wake_ups.put(None)
+        time.sleep(0.1)
+    print([member.calculator.value for member in network.values()])
+    return leader_id
+
+
+def main():
+    network = {}
+    for member_id in IDS:
+        network[member_id] = Member(member_id, network)
+    for member in network.values():
+        member.thread.start()
+
+    leader_id = add(network, 1, 5)
+    network.pop(leader_id).stop()
+    add(network, 2, 37)
+
+    for member in network.values():
+        member.stop()
+
+
+if __name__ == "__main__":
+    main()
