@@ -52,6 +52,7 @@ nav:
       - backup.md
       - recovery.md
       - upgrading.md
+      - earlier-releases.md
       - platforms.md
       - performance.md
   - Plugin packages:
@@ -85,14 +86,15 @@ nav:
       - reference/errors.md
       - reference/problems.md
       - reference/metrics.md
+  - architecture.md
   - Internals:
-      - architecture.md
       - internals/concepts.md
       - internals/turn.md
       - internals/agreement.md
       - internals/failure-detection.md
       - internals/protocol.md
       - internals/formats.md
+      - internals/requests.md
       - internals/rivals.md
       - internals/departures.md
   - Contributing: CONTRIBUTING.md

@@ -151,7 +151,7 @@ class _Queue:
 
 
 class Primitives(StateMachine):
-    """Locks, elections, queues, maps and more; docs/primitives.md lists the transitions and queries."""
+    """Locks, elections, queues, maps and more; docs/internals/requests.md lists the transitions and queries."""
 
     stable_transitions = True
     version = 3  # Version 2 numbers its snapshot layout, and streams it.  Version 3 stages large writes.
