@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from raftplug.classes.ledger.idempotency_records import GRACE_US
 from raftplug.classes.rows import BODY, KEY, Frames
 
 _MOST_LISTED: Final = 20
@@ -29,7 +30,7 @@ class Part(StrEnum):
 
 _DESCRIPTIONS: Final = {
     Part.OBJECT: "the object {name!r}: delete or change it",
-    Part.IDEMPOTENCY_RECORD: "the idempotency record {name!r}: it expires in {seconds:,} s",
+    Part.IDEMPOTENCY_RECORD: "the idempotency record {name!r}: it is removed within {seconds:,} s",
     Part.MESSAGE: "the message {name}: a worker must acknowledge it",
     Part.TIMER: "the record of a timer: cancel or discard it, or delete its object",
     Part.SESSION: "the session {name!r}: it goes with its client's later calls, or in {seconds:,} s if idle",
@@ -115,4 +116,4 @@ def _remnant_in(table: str, row: Sequence[Any], now_us: int) -> Remnant:
     if not length.isdecimal():
         return Remnant(Part.TIMER)  # Alarms and failed timers share that table.
     _key, due_us, *_ = row
-    return Remnant(Part.IDEMPOTENCY_RECORD, keys[int(length) :], seconds_until(due_us, now_us))
+    return Remnant(Part.IDEMPOTENCY_RECORD, keys[int(length) :], seconds_until(due_us + GRACE_US, now_us))

@@ -6,12 +6,15 @@ cost time at every write, and would not clean what is there already.  So the fil
 
 from __future__ import annotations
 
+import shutil
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
 _READERS_MS: Final = 100  # Enough for the read of a row to end.  The reader of a snapshot may take minutes.
+_SPARE_BYTES: Final = 4 << 20  # Of the disk: a rewrite leaves so much to the node's log.
 
 
 class Scrub:
@@ -50,6 +53,7 @@ class Scrub:
         index = self._requested
         try:
             if self._vacuumed < index:
+                _require_room(db)
                 # That table lists the keys of deleted rows too.  Without it, a patch is replaced by a whole snapshot.
                 db.executescript("DELETE FROM changes; VACUUM;")
                 self._vacuumed = index
@@ -58,9 +62,19 @@ class Scrub:
                 self.obstacle = ""
             else:
                 self.obstacle = "a snapshot or an export still reads the old pages"
-        except db.Error as error:
+        except (db.Error, OSError) as error:
             self.obstacle = str(error)
         self._requested = 0
+
+
+def _require_room(db: Connection) -> None:
+    """Raise OSError unless the new pages fit.  Attempts that filled the disk again and again would hold up the log."""
+    ((_, _, path), *_) = db.execute("PRAGMA database_list")
+    ((page_count,),) = db.execute("PRAGMA page_count")
+    ((page_size,),) = db.execute("PRAGMA page_size")
+    needed = 2 * page_count * page_size + _SPARE_BYTES  # A temporary copy, and the same pages in the write-ahead log.
+    if shutil.disk_usage(Path(path).parent).free < needed:
+        raise OSError(f"the disk needs {needed:,} free bytes")
 
 
 def _empty_write_ahead_log(db: Connection) -> bool:

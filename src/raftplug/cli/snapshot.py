@@ -88,7 +88,7 @@ def _show_erasure(report: Report, group: str, as_json: bool) -> None:
     if as_json:
         nodes = [{"id": id, "done": obstacle is None, "reason": obstacle} for id, obstacle in report.nodes.items()]
         remnants = [remnant._asdict() for remnant in report.remnants.first]
-        result = {"group": group, "erased": not reasons, "index": report.index, "nodes": nodes}
+        result = {"group": group, "erased": not reasons, "index": report.state_index, "nodes": nodes}
         output.emit_json({**result, "remnants": remnants, "remnant_count": report.remnants.count})
     else:
         for id, obstacle in report.nodes.items():

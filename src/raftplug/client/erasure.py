@@ -40,20 +40,20 @@ class Report(NamedTuple):
     """The result of an erasure.
 
     Attributes:
-        index: that of the state that was searched.
+        state_index: that of the state that was searched.
         remnants: the places in that state that hold a text.
         nodes: for each member, why it may still have older data; None if it has none.
     """
 
-    index: int
+    state_index: int
     remnants: Remnants
     nodes: dict[Id, str | None]
 
 
 class _Search(NamedTuple):
-    """What the snapshot at `index` holds.  `sessions` are the ids of those among its remnants that can be closed."""
+    """What the snapshot at `state_index` holds.  `sessions` are the ids of the remnants that can be closed."""
 
-    index: int
+    state_index: int
     remnants: Remnants
     sessions: list[int]
 
@@ -83,7 +83,7 @@ class _Eraser(Admin):
             search = self._search(texts, until)
         members, _ = self._list_members(until)
         ids = sorted({id for role in members.values() for id in role}, key=str)
-        return Report(search.index, search.remnants, self._erase_on(ids, search.index, until))
+        return Report(search.state_index, search.remnants, self._erase_on(ids, search.state_index, until))
 
     def _check_leader(self, until: float) -> None:
         """Raise before anything is changed, if the leader could not erase."""

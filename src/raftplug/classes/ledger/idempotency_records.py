@@ -38,7 +38,7 @@ _HAS_FINGERPRINTS: Final = 2
 
 _ROW_BYTES: Final = 64  # What a record counts for beside its name and its outcome.
 _TEXT_BYTES: Final = 256  # What the text of an error counts for.  It is fixed, since replicas may differ in the text.
-_GRACE_US: Final = 10_000_000  # Expired rows stay for up to so long, so that one tick removes many.
+GRACE_US: Final = 10_000_000  # Expired rows stay for up to so long, so that one tick removes many.
 _EXPIRED_PER_TICK: Final = 1_000
 
 
@@ -105,7 +105,7 @@ class IdempotencyRecords:
             self.size += size
             if row is not None:
                 self.size -= row.size
-            removal_us = end_us + _GRACE_US
+            removal_us = end_us + GRACE_US
             self.due = min(self.due or removal_us, removal_us)
             # The checksum omits errors and fingerprints: they may differ between replicas with different code.
             compared = outcome if kind == _RESULT else b""
@@ -160,7 +160,7 @@ class IdempotencyRecords:
         if first is None or first >= BEYOND:  # The rows from `BEYOND` on are those of alarms.py.
             self.due = None
         else:
-            self.due = first + _GRACE_US
+            self.due = first + GRACE_US
 
 
 def _row_name(owner: str, key: str) -> str:
