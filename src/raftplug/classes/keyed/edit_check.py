@@ -62,9 +62,8 @@ class EditCheck:
 
     def _version_of_new_objects(self) -> int:
         """Return the number of the schema version with which new objects start."""
-        number: int
         number, _body = self._group.initial
-        return number
+        return int(number)
 
     def needs_objects(self, in_use: list[int], kinds: dict[str, list[bool]]) -> bool:
         """Return whether the verdict on this edit depends on what the objects hold, so that all must be loaded.

@@ -58,14 +58,14 @@ from raftplug._machine.state_machine import Abilities, TransitionState, abilitie
 from raftplug._util.foreign import is_interrupt, log_raised, short, text_of, type_name
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, MachineFailed, MalformedMessage, TransitionFailed
-from raftplug.replica.apply.guard import MachineGuard
-from raftplug.replica.apply.machine_snapshots import MachineSnapshots, OwnSnapshot
 from raftplug.storage.interface import WITNESS
 
 if not cython.compiled:
     from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
     from raftplug.replica.apply.checksums import checksum_of
     from raftplug.replica.apply.digester import Digester
+    from raftplug.replica.apply.guard import MachineGuard
+    from raftplug.replica.apply.machine_snapshots import MachineSnapshots, OwnSnapshot
     from raftplug.replica.apply.pace import Pace
     from raftplug.replica.apply.results import Encoded, Results
     from raftplug.replica.apply.run_length import RunLength
@@ -247,8 +247,11 @@ class Applier:
         self._execute = core.execute
         self._noop_transition = noop_transition
         self._context = ApplyContext()
-        self._guard = MachineGuard(group, self.machine)
-        self._snapshots = MachineSnapshots(group, self.machine, self.abilities, self._guard)
+        # Not imported at the top: every client loads the compiled core, and must not load a replica's modules with it.
+        from raftplug.replica.apply import guard, machine_snapshots
+
+        self._guard = guard.MachineGuard(group, self.machine)
+        self._snapshots = machine_snapshots.MachineSnapshots(group, self.machine, self.abilities, self._guard)
         digest_interval = settings.digest_entries if self.abilities.has_digest else 0
         self._digester = Digester(group, self.machine, digest_interval, clock, results)
         self._run_length = RunLength(self.budget_us, self._batches, self.has_fixed_cost)
