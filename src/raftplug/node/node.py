@@ -169,6 +169,7 @@ class Node(forks.OfOneProcess):
 
         self._plugins = plugins or default()
         clock = clock_of(self._url, transport)
+        self._clock = clock  # Mirrors and blocking helpers take it from a node, as they do from a client.
         self._now_us = clock.now_us or chosen_core.now_us
         self._events = Events(id, self._plugins, clock)
         path = None
@@ -383,11 +384,11 @@ class Node(forks.OfOneProcess):
         Unlike `propose`, it blocks.  Its arguments and errors are those of `Client.propose_many`; `group` defaults to
         the node's first group.
         """
-        driver = self._driver(self._running_loop(), group)
+        driver = self._driver(self._running(), group)
         seconds(timeout)  # An invalid timeout is refused even if there is nothing to send.
 
         def send(requests: list[Request]) -> None:
-            loop = self._running_loop()
+            loop = self._running()
             until = ends_at(self._now_us(), timeout)
             for encoded, future, *_ in requests:
                 if len(encoded) > self._settings.max_transition_bytes:
@@ -522,7 +523,7 @@ class Node(forks.OfOneProcess):
 
     def status_async(self, group: str | None = None) -> Future:
         """Return a future of this node's row of `raftplug status` for a group, by default the first one."""
-        loop = self._running_loop()
+        loop = self._running()
         future = Future()
         driver = self._driver(loop, group)
         loop.call(None, lambda: future.set_result(driver.status()))
@@ -627,7 +628,7 @@ class Node(forks.OfOneProcess):
             raise InvalidArgument(f"this node does not host group {short(name)}; it hosts: {listed(loop.drivers)}")
         return driver
 
-    def _running_loop(self) -> NodeLoop:
+    def _running(self) -> NodeLoop:
         """Return the loop.  Raises Unavailable if the node does not run."""
         self._require_own_process()
         runtime = self._runtime
@@ -648,7 +649,7 @@ class Node(forks.OfOneProcess):
         runtime = self._runtime
         loop = runtime.loop
         if loop is None or runtime.is_stopping or self.failure is not None:  # Tested here, to save a call per request.
-            loop = self._running_loop()  # Raises the reason.
+            loop = self._running()  # Raises the reason.
         if not loop.calls.admit(size, self._settings.max_pending, self._settings.max_uncommitted_bytes):
             error = Overloaded("too many calls wait for this node's event loop: try again later")
             if meter is not None:
