@@ -44,6 +44,7 @@ from raftplug._base.constants import (
     SESSION_CLOSE,
     SESSION_OPEN,
     SESSION_TRANSITION,
+    SHORT_BUDGET_US,
     TICK,
     TRANSITION,
     UNDER_WAY,
@@ -254,7 +255,8 @@ class Applier:
         self._snapshots = machine_snapshots.MachineSnapshots(group, self.machine, self.abilities, self._guard)
         digest_interval = settings.digest_entries if self.abilities.has_digest else 0
         self._digester = Digester(group, self.machine, digest_interval, clock, results)
-        self._run_length = RunLength(self.budget_us, self._batches, self.has_fixed_cost)
+        # A run cannot be interrupted, so it must fit into the short budget of a turn with reads.
+        self._run_length = RunLength(min(self.budget_us, SHORT_BUDGET_US), self._batches, self.has_fixed_cost)
         self.listener = StateListener(group, self.machine, self.abilities, noop_transition)
         self.pace = pace or Pace(clock, NEVER)
 
