@@ -15,12 +15,12 @@ import raftplug
 from raftplug import codec, errors
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits.machine import checks
-from raftplug.typed.types import _TAGS
+from raftplug.typed.types import TAGS
 from support.plain_classes import CLASSES, Color, Item, Member, Model, Pair, Plain, Point, Right, Slotted, graph
 
 TYPES = raftplug.Types(*CLASSES)
 zones = st.sampled_from([None, UTC, timezone(timedelta(hours=2), "CEST"), ZoneInfo("Europe/Berlin")])
-plain_scalars = st.none() | st.booleans() | st.integers(-9, 9) | st.text(max_size=3) | st.sampled_from(sorted(_TAGS))
+plain_scalars = st.none() | st.booleans() | st.integers(-9, 9) | st.text(max_size=3) | st.sampled_from(sorted(TAGS))
 keys = st.one_of(
     plain_scalars,
     st.integers(),
@@ -62,13 +62,13 @@ names = st.sampled_from([*TYPES.classes(), "os.system", "Decimal", "RED", "name"
 garbage = st.recursive(
     plain_scalars | names,
     lambda inner: (
-        st.lists(inner, max_size=4) | st.dictionaries(st.sampled_from([*sorted(_TAGS), "name"]), inner, max_size=1)
+        st.lists(inner, max_size=4) | st.dictionaries(st.sampled_from([*sorted(TAGS), "name"]), inner, max_size=1)
     ),
     max_leaves=8,
 )
 
 
-@given(st.sampled_from(sorted(_TAGS)), garbage)
+@given(st.sampled_from(sorted(TAGS)), garbage)
 def test_any_plain_data_is_decoded_or_refused_with_one_error(tag, body):
     try:
         value = TYPES.decode({tag: body}, TYPES.known())

@@ -68,6 +68,14 @@ def as_json(value: Any) -> str:
         return json.dumps(_finite(value), allow_nan=False, default=_bytes)
 
 
+def readable_json(value: Any, indent: int | None = None) -> str:
+    """JSON data as text for stdout.  A UTF-8 terminal gets printable characters as they are; a pipe gets ASCII."""
+    if not is_terminal() or codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
+        return json.dumps(value, indent=indent)
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    return re.sub(r"[^\n -~]", lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], text)
+
+
 def with_options(text: str) -> str:
     """The text of an error of the library, with options instead of arguments."""
     return _ARGUMENT.sub(lambda found: _OPTIONS[found[1]], text)

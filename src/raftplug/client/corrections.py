@@ -20,12 +20,14 @@ class Preview(NamedTuple):
         revision: a text that each change of the object alters.
         values: the encoded value of each attribute that would change.
         differences: the parts that would change.  Each has a "path", and the JSON text "before", "after" or both.
+        type_changes: the parts that would get another type.  Each has a "path", and the types "before" and "after".
     """
 
     key: str | None
     revision: str
     values: dict[str, Any]
     differences: list[dict[str, str]]
+    type_changes: list[dict[str, str]]
 
 
 def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets: bool, timeout: float) -> Preview:
@@ -47,7 +49,7 @@ def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets:
         if is_unknown or error.kind == UpgradePending.__name__:
             raise Unavailable(_NEEDS_UPGRADE) from None
         raise
-    return Preview(key, answer["revision"], answer["set"], answer["differences"])
+    return Preview(key, answer["revision"], answer["set"], answer["differences"], answer["type_changes"])
 
 
 def require_base_class(client: Client, timeout: float) -> None:

@@ -59,7 +59,7 @@ Known = Mapping[str, Iterable[str]]
 
 _SEQUENCES: Final[dict[type, str]] = {tuple: "~tuple", set: "~set", frozenset: "~frozenset"}
 _MAPPINGS: Final[dict[type, str]] = {dict: "~dict", Counter: "~counter", OrderedDict: "~ordereddict"}
-_TAGS: Final = frozenset(
+TAGS: Final = frozenset(
     {*READERS, *_SEQUENCES.values(), *_MAPPINGS.values(), "~deque", "~defaultdict", "~enum", "~object"}
 )
 _KEYS: Final = frozenset({str})
@@ -377,7 +377,7 @@ class Types:
             return [self.decode(each, known) if type(each) in (list, dict) else each for each in plain]
         if kind is not dict:
             return plain
-        if len(plain) != 1 or (tag := next(iter(plain))) not in _TAGS:
+        if len(plain) != 1 or (tag := next(iter(plain))) not in TAGS:
             return {
                 key: self.decode(each, known) if type(each) in (list, dict) else each for key, each in plain.items()
             }
@@ -438,7 +438,7 @@ def _is_mutable(kind: type) -> bool:
 
 def _is_plain_dict(value: dict[Any, Any]) -> bool:
     if _KEYS.issuperset(map(type, value)):
-        return len(value) != 1 or next(iter(value)) not in _TAGS
+        return len(value) != 1 or next(iter(value)) not in TAGS
     return all(type(key) is str or (type(key) is int and _LEAST <= key < _END) for key in value)
 
 

@@ -225,6 +225,7 @@ def test_a_value_that_does_not_fit_is_refused(single, text, error):
 def test_any_json_is_either_refused_or_can_be_stored(single):
     names = [name for name, *_ in CONVERSIONS]
     texts = st.sampled_from(["", "1", "NaN", "amount", "tags", "base64", "daily", "x", "y", "2030-01-31", "~set"])
+    texts |= st.sampled_from(["~str", "~float", "~list", "~dict", "~object", "~enum"])
     atoms = st.none() | st.booleans() | st.integers() | st.floats() | texts
     values = st.recursive(atoms, lambda parts: st.lists(parts) | st.dictionaries(texts, parts), max_leaves=5)
 
@@ -259,17 +260,51 @@ def test_items_with_equal_json_keep_their_classes(single):
         preview(single, {"holds": [item]})
 
 
-def test_as_is_keeps_the_types_of_unchanged_parts_and_of_keys(single):
-    correct(single, {"by_year": {"2029": "1", "2030": None}}, as_is=True)
-    assert single.read("a", "get", "by_year") == {2029: Decimal(1), 2030: None}
+def test_as_is_applies_only_where_nothing_tells_the_type(single):
+    correct(single, {"memo": {"~decimal": "1"}})
+    attributes = {"balance": "25.00", "by_year": {"2030": "2"}, "memo": "2", "empty": [{"k": "v", "n": {"~float": 1}}]}
+    correct(single, attributes, as_is=True)
+    values = [single.read("a", "get", name) for name in attributes]
+    assert repr(values) == repr([Decimal("25.00"), {2030: Decimal(2)}, Decimal(2), [{"k": "v", "n": 1.0}]])
 
 
-def test_as_is_overrides_the_stored_type_but_no_annotation(single):
-    correct(single, {"cents": {"~decimal": "1.5"}, "untold": "text", "memo": "1.5", "balance": None}, as_is=True)
-    values = [single.read("a", "get", name) for name in ("cents", "untold", "memo", "balance")]
-    assert values == [Decimal("1.5"), "text", "1.5", None]
-    with pytest.raises(errors.InvalidArgument, match="must be a date"):
-        preview(single, {"closed_on": 5}, as_is=True)
+@pytest.mark.parametrize("as_is", [False, True])
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        {"balance": "25,00"},
+        {"balance": None},
+        {"balance": "NaN"},
+        {"cents": {"~int": "25"}},
+        {"closed_on": {"~int": 5}},
+        {"token": {"~str": HIDDEN}},
+    ],
+)
+def test_as_is_is_neither_a_way_nor_the_advice_for_a_wrong_value(single, attributes, as_is):
+    with pytest.raises(errors.InvalidArgument) as refusal:
+        preview(single, attributes, as_is)
+    assert "--as-is" not in str(refusal.value)
+
+
+def test_a_tag_changes_a_type_and_the_preview_says_so(single):
+    for name, value, expected in [
+        ("balance", {"~decimal": "NaN"}, []),
+        ("balance", {"~str": "1.50"}, [("balance", "Decimal", "str")]),
+        ("balance", {"~decimal": "1.50"}, [("balance", "str", "Decimal")]),
+        ("rate", {"~int": 25}, [("rate", "float", "int")]),
+        ("note", {"~none": None}, [("note", "str", "None")]),
+        ("memo", {"~str": "1.5"}, [("memo", "None", "str")]),
+        ("cents", {"~enum": ["Level", "GOLD"]}, [("cents", "int", "Level")]),
+        ("blob", {"~object": ["Point", {"x": 1, "y": 1}]}, [("blob", "bytes", "Point")]),
+        ("pair", {"~list": [{"~str": "a"}, {"~str": "1"}]}, [("pair", "tuple", "list"), ("pair[1]", "Decimal", "str")]),
+        ("pair", ["b", "a", {"~int": 1}], [("pair[2]", "str", "int")]),
+        ("pair", ["a"], []),
+        ("mixed", {"name": "b", "since": {"~str": "2029-01-01"}}, [("mixed.since", "date", "str")]),
+        ("by_year", [[{"~str": "2029"}, "1"]], [('the key of by_year["2029"]', "int", "str")]),
+    ]:
+        seen = preview(single, {name: value})
+        assert [tuple(change.values()) for change in seen["type_changes"]] == expected, name
+        single.apply(entry(single, seen))
 
 
 def test_the_difference_lists_a_changed_secret_without_its_values(single):

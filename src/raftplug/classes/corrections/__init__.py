@@ -12,6 +12,7 @@ So the entry means the same on every replica, and when edited code replays it.
 preview.py        answers the query
 conversion.py     converts JSON to a value of the expected type; scalars.py does so for values without parts
 expectations.py   finds that type, from annotations and stored values
+type_changes.py   finds the parts that get another type, which their JSON does not show
 validation.py     runs the validators of the user's classes
 execution.py      executes the transition
 """

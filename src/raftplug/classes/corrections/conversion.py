@@ -2,6 +2,7 @@
 
 JSON has fewer types than Python: "1.50" may be a str or a Decimal, and an array a list, a tuple or a set.  So the place
 decides (expectations.py).  Where it does not, the value is refused: a wrong type would fail some later call.
+Only a tag, such as {"~str": "1.50"}, overrules the type of a stored value, and nothing overrules an annotation.
 
 A part whose JSON equals that of the stored part is kept as it is.  So what JSON omits, such as the name of a time zone,
 survives the correction of something beside it.  Errors name the place and never the value, which may be a secret.
@@ -17,6 +18,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime, time
 from decimal import Decimal
 from itertools import cycle
+from types import NoneType
 from typing import Any, Final, Literal, is_typeddict
 
 from raftplug._machine.failures import stops
@@ -36,11 +38,15 @@ from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, is_model, is_text, shape_of
 from raftplug.typed.stored import standard
-from raftplug.typed.types import FACTORIES, Types
+from raftplug.typed.types import FACTORIES, TAGS, Types
 
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
 _MAPPINGS: Final = (dict, defaultdict, Counter, OrderedDict)
-_AS_IS: Final = "--as-is stores JSON as it is"
+# The tags whose content is JSON as `show` prints it.  Any other tag has the content that `Types.encode` gives it.
+_PLAIN_TAGS: Final[dict[str, type]] = {
+    "~none": NoneType,
+    **{f"~{kind.__name__}": kind for kind in (str, int, float, bool, bytes, list, tuple, set, frozenset, dict)},
+}
 
 
 class Mismatch(InvalidArgument):
@@ -82,7 +88,7 @@ class Converter:
     Args:
         types: the classes that the object may store.
         uses_annotations: False if this code's annotations do not describe the stored state.
-        as_is: whether JSON for a place without an annotation is stored as it is, whatever the place holds now.
+        as_is: whether JSON is stored as it is where neither an annotation nor a stored value tells its type.
     """
 
     def __init__(self, types: Types, uses_annotations: bool, as_is: bool) -> None:
@@ -98,52 +104,62 @@ class Converter:
         """Return the value that JSON stands for in a place.  Raises InvalidArgument if there is not exactly one."""
         annotated = choices_of(place.annotation)
         allows_any = Choice(Any) in annotated
-        if self._as_is and len(annotated) > 1 and type(given) is str and Choice(str) in annotated:
-            return self._unconverted(given, place)  # The operator has chosen among the members of a union.
         if place.stored is not UNKNOWN and self._text_of(place.stored) == _canonical(given):
             return place.stored
         if annotated and not allows_any:
             return self._convert_to_one_of(given, place, self._with_subclasses(annotated, place))
-        if self._as_is:
+        if _is_tagged(given):
+            return self._convert_to_named(given, place)
+        if place.stored_choices():
+            return self._convert_like_stored(given, place)
+        if allows_any or self._as_is or given is None or type(given) is bool:
             return self._convert_as_is(given, place)
-        return self._convert_like_stored(given, place, allows_any)
+        advice = 'name it, as in {"~decimal": "1.50"}, or pass --as-is to store such places as plain JSON'
+        raise InvalidArgument(f"no annotation or stored value tells the type of {place.path}: {advice}")
 
     def _convert_to_one_of(self, given: Any, place: Place, choices: list[Choice]) -> Any:
         """Convert JSON to one of these types.  A tag may say to which."""
-        match given:
-            case {"~object": [str(name), fields]}:
+        if not _is_tagged(given):
+            return self._choose(given, place, choices)
+        match next(iter(given.items())):
+            case "~object", [str(name), fields]:
                 named = [choice for choice in choices if self._types.name_of(choice.kind) == name]
                 return self._choose(fields, place, named or choices)
-            case dict() if _is_tagged(given):
+            case tag, content if tag in _PLAIN_TAGS:
+                if content == HIDDEN:
+                    raise _hidden_secret(place)
+                if named := [choice for choice in choices if choice.kind is _PLAIN_TAGS[tag]]:
+                    return self._choose(content, place, named)
+            case _:
                 value = self._unconverted(given, place)
-                if class_of(value) in SCALARS and Choice(class_of(value)) in choices:
+                has_no_parts = class_of(value) in SCALARS or isinstance(value, enum.Enum)
+                if has_no_parts and Choice(class_of(value)) in choices:
                     return value
         return self._choose(given, place, choices)
 
-    def _convert_as_is(self, given: Any, place: Place) -> Any:
-        """Take JSON as it is, but keep the class of a stored container, and those of its parts that are unchanged."""
-        containers = [choice for choice in place.stored_choices() if choice.kind not in SCALARS]
-        if containers and type(given) in (list, dict) and not _is_tagged(given):
-            try:
-                return self._choose(given, place, containers)
-            except Mismatch as mismatch:
-                if mismatch.path != place.path:
-                    raise
+    def _convert_to_named(self, given: dict[str, Any], place: Place) -> Any:
+        """Convert tagged JSON to the type that it names, whatever is stored."""
+        match next(iter(given.items())):
+            case "~object", [str(name), _] if name in self._types.classes():
+                return self._convert_to_one_of(given, place, [Choice(self._types.classes()[name])])
+            case tag, _ if tag in _PLAIN_TAGS:
+                return self._convert_to_one_of(given, place, [Choice(_PLAIN_TAGS[tag])])
         return self._unconverted(given, place)
 
-    def _convert_like_stored(self, given: Any, place: Place, allows_any: bool) -> Any:
-        """Convert JSON for a place whose annotation is missing, or is `Any`."""
-        choices = place.stored_choices()
-        if not choices:
-            if allows_any or given is None or type(given) is bool:
-                return self._unconverted(given, place)
-            raise InvalidArgument(f"no annotation or stored value tells the type of {place.path}; {_AS_IS}")
+    def _convert_as_is(self, given: Any, place: Place) -> Any:
+        """Take JSON as it is.  Its parts may have tags."""
+        if type(given) in (list, dict):
+            return self._convert_to(Choice(type(given), (Any, Any)), given, place)
+        return self._unconverted(given, place)
+
+    def _convert_like_stored(self, given: Any, place: Place) -> Any:
+        """Convert JSON to the type of the stored value, or of its neighbors."""
         try:
-            return self._convert_to_one_of(given, place, choices)
+            return self._choose(given, place, place.stored_choices())
         except Mismatch as mismatch:
             if mismatch.path != place.path:
                 raise
-            raise InvalidArgument(f"{mismatch}, like what is stored; {_AS_IS}") from None
+            raise InvalidArgument(f"{mismatch}, like what is stored; only a tag changes a type (see --help)") from None
 
     def _text_of(self, stored: Any) -> str:
         """Return the canonical JSON of a stored value; an empty text if it has none, as for a cycle."""
@@ -208,7 +224,7 @@ class Converter:
         if len(like_neighbors) == 1:
             return values[like_neighbors[0]]
         names = " and ".join(kind.__name__ for kind in values)
-        advice = f'name its type, as in {{"~decimal": "1.50"}}; {_AS_IS}'
+        advice = 'name its type, as in {"~decimal": "1.50"} or {"~str": "1.50"}'
         if type(given) is dict:
             advice = 'name its class, as in {"~object": ["CLASS", {FIELDS}]}'
         raise InvalidArgument(f"{place.path} is ambiguous, since it fits {names}: {advice}")
@@ -248,6 +264,9 @@ class Converter:
             value = SCALARS[kind].read(given)
         except (ValueError, TypeError, ArithmeticError):
             raise Mismatch(place, SCALARS[kind].form) from None
+        # A NaN spreads through every sum, and makes comparisons raise.
+        if kind is Decimal and not value.is_finite() and all(map(Decimal.is_finite, place.examples_of(kind))):
+            raise Mismatch(place, 'a finite Decimal, or have a tag as in {"~decimal": "NaN"}')
         if kind in (datetime, time):
             # Python refuses to compare a time that has a zone with one that has none.
             has_zone = {example.tzinfo is not None for example in place.examples_of(kind)}
@@ -357,13 +376,11 @@ class Converter:
         for reading in readings:
             if _canonical(reading) in stored_keys:
                 return stored_keys[_canonical(reading)]
-        # JSON has only strings as keys, so a new key is like the stored ones even with `as_is`.
-        converter = Converter(self._types, self._uses_annotations, self._as_is and not place.neighbors)
         *earlier, last = readings
         for reading in earlier:
             with suppress(InvalidArgument):
-                return converter.convert(reading, place)
-        return converter.convert(last, place)
+                return self.convert(reading, place)
+        return self.convert(last, place)
 
     # Values with fields
 
@@ -405,7 +422,10 @@ class Converter:
 
 def _is_tagged(given: Any) -> bool:
     """Return whether JSON names its type, as {"~decimal": "1.50"} does."""
-    return type(given) is dict and len(given) == 1 and next(iter(given)).startswith("~")
+    if type(given) is not dict or len(given) != 1:
+        return False
+    (name,) = given
+    return name in _PLAIN_TAGS or name in TAGS
 
 
 def _hidden_secret(place: Place) -> InvalidArgument:

@@ -11,6 +11,7 @@ from raftplug._util.foreign import short
 from raftplug.classes.corrections.conversion import Converter, parse
 from raftplug.classes.corrections.execution import require_attributes, revision_of, stored_attributes
 from raftplug.classes.corrections.expectations import UNKNOWN, Place
+from raftplug.classes.corrections.type_changes import step_to, type_changes
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, InvalidTransition, UpgradePending
@@ -22,7 +23,7 @@ _DEEPEST: Final = 32  # Deeper JSON could exhaust the stack of the conversion, w
 
 
 def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: bool) -> dict[str, Any]:
-    """Return the revision of the present object, the attributes that would change, and their differences.
+    """Return the revision of the present object, the attributes that would change, their differences and new types.
 
     Args:
         machine: has the object.
@@ -49,6 +50,7 @@ def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: b
     stored = stored_attributes(state)
     changed = {}
     differences: list[dict[str, str]] = []
+    new_types: list[dict[str, str]] = []
     for name, value in given.items():
         try:
             before = state.types.encode(stored[name])
@@ -61,7 +63,8 @@ def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: b
             raise InvalidArgument(f"{name} cannot be set: {error}") from None
         changed[name] = after
         differences += _differences(name, before, after, shows_secrets)
-    return {"revision": revision_of(state), "set": changed, "differences": differences}
+        new_types += [change._asdict() for change in type_changes(name, before, after)]
+    return {"revision": revision_of(state), "set": changed, "differences": differences, "type_changes": new_types}
 
 
 def _parsed(text: str) -> dict[str, Any]:
@@ -117,8 +120,7 @@ def _parts(path: str, before: Any, after: Any) -> Iterator[dict[str, str]]:
     """Yield the smallest corresponding parts of two JSON values.  A side that lacks the part is left out."""
     if type(before) is dict and type(after) is dict:
         for key in before | after:
-            step = f".{key}" if key.isidentifier() else f"[{json.dumps(key)}]"
-            yield from _parts(path + step, before.get(key, UNKNOWN), after.get(key, UNKNOWN))
+            yield from _parts(path + step_to(key), before.get(key, UNKNOWN), after.get(key, UNKNOWN))
     elif type(before) is list and type(after) is list and len(before) == len(after):
         for position, pair in enumerate(zip(before, after, strict=True)):
             yield from _parts(f"{path}[{position}]", *pair)

@@ -13,7 +13,7 @@ def confirm(question: str, is_confirmed: bool) -> None:
     """Return only if the user has passed --yes, or answers the question with yes."""
     if is_confirmed:
         return
-    if not _can_ask():
+    if not can_ask():
         raise click.UsageError("nothing was changed: pass --yes to confirm")
     try:
         agrees = click.confirm(question, err=True)
@@ -23,5 +23,6 @@ def confirm(question: str, is_confirmed: bool) -> None:
         raise click.ClickException("nothing was changed")
 
 
-def _can_ask() -> bool:
+def can_ask() -> bool:
+    """Return whether a user is there to answer."""
     return sys.stdin is not None and sys.stdin.isatty()

@@ -10,7 +10,7 @@ import click
 
 from raftplug import reading
 from raftplug.cli import options, output
-from raftplug.cli.objects.confirmation import confirm, yes
+from raftplug.cli.objects import confirmation
 from raftplug.cli.objects.show import show_secrets
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TransitionFailed
 
@@ -30,10 +30,9 @@ _CHANGED_SINCE: Final = "the object has changed since it was seen, and nothing w
 @click.option(
     "--as-is",
     is_flag=True,
-    help="Where no annotation gives the type, store the JSON as it is, and not as the type of the stored value. A tag "
-    'names another type, as in {"~decimal": "1.50"}.',
+    help="Where neither an annotation nor a stored value tells the type, store the JSON as it is.",
 )
-@yes
+@confirmation.yes
 @show_secrets
 @options.request_options()
 def command(
@@ -53,8 +52,11 @@ def command(
     ATTRIBUTES is a JSON object with the new values, in the forms that `show` prints, or - to read it from standard
     input. Other attributes stay as they are. Leave out KEY for a single instance.
 
+    A value keeps the stored one's type, unless a tag names another, as in {"~decimal": "1.50"} or {"~str": "1.50"}.
+
     The command shows the difference, and asks. The correction is one log entry, which takes effect only if the object
-    has not changed meanwhile. With --json the result has the keys key, revision, differences, changed and index.
+    has not changed meanwhile. With --json the result has the keys key, revision, differences, type_changes, changed and
+    index.
 
     \b
     Example:
@@ -76,11 +78,14 @@ def command(
         if seen.values and revision not in (None, seen.revision):
             raise RaftplugError(_CHANGED_SINCE)
         is_changing = bool(seen.values) and not dry_run
-        if not as_json or (is_changing and not yes):
-            _print_differences(seen, to_stderr=as_json)
+        if not as_json:
+            _print_differences(seen, to_stderr=False)
+        is_shown = output.is_terminal() and not as_json
+        if is_changing and not yes and confirmation.can_ask() and not is_shown:
+            _print_differences(seen, to_stderr=True)  # That is where the question appears.
         if is_changing:
             assert reason is not None
-            confirm("Make this correction?", yes)
+            confirmation.confirm("Make this correction?", yes)
             try:
                 index = correct(client, seen, reason, timeout)
             except TransitionFailed as error:
@@ -93,7 +98,7 @@ def command(
 
     if as_json:
         differences = [_as_data(difference) for difference in seen.differences]
-        result = {"key": key, "revision": seen.revision, "differences": differences}
+        result = {"key": key, "revision": seen.revision, "differences": differences, "type_changes": seen.type_changes}
         output.emit_json(result | {"changed": is_changing, "index": index})
     elif not seen.values:
         output.say("the object already has these values: nothing was changed")
@@ -113,11 +118,14 @@ def _standard_input() -> str:
 
 
 def _print_differences(seen: Preview, to_stderr: bool) -> None:
-    """Print a line for each old and each new value.  JSON texts are ASCII, so none can control the terminal."""
+    """Print a line for each old and each new value, and for each change of type."""
     for difference in seen.differences:
         for sign, side in (("-", "before"), ("+", "after")):
             if side in difference:
-                click.echo(f"{sign} {output.clean(difference['path'])}: {difference[side]}", err=to_stderr)
+                value = output.readable_json(json.loads(difference[side]))
+                click.echo(f"{sign} {output.clean(difference['path'])}: {value}", err=to_stderr)
+    for change in seen.type_changes:
+        click.echo(output.clean("! {path} changes its type from {before} to {after}".format(**change)), err=to_stderr)
 
 
 def _as_data(difference: dict[str, str]) -> dict[str, Any]:
