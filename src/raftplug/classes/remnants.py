@@ -1,19 +1,26 @@
 """Searches the snapshot of a `Replicated` class for texts, and says which parts of the state hold them.
 
 Deleting an object does not delete the idempotency records and messages of its calls, nor the copies that other objects
-have.  An erasure can only report those.  The search needs no class: texts are stored as UTF-8 in every part.
+have.  An erasure can only report those.  The search needs no class: texts are stored as UTF-8 in every part, and
+numbers as msgpack.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from raftplug import codec
 from raftplug.classes.ledger.idempotency_records import GRACE_US
 from raftplug.classes.rows import BODY, KEY, Frames
 
 _MOST_LISTED: Final = 20
+_NUMBER: Final = re.compile(rb"[+-]?[0-9]+(\.[0-9]+)?")
+_SHORT_INTS: Final = range(-(1 << 15), 1 << 16)  # They take at most three bytes, which any data has by chance.
+_PACKED_INTS: Final = range(-(1 << 63), 1 << 64)  # A larger int is stored as a hexadecimal text.
 
 
 class Part(StrEnum):
@@ -67,7 +74,7 @@ class Remnants:
     def __init__(self, texts: Sequence[bytes]) -> None:
         self.count = 0
         self.first: list[Remnant] = []
-        self._texts = texts
+        self._texts = [form for text in texts for form in (text, *_forms_of_number(text))]
 
     def are_in(self, data: bytes) -> bool:
         """Return whether `data` contains one of the texts."""
@@ -98,6 +105,26 @@ class Remnants:
             if self.are_in(window):
                 return True
         return False
+
+
+def is_short_number(text: bytes) -> bool:
+    """Return whether a text is an int that is too short to be searched in any form but that of a text."""
+    if not _NUMBER.fullmatch(text):
+        return False
+    number = Decimal(text.decode())
+    return number == int(number) and int(number) in _SHORT_INTS
+
+
+def _forms_of_number(text: bytes) -> Iterator[bytes]:
+    """Yield the bytes of the Decimal, the float and the int that a text stands for, if it is a number."""
+    if not _NUMBER.fullmatch(text) or is_short_number(text):
+        return
+    number = Decimal(text.decode())
+    yield str(number).encode()
+    yield codec.encode(float(number))
+    whole = int(number)
+    if whole == number:
+        yield codec.encode(whole) if whole in _PACKED_INTS else hex(whole).encode()
 
 
 def seconds_until(end_us: int, now_us: int) -> int:

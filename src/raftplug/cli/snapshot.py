@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any
 
 import click
 
 from raftplug._base.ids import Id
+from raftplug.classes.remnants import is_short_number
 from raftplug.cli import options, output
 from raftplug.client.erasure import Report, erase
 from raftplug.errors import Unavailable, Unconfirmed
@@ -50,7 +52,7 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
             raise click.UsageError("--erase needs a text that is not empty")
         with target.connect() as client:
             report = erase(client, texts, timeout)
-        _show_erasure(report, target.group, as_json)
+        _show_erasure(report, texts, target.group, as_json)
         return
     until = time.monotonic() + timeout
     made: list[dict[str, Any]] = []
@@ -76,9 +78,10 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
         raise Unconfirmed("; ".join(failed))
 
 
-def _show_erasure(report: Report, group: str, as_json: bool) -> None:
+def _show_erasure(report: Report, texts: tuple[str, ...], group: str, as_json: bool) -> None:
     """Print the result of an erasure, and raise Unconfirmed unless it is complete."""
     unfinished = [str(id) for id, obstacle in report.nodes.items() if obstacle is not None]
+    only_as_text = [text for text in texts if is_short_number(os.fsencode(text))]
     reasons = []
     if report.remnants.count:
         places = "place" if report.remnants.count == 1 else "places"
@@ -89,13 +92,16 @@ def _show_erasure(report: Report, group: str, as_json: bool) -> None:
         nodes = [{"id": id, "done": obstacle is None, "reason": obstacle} for id, obstacle in report.nodes.items()]
         remnants = [remnant._asdict() for remnant in report.remnants.first]
         result = {"group": group, "erased": not reasons, "index": report.state_index, "nodes": nodes}
+        result["only_as_text"] = only_as_text
         output.emit_json({**result, "remnants": remnants, "remnant_count": report.remnants.count})
     else:
         for id, obstacle in report.nodes.items():
             output.say(f"{id}: {obstacle or 'old data removed'}")
         for remnant in report.remnants.first:
             output.say(f"still in {remnant.describe()}")
+        for text in only_as_text:
+            output.say(f"{text} was searched only as a text: as a number it is too short to tell from other data")
         if not reasons:
-            output.say("erased: no member's files hold the text")
+            output.say(f"erased from group {group}: no member holds the text in that group's data")
     if reasons:
         raise Unconfirmed(f"not erased yet: {', and '.join(reasons)}")
