@@ -238,8 +238,8 @@ CODES: Final = {
     ),
     "timer_failed": _Code(
         "A timer of a `Replicated` class raised an exception, and waits to be retried or discarded.",
-        "See `raftplug.outbox(...).failed_timers()` and the node's log. Deploy a corrected method, then call "
-        "`retry_failed_timers()` of that outbox; or give the timers up with `discard_failed_timers()`.",
+        "See `raftplug objects timers --failed` and the node's log. Correct the method or the object, then run that "
+        "command with `--retry all`; or give the timers up with `--discard all`.",
     ),
     "unknown": _Code("The node reports a problem without a code.", "See the node's log."),
 }

@@ -5,6 +5,7 @@ import io
 import json
 import os
 import signal
+import tracemalloc
 from decimal import Decimal
 
 import pydantic
@@ -12,9 +13,13 @@ import pytest
 
 import raftplug
 from raftplug import logged
+from raftplug.classes.keyed.sweep import OBJECTS_PER_ENTRY
+from raftplug.cli import output
 from raftplug.cli.objects import export as export_command
 from raftplug.errors import InvalidArgument, MalformedMessage
+from support.carts import Cart, Cart2
 from support.processes import invoke, refused, succeeded
+from support.waiting import wait_until
 
 URL = "memory://export"
 BALANCES = {"007": Decimal("12345678901234567890.123456789012345678"), "alice": Decimal("0.10"), "böb\n": Decimal(-3)}
@@ -87,7 +92,8 @@ def test_a_single_instance_is_shown_and_exported_whatever_its_size(objects, node
 
 
 def test_a_request_that_does_not_fit_the_group_is_one_line(objects):
-    refused(objects("show", "nobody"), 1, "no object 'nobody'")
+    refused(objects("show", "nobody"), 2, "no object 'nobody'")
+    refused(objects("show", "-dash"), 2, "then --, then the key")
     refused(objects("show"), 2, "give a key")
     refused(objects("show", ""), 2, "1 to 1,000")
     refused(objects("show", "alice", group="one"), 2, "single instance")
@@ -104,6 +110,73 @@ def test_keys_are_listed_across_pages(objects, monkeypatch):
     assert objects("keys", "al").stdout == "alice\n"
     assert objects("keys", "--after", "007", "--limit", 1).stdout == "alice\n"
     assert json.loads(objects("keys", "--json", group="none").stdout) == {"keys": []}
+
+
+def test_a_pipe_gets_no_part_of_a_key(objects):
+    done = objects("keys")
+    refused(done, 1, r"böb\n", "--json")
+    assert done.stdout == "007\nalice\n"
+
+
+def test_a_terminal_gets_letters_as_they_are_and_controls_as_escapes(objects, monkeypatch):
+    monkeypatch.setattr(output, "is_terminal", lambda: True)
+    assert r'"böb\n"' in objects("show", "böb\n").stdout
+    assert output.readable_json("日本\x1b\x7f\x9b\u202e") == r'"日本\u001b\u007f\u009b\u202e"'
+
+
+def test_an_export_to_a_link_replaces_its_target(objects, tmp_path):
+    target = tmp_path / "target"
+    target.write_text("old")
+    link = tmp_path / "link"
+    link.symlink_to("target")
+    succeeded(objects("export", link, "--force"))
+    assert link.is_symlink() and len(target.read_text().splitlines()) == len(BALANCES)
+
+
+def test_a_failed_migration_is_named_by_show_and_by_the_refused_export(tmp_path):
+    def start(kind):
+        groups = {"g": raftplug.keyed(kind)}
+        return raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True)
+
+    def run(*words):
+        return invoke("objects", *words, "--redis", url, "--group", "g")
+
+    url = "memory://migration"
+    with start(Cart) as node:
+        carts = raftplug.objects(Cart, node, group="g")
+        for number in range(OBJECTS_PER_ENTRY):  # A failure among these would hold up the whole upgrade.
+            carts[f"k{number}"].annotate("good")
+        carts["last"].annotate("bad")
+    with start(Cart2) as node:
+        wait_until(lambda: "fails on object 'last'" in run("export").stderr, "the sweep's failure")
+        refused(run("export"), 1, "a bad note", "delete that object", "--as-stored")
+        assert "a bad note" in json.loads(run("show", "last").stdout)["error"]
+        del raftplug.objects(Cart2, node, group="g")["last"]
+        succeeded(run("export"))
+
+
+@pytest.mark.slow
+def test_the_memory_of_an_export_does_not_grow_with_the_objects(tmp_path):
+    url = "memory://growing"
+    groups = {"g": raftplug.keyed(Cart)}
+    peaks = []
+    for count in (2_000, 5_000):
+        backup = tmp_path / f"{count}.backup"
+        node = raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path / str(count), groups=groups, bootstrap=True)
+        with node, raftplug.Client(url, "g") as client:
+            for first in range(0, count, 500):
+                notes = {f"k{number}": os.urandom(500).hex() for number in range(first, first + 500)}
+                calls = [client.propose_async({"key": key, "call": ["annotate", notes[key]]}, 120) for key in notes]
+                for call in calls:
+                    call.result()
+            succeeded(invoke("backup", str(backup), "--redis", url, "--group", "g"))
+        tracemalloc.start()
+        try:
+            assert sum(1 for _ in raftplug.export_objects(backup)) == count
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] - peaks[0] < 1 << 20  # The added objects have 3 MB.
 
 
 def test_standard_output_has_only_the_lines(objects, backup):

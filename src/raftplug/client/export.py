@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from typing import Any, BinaryIO, Final, Self
 
 from raftplug._base.ids import listed
+from raftplug._machine.adapters import MigrationFailed
 from raftplug._util.foreign import short
 from raftplug.arguments import seconds
 from raftplug.classes import calls
@@ -164,6 +165,8 @@ def show_object(
 ) -> dict[str, Any] | None:
     """Return the "key", "version", "state" and "timers" of an object as JSON data; None if it does not exist.
 
+    An object that the node cannot migrate or load is as it is stored, and "error" says why.
+
     Raises:
         InvalidArgument: the group has keyed objects and `key` is None, or the reverse.
     """
@@ -171,9 +174,12 @@ def show_object(
     check_key(client, key, timeout)
 
     clock_offset_us = None
+    failure = {}
     try:
         answer = client.read(request, timeout)
-    except QueryFailed:
+    except QueryFailed as error:
+        if error.kind == MigrationFailed.__name__:
+            failure["error"] = error.message
         # The object is too large for an answer, does not fit the code, or its node runs an earlier release.
         # A snapshot has it in any case.
         with ExitStack() as files:
@@ -187,7 +193,7 @@ def show_object(
     if stored is None:
         return None
     timers = stored.timers(secrets, clock_offset_us)
-    return {"key": key, "version": stored.version, "state": stored.state(secrets), "timers": timers}
+    return {"key": key, "version": stored.version, "state": stored.state(secrets), "timers": timers, **failure}
 
 
 def timers_of_all_objects(

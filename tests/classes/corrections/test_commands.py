@@ -14,7 +14,7 @@ from raftplug import logged
 from raftplug.classes import calls
 from raftplug.cli import main, options
 from raftplug.cli.log import _shown_transition
-from raftplug.cli.objects import confirmation
+from raftplug.cli.objects import confirmation, timers
 from raftplug.client import corrections
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing import ThreeNodes
@@ -109,16 +109,20 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     group.account.add(1)
     refused(group.set('{"cents": 5}', "--yes", "--revision", tried["revision"]), 1, "has changed")
 
-    monkeypatch.setattr(confirmation, "_can_ask", lambda: True)
+    monkeypatch.setattr(confirmation, "can_ask", lambda: True)
     words = ["objects", "set", "--redis", REFUSED_URL, *group.key, '{"cents": 5, "token": "new"}', "--reason", "why"]
     assert CliRunner().invoke(main, words, input="n\n").exit_code == 1
     assert group.account.balance() == 2
     agreed = CliRunner().invoke(main, words, input="y\n")
     assert agreed.stdout.startswith('- cents: 2\n+ cents: 5\n- token: "**********"\n+ token: "**********"\n')
+    assert agreed.stderr.startswith("- cents: 2\n+ cents: 5\n")  # Standard output is no terminal here.
     assert group.account.balance() == 5
+    retyped = group.set('{"cents": {"~float": 5}}', "--dry-run")
+    assert "! cents changes its type from int to float\n" in retyped.stdout
 
     monkeypatch.setattr("click.confirm", lambda *_, **__: group.account.add(1) is None)
-    refused(group.set('{"cents": 9}'), 1, "has changed")
+    overtaken = group.set('{"cents": 9}')
+    assert overtaken.returncode == 1 and "has changed" in overtaken.stderr
     assert group.account.balance() == 6
 
 
@@ -153,6 +157,12 @@ def test_timers_are_listed_retried_and_discarded(group):
     assert group.timers("--retry", "all") == {"retried": 1}
     wait_until(lambda: group.account.balance() == -39, "both retries")
     assert [timer["status"] for timer in group.timers()["timers"]] == ["pending"]
+
+
+def test_a_long_key_does_not_widen_the_table_of_timers(capsys):
+    row = {"key": "k" * 1000, "status": "pending", "id": None, "time": None, "method": "m", "args": None, "error": None}
+    timers._print([row], has_more=False, has_keys=True, as_json=False)
+    assert max(map(len, capsys.readouterr().out.splitlines())) < 150
 
 
 def test_a_bare_class_is_refused(monkeypatch):

@@ -100,10 +100,12 @@ class Contents:
         head = {} if self._frames.head is None else codec.decode(self._frames.head)
         self._is_keyed = "objects" in head
         self._conversions: dict[int, Conversion] = {}
+        self._failure: str | None = None
         self.count = 1
         if self._is_keyed:
             group = GroupState.from_plain(head["objects"])
             self._version = group.version
+            self._failure = group.failure
             self._conversions = conversions(head)
             self.count = group.object_count
             return
@@ -126,12 +128,16 @@ class Contents:
             if schema_version in unconverted:
                 count += 1
                 first_key = first_key or key
-        if count:
-            raise UpgradePending(
-                f"{count:,} of {self.count:,} objects, such as {short(first_key.decode())}, are not yet converted to "
-                f"the present class (version {self._version}), so a total could be wrong: export the group after its "
-                "sweep has ended, or take them as they are with as_stored=True"
-            )
+        if not count:
+            return
+        remedy = "export the group after its sweep has ended"
+        if self._failure is not None:  # Then the sweep does not end by itself.
+            remedy = f"the sweep fails on {self._failure}; deploy corrected code or delete that object, then {remedy}"
+        raise UpgradePending(
+            f"{count:,} of {self.count:,} objects, such as {short(first_key.decode())}, are not yet converted to "
+            f"the present class (version {self._version}), so a total could be wrong: {remedy}, or take them as they "
+            "are with as_stored=True"
+        )
 
     def objects(self, only_key: str | None = None) -> Iterator[StoredObject]:
         """Yield all objects in the order of their keys, or only one.  One that needs its class is as it is stored."""

@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from raftplug.cli.objects import export, keys, set, show, timers
 
 
-@click.group("objects")
+class _Commands(click.Group):
+    """The subcommands, with advice for a key that was taken for an option."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            if error.possibilities or ctx.invoked_subcommand == "export":  # A misspelt option, or no key is expected.
+                raise
+            advice = "if a key begins with a dash, give the options first, then --, then the key"
+            raise click.UsageError(f"{error.format_message().rstrip('.')}; {advice}", error.ctx) from None
+
+
+@click.group("objects", cls=_Commands)
 def command() -> None:
     """See, export and correct the objects of a Replicated class.
 

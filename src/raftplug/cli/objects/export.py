@@ -72,7 +72,8 @@ def command(
     streams = file == "-"
     if not streams:
         _check_destination(file, backup, force)
-    with output.binary_stdout() if streams else _complete_file(file) as destination:
+    path = os.path.realpath(file) if os.path.islink(file) else file  # A link stays, and its target is replaced.
+    with output.binary_stdout() if streams else _complete_file(path) as destination:
         try:
             if backup is None:
                 assert url is not None

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftplug._util.foreign import short
 from raftplug.cli import options, output
 from raftplug.cli.terminal import escaped_line
 from raftplug.errors import InvalidArgument
@@ -29,6 +30,8 @@ def command(
 
     It prints one key per line, sorted by their UTF-8 bytes. They are read in pages, so the list may have or lack an
     object that is created or deleted meanwhile; `raftplug objects export` has those of one moment.
+
+    A pipe gets no key with a line break or a NUL character: the command prints the others, and fails. --json has all.
 
     \b
     Example:
@@ -58,11 +61,19 @@ def _keys(client: Client, prefix: str, after: str, timeout: float) -> Iterator[s
 
 
 def _print_lines(keys: Iterable[str]) -> None:
+    """Print a line for each key.  A script would take the parts of a broken line, or an escape, for other keys."""
     is_terminal = output.is_terminal()
+    left_out = None
     with output.binary_stdout() as stdout:
         for key in keys:
-            line = escaped_line(key) if is_terminal else key
-            stdout.write(line.encode() + b"\n")
+            if is_terminal:
+                stdout.write(escaped_line(key).encode() + b"\n")
+            elif key.splitlines() == [key] and "\0" not in key:
+                stdout.write(key.encode() + b"\n")
+            else:
+                left_out = key
+    if left_out is not None:
+        raise click.ClickException(f"keys that no line can hold are left out, such as {short(left_out)}: use --json")
 
 
 def _print_json(keys: Iterable[str]) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 import click
 
 from raftplug._util.foreign import short
 from raftplug.cli import options, output
+from raftplug.errors import InvalidArgument
 
 show_secrets = click.option("--show-secrets", is_flag=True, help="Print secrets, in place of **********.")
 
@@ -31,8 +30,8 @@ def command(target: options.Target, timeout: float, as_json: bool, name: str | N
     with target.connect() as client:
         shown = show_object(client, name, secrets=show_secrets, timeout=timeout)
     if shown is None:
-        raise click.ClickException(f"group {target.group} has no object {short(name)}: see `raftplug objects keys`")
+        raise InvalidArgument(f"group {target.group} has no object {short(name)}: see `raftplug objects keys`")
     if as_json:
         output.emit_json(shown)
     else:
-        click.echo(json.dumps(shown, indent=2))
+        click.echo(output.readable_json(shown, indent=2))

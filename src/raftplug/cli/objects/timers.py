@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,6 +17,7 @@ if TYPE_CHECKING:
     from raftplug.client.timers import GroupTimers
 
 _ALL: Final = "all"
+_WIDEST_CELL: Final = 100
 
 
 @click.command("timers")
@@ -47,7 +47,7 @@ def command(
 
     The failed timers come first, each with its id, its error and the time of its failure. A pending one has the time at
     which it is due. KEY limits the list, and `all`, to one object. The pending timers of all keyed objects are read
-    from a new snapshot, as for an export; --failed needs none.
+    from a new snapshot, as for an export; --failed needs none. The table shortens long cells, and --json does not.
 
     A timer that fails again after --retry is listed with a new id. --discard asks for confirmation.
 
@@ -111,9 +111,17 @@ def _print(rows: list[dict[str, Any]], has_more: bool, has_keys: bool, as_json: 
     header = ["KEY", "STATUS", "ID", "TIME", "CALL", "ERROR"]
     cells = [[row["key"], row["status"], row["id"], _in_seconds(row["time"]), _call(row), row["error"]] for row in rows]
     first = 0 if has_keys else 1
-    output.emit_table(header[first:], [row[first:] for row in cells])
+    output.emit_table(header[first:], [list(map(_shortened, row[first:])) for row in cells])
     if has_more:
         output.note("there are more timers: raise --limit")
+
+
+def _shortened(cell: str | None) -> str | None:
+    """Cut the middle out of a long key, call or error.  --json has them whole."""
+    if not isinstance(cell, str) or len(cell) <= _WIDEST_CELL:
+        return cell
+    kept = (_WIDEST_CELL - len("...")) // 2
+    return f"{cell[:kept]}...{cell[-kept:]}"
 
 
 def _in_seconds(time: str | None) -> str | None:
@@ -125,5 +133,6 @@ def _call(timer: dict[str, Any]) -> str:
     """Return a timer's call as it would be written, with its arguments as JSON."""
     if timer["args"] is None:
         return f"{timer['method']}(...)"
-    keywords = [f"{name}={json.dumps(value)}" for name, value in timer["kwargs"].items()]
-    return f"{timer['method']}({', '.join([*map(json.dumps, timer['args']), *keywords])})"
+    keywords = [f"{name}={output.readable_json(value)}" for name, value in timer["kwargs"].items()]
+    arguments = [*map(output.readable_json, timer["args"]), *keywords]
+    return f"{timer['method']}({', '.join(arguments)})"
