@@ -50,7 +50,7 @@ class Failure(NamedTuple):
 
 
 class FailedTimers:
-    """The failures of one group.  Checksums do not include them, since they include each change of a timer.
+    """The failures of one group.  They need no checksum, since each follows from a timer's change, which has one.
 
     Args:
         store: holds the rows.

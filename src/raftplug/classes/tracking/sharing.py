@@ -91,7 +91,7 @@ def counterparts(initial: dict[str, Any], stored: dict[str, Any]) -> dict[int, t
         if old.__class__.__name__ != kind.__name__ or id(new) in seen:
             continue
         seen.add(id(new))
-        is_record = type(old) is not kind and old.__class__ is kind
+        is_record = type(old) is not kind and old.__class__ is kind  # A tracked record poses as its declared class.
         if isinstance(new, dict):
             is_mutable = True
             pairs += [(value, old[key]) for key, value in new.items() if key in old]
