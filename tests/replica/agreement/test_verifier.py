@@ -28,6 +28,16 @@ def test_only_the_copy_that_heals_discards_the_recorded_outcomes(differs):
     assert a.replay.forget_outcomes.called == differs
 
 
+def test_a_replica_that_goes_back_before_its_checkpoint_keeps_nothing_of_it():
+    a = Replica("|", stored="n grant t seal:3 t")
+    a.raft.commit = 5
+    a.agreement.loaded(3, Replica("n grant t", code=OTHER).verifier.plain())
+    assert a.verifier.author(3) == OTHER
+    a.agreement.loaded(1, None)
+    assert a.apply().trail.verified == 2
+    assert a.verifier.author(3) == OWN
+
+
 @cases(("on_disk", "unknown"), [(2, 0), (3, 3)])
 def test_a_disk_ahead_of_the_snapshot_has_unknown_outcomes_but_does_not_differ(on_disk, unknown):
     a = Replica("|", on_disk=on_disk)

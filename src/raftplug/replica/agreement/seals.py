@@ -53,7 +53,7 @@ class Seals:
 
     Attributes:
         scanned: the index up to which the log was read.
-        first: the position of the first SEAL entry that was read; 0 if there is none.
+        first: the position of the first SEAL entry that was read since `rewind`; 0 if there is none.
         last: the position of the last known SEAL entry, which a snapshot may know before the log does.
         waived: the position of the last WAIVE entry.
         sealed: the highest index that a seal covers.
@@ -126,4 +126,5 @@ class Seals:
     def rewind(self, index: int) -> None:
         """Read on from `index` again: a snapshot there has replaced the state, which must match the later seals."""
         self.scanned = index
+        self.first = 0  # An earlier state may have SEAL entries ahead of it that were never read.
         self.pending.clear()

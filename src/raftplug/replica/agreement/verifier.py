@@ -163,6 +163,8 @@ class Verifier:
         self.is_proven = True
         self._own_seal = 0
         self._last_proven = 0
+        self._inherited_index = 0
+        self._inherited_code = NO_CODE
         if data is not None:
             try:
                 self._restore(index, data)
