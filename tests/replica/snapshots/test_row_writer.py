@@ -13,6 +13,7 @@ from raftplug.classes import calls
 from raftplug.classes import store as store_module
 from raftplug.classes.row_file import FILE, RowFile, damage_of
 from raftplug.classes.store import Store, Table
+from raftplug.core import Future
 from raftplug.errors import OutOfSpace, Unavailable
 from support.fleet import Fleet
 
@@ -138,6 +139,23 @@ def test_a_full_disk_stops_an_idle_replica_which_then_rebuilds_its_state(fleet):
     fleet.until(lambda: not fleet.has(Status.OUT_OF_SPACE, fleet.first))
     assert fleet.deposit("b") == 2
     fleet.until(lambda: len({machine.digest() for machine in fleet.machines.values()}) == 1)
+
+
+def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replica(fleet):
+    fleet.freeze()
+    fleet.deposit("b")
+    refuse_writes(fleet.store.file)
+    fleet.store.frozen.write()
+    machine, driver, future = fleet.machines[fleet.first], fleet.driver(fleet.first), Future()
+
+    def evict(_):
+        machine._cache.remove("b")  # As the load of another object does, if the cache is full.
+
+    fleet.nodes[fleet.first].call(driver, driver.read, evict, future, fleet.now + 1_000_000, "stale")
+    with pytest.raises(Unavailable, match="no space left"):
+        fleet.result(future)
+    fleet.write()
+    fleet.until(lambda: fleet.has(Status.OUT_OF_SPACE, fleet.first))
 
 
 def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):

@@ -33,9 +33,11 @@ from raftplug.errors import (
     LocalFailure,
     MachineFailed,
     MissingDependency,
+    OutOfSpace,
     QueryFailed,
     RaftplugError,
     TransitionFailed,
+    Unavailable,
 )
 from raftplug.replica.apply.checksums import SKIPPED, checksum_of_error
 from raftplug.wire.remote_caller import decode_reply as decode_reply
@@ -65,8 +67,10 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
     return describe(TransitionFailed(type_name(raised), text), raised)
 
 
-def query_failure(raised: BaseException) -> QueryFailed:
+def query_failure(raised: BaseException) -> QueryFailed | Unavailable:
     """Return the answer to a read on which the machine raised."""
+    if is_a(raised, OutOfSpace):  # That is no fault of the query, and another replica can answer it.
+        return Unavailable(f"this replica's disk is full: {text_of(raised)}")
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
 
 
