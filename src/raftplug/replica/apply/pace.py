@@ -28,8 +28,12 @@ from raftplug._base.constants import SLOW_US
 from raftplug._util import overhead
 from raftplug.core import _cy as cython
 
-if sys.platform == "linux":
+try:
     import resource
+except ImportError:  # Windows
+    _RUSAGE_THREAD = None
+else:
+    _RUSAGE_THREAD = getattr(resource, "RUSAGE_THREAD", None)
 
 BACK_US: Final = 5_000_000
 """A machine returns to the loop after so long without anything slow, unless it has gone back and forth."""
@@ -119,8 +123,8 @@ def _full_collections() -> int:
 
 def _voluntary_waits() -> int:
     """Return how often the calling thread has given up the CPU by itself."""
-    if sys.platform == "linux":
-        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+    if _RUSAGE_THREAD is not None:
+        return resource.getrusage(_RUSAGE_THREAD).ru_nvcsw
     # Only Linux counts that.  A counter that always grows makes each job seem to have waited, so time without the CPU
     # counts as waiting.
     return time.monotonic_ns()
