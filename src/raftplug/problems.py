@@ -238,8 +238,8 @@ CODES: Final = {
     ),
     "timer_failed": _Code(
         "A timer of a `Replicated` class raised an exception, and waits to be retried or discarded.",
-        "See `raftplug objects timers --failed` and the node's log. Correct the method or the object, then run that "
-        "command with `--retry all`; or give the timers up with `--discard all`.",
+        "See `raftplug objects timers` and the node's log. Correct the method or the object, and retry the timers "
+        "with that command, which can also discard them.",
     ),
     "unknown": _Code("The node reports a problem without a code.", "See the node's log."),
 }

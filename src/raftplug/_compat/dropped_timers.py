@@ -15,7 +15,7 @@ from raftplug.problems import Problem
 _MOST_NOTES: Final = 100
 _REPORTED_S: Final = 600
 _REMEDY: Final = (
-    "See `raftplug objects timers --failed` and the node's log. Correct the method, and set the timer again. "
+    "See `raftplug objects timers` and the node's log. Correct the method, and set the timer again. "
     "Failed timers are kept once every member runs raftplug 0.6 or later."
 )
 
