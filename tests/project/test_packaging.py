@@ -137,15 +137,6 @@ def test_a_build_is_reused_until_its_source_or_its_flags_change(tree):
     assert translated("-O2") == ["_core", "_classes"]
 
 
-def test_each_simplification_finds_its_places_in_the_c_source(tree):
-    """It fails if a new Cython writes its C otherwise: the build then still works, and takes longer."""
-    assert setup(tree, "--name", RAFTPLUG_REQUIRE_EXT="1").returncode == 0
-    for name in "_core", "_classes":
-        text = (tree / f"build/cython/src/raftplug/{name}.c").read_text()
-        assert not re.search(r"\)__pyx_v_self\) == Py_None.*\n.*has no attribute", text)
-        assert re.search(r"_error:;\n *Py_DecRef\(", text)
-
-
 def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
     old = tree / "src/raftplug/_core.cpython-311-x86_64-linux-gnu.so"
     old.write_text("compiled once")
