@@ -17,6 +17,7 @@ from raftplug._machine.state_machine import StateMachine
 from raftplug.core import encode_transition
 from raftplug.errors import TransitionFailed
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.testing.simulation import Batching
 from support.world import GROUP, IDS, Counter, World
@@ -54,7 +55,13 @@ class Batcher(Batching, Adder):
 
 def applier(machine: Any, **limits: Any) -> Applier:
     return Applier(
-        group="g", machine=machine, settings=Settings(**limits), clock=lambda: 0, core=chosen_core, results=Results()
+        group="g",
+        machine=machine,
+        settings=Settings(**limits),
+        clock=lambda: 0,
+        core=chosen_core,
+        results=Results(),
+        snapshots=MachineSnapshots,
     )
 
 

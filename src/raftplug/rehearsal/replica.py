@@ -29,6 +29,7 @@ from raftplug.client.restore import seekable
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.plugins import default
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.storage import snapshot_format
 from raftplug.storage.snapshot_format import Reader, SnapshotBuilder
@@ -86,7 +87,13 @@ class LocalReplica:
         with ExitStack() as stack:
             made = self._make(machine, options, stack)
             self.applier = Applier(
-                group=backup.group, machine=made, settings=Settings(), clock=lambda: 0, core=core, results=Results()
+                group=backup.group,
+                machine=made,
+                settings=Settings(),
+                clock=lambda: 0,
+                core=core,
+                results=Results(),
+                snapshots=MachineSnapshots,
             )
             self.machine = self.applier.machine
             self.applier.start(0)

@@ -24,6 +24,7 @@ from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.apply.results import Results
 from raftplug.replica.driver import Driver
@@ -96,6 +97,7 @@ def make_driver(
         noop_transition=noop_transition,
         core=core,
         results=results,
+        snapshots=MachineSnapshots,
         pace=core.Pace(environment.clock, half_heartbeat_us, environment.used),
     )
     driver.snapshots = Snapshots(stored=stored, settings=settings, send=driver.send_item, read=read_piece)

@@ -31,6 +31,7 @@ from raftplug._util.threads import run_here
 from raftplug.core import Future, Sessions, encode_open, encode_transition
 from raftplug.errors import Diverged, MachineFailed, Overloaded, Unavailable
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.testing.simulation import Batching
 from support.cores import other_core_is_slow
@@ -104,7 +105,13 @@ def test_single_transitions_that_took_long_make_no_later_batch_smaller() -> None
         return 5_000 * len(machine.batches)
 
     applying = Applier(
-        group="g", machine=machine, settings=Settings(), clock=clock, core=chosen_core, results=Results()
+        group="g",
+        machine=machine,
+        settings=Settings(),
+        clock=clock,
+        core=chosen_core,
+        results=Results(),
+        snapshots=MachineSnapshots,
     )
     for index in range(1, 11):
         applying.apply(index, [plainly(1)], FOREVER, tell=False)

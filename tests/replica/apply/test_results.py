@@ -35,6 +35,7 @@ from raftplug.node import node as node_module
 from raftplug.node.monitoring.events import Event
 from raftplug.replica.apply import results
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster
@@ -167,7 +168,15 @@ WAYS = {
 
 
 def applier(machine: Any, core: Any) -> Applier:
-    return Applier(group="g", machine=machine, settings=Settings(), clock=lambda: 0, core=core, results=Results())
+    return Applier(
+        group="g",
+        machine=machine,
+        settings=Settings(),
+        clock=lambda: 0,
+        core=core,
+        results=Results(),
+        snapshots=MachineSnapshots,
+    )
 
 
 def outcome_of(core: Any, way: str, name: str) -> Any:

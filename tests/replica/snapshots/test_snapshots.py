@@ -22,6 +22,7 @@ from raftplug.client.loop import ClientLoop
 from raftplug.core import Future, Sessions, encode_open, encode_transition
 from raftplug.errors import InvalidTransition, MalformedMessage, OutcomeUnknown, WrongDirectory
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.replica.snapshots import snapshots
 from raftplug.storage import snapshot_format, snapshot_transfer
@@ -900,7 +901,13 @@ def test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessio
     machine = OnDisk()
     machine.disk["index"] = 3
     applying = Applier(
-        group="g", machine=machine, settings=Settings(), clock=lambda: 0, core=chosen_core, results=Results()
+        group="g",
+        machine=machine,
+        settings=Settings(),
+        clock=lambda: 0,
+        core=chosen_core,
+        results=Results(),
+        snapshots=MachineSnapshots,
     )
     applying.start(3)
 

@@ -109,6 +109,7 @@ class Applier:
         clock: monotonic time in µs.
         core: the namespace of one of the two cores.
         results: makes a result of what the machine returns or raises.
+        snapshots: the class `MachineSnapshots`.  Compiled code must not import it, or every client would load it.
         noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
         pace: measures what the machine does.
 
@@ -229,6 +230,7 @@ class Applier:
         clock: Callable[[], int],
         core: Any,
         results: Results,
+        snapshots: Callable[[Name, Any, Abilities], Any],
         noop_transition: Any = None,
         pace: Pace | None = None,
     ) -> None:
@@ -248,11 +250,8 @@ class Applier:
         self._execute = core.execute
         self._noop_transition = noop_transition
         self._context = ApplyContext()
-        # Not imported at the top: every client loads the compiled core, and must not load a replica's modules with it.
-        from raftplug.replica.apply import guard, machine_snapshots
-
-        self._guard = guard.MachineGuard(group, self.machine)
-        self._snapshots = machine_snapshots.MachineSnapshots(group, self.machine, self.abilities, self._guard)
+        self._snapshots = snapshots(group, self.machine, self.abilities)
+        self._guard = self._snapshots.guard
         digest_interval = settings.digest_entries if self.abilities.has_digest else 0
         self._digester = Digester(group, self.machine, digest_interval, clock, results)
         # A run cannot be interrupted, so it must fit into the short budget of a turn with reads.

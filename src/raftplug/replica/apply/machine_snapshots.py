@@ -35,13 +35,17 @@ class OwnSnapshot(NamedTuple):
 
 
 class MachineSnapshots:
-    """Call the snapshot methods of one state machine, and check what they return.  It runs in the machine's jobs."""
+    """Call the snapshot methods of one state machine, and check what they return.  It runs in the machine's jobs.
 
-    def __init__(self, group: Name, machine: Any, abilities: Abilities, guard: MachineGuard) -> None:
+    Attributes:
+        guard: turns the machine's exceptions into the failure of its replica.
+    """
+
+    def __init__(self, group: Name, machine: Any, abilities: Abilities) -> None:
+        self.guard = MachineGuard(group, machine)
         self._group = group
         self._machine = machine
         self._abilities = abilities
-        self._guard = guard
 
     def capture(self, index: int, term: int) -> tuple[int, Iterator[bytes]]:
         """Capture the present state.  Return its kind, STREAM or PLAIN, and its bytes, which are produced lazily.
@@ -73,12 +77,12 @@ class MachineSnapshots:
             self._restore_stream(reader, description)
         elif self._abilities.takes_plain:
             snapshot = Snapshot(index, reader.snapshot.term, reader.data())
-            with self._guard.calling("set_snapshot", description):
+            with self.guard.calling("set_snapshot", description):
                 self._machine.set_snapshot(snapshot)
         else:
             name = type_name(self._machine)
             text = f"{name} has no set_snapshot, and the snapshot at {index} needs it: {SNAPSHOT_ADVICE}"
-            raise self._guard.error(text)
+            raise self.guard.error(text)
 
     def _restore_stream(self, reader: "Reader", description: str) -> None:
         """Pass a streamed snapshot to `load_snapshot`.  The pieces are read from the disk as the machine asks."""
@@ -86,7 +90,7 @@ class MachineSnapshots:
             raise MalformedMessage("a streamed snapshot, but the state machine has no load_snapshot")
         read_errors: list[Exception] = []
         try:
-            with self._guard.calling("load_snapshot", description):
+            with self.guard.calling("load_snapshot", description):
                 pieces = _noting_errors(reader.stream(), read_errors)
                 self._machine.load_snapshot(reader.snapshot.index, reader.snapshot.term, pieces)
                 if read_errors:  # The machine has swallowed the error, and holds only a part of the state.
@@ -104,7 +108,7 @@ class MachineSnapshots:
         """
         if not (self._abilities.initial_snapshot and self._abilities.takes_plain):
             return None
-        with self._guard.calling("get_snapshot"):
+        with self.guard.calling("get_snapshot"):
             own = self._machine.get_snapshot()
             if own is None:
                 return None
@@ -115,7 +119,7 @@ class MachineSnapshots:
             if not (is_index and is_term):
                 raise ValueError(f"index {short(index)} and term {short(term)} do not identify a snapshot")
             data = codec.encode(own.data, codec.SNAPSHOT_DEPTH)
-        with self._guard.calling("set_snapshot"):
+        with self.guard.calling("set_snapshot"):
             self._machine.set_snapshot(own)
         return OwnSnapshot(index, term, data)
 
@@ -127,10 +131,10 @@ class MachineSnapshots:
             MachineFailed: it returned no index.
         """
         name = type_name(self._machine)
-        with self._guard.calling("applied_index"):
+        with self.guard.calling("applied_index"):
             found = self._machine.applied_index()
         if type(found) is not int or found < 0:
-            raise self._guard.error(f"applied_index of {name} returned {short(found)}, which is not an index")
+            raise self.guard.error(f"applied_index of {name} returned {short(found)}, which is not an index")
         if found > last:
             raise WrongDirectory(
                 f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: "

@@ -19,6 +19,7 @@ from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.errors import TransitionFailed
 from raftplug.replica.apply import results
 from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredSnapshot
@@ -46,7 +47,13 @@ class Replica:
 
     def __init__(self, make: Callable[[], Any], last: int = 0) -> None:
         self.applier = Applier(
-            group="kit", machine=make(), settings=Settings(), clock=lambda: 0, core=chosen_core, results=Results()
+            group="kit",
+            machine=make(),
+            settings=Settings(),
+            clock=lambda: 0,
+            core=chosen_core,
+            results=Results(),
+            snapshots=MachineSnapshots,
         )
         self.machine = self.applier.machine
         self.applier.start(last)
