@@ -8,7 +8,6 @@ from raftplug import codec
 from raftplug._machine.state_machine import StateMachine, abilities
 from raftplug.core import Sessions
 from raftplug.errors import Corrupt, MachineFailed
-from raftplug.replica.apply.guard import MachineGuard
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import FORMAT, Reader
@@ -52,7 +51,7 @@ def restore(machine, last_piece):
         return pieces[number]
 
     stored = StoredSnapshot(index=7, term=1, checksum=0, size=1000, count=len(pieces), digest=b"")
-    snapshots = MachineSnapshots("main", machine, abilities(machine), MachineGuard("main", machine))
+    snapshots = MachineSnapshots("main", machine, abilities(machine))
     snapshots.restore(Reader(stored, read))
 
 
