@@ -10,7 +10,7 @@ import click
 
 from raftplug import reading
 from raftplug.cli import options, output
-from raftplug.cli.objects import confirmation
+from raftplug.cli.objects.confirmation import can_ask, confirm, yes
 from raftplug.cli.objects.show import show_secrets
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TransitionFailed
 
@@ -32,7 +32,7 @@ _CHANGED_SINCE: Final = "the object has changed since it was seen, and nothing w
     is_flag=True,
     help="Where neither an annotation nor a stored value tells the type, store the JSON as it is.",
 )
-@confirmation.yes
+@yes
 @show_secrets
 @options.request_options()
 def command(
@@ -81,11 +81,11 @@ def command(
         if not as_json:
             _print_differences(seen, to_stderr=False)
         is_shown = output.is_terminal() and not as_json
-        if is_changing and not yes and confirmation.can_ask() and not is_shown:
+        if is_changing and not yes and can_ask() and not is_shown:
             _print_differences(seen, to_stderr=True)  # That is where the question appears.
         if is_changing:
             assert reason is not None
-            confirmation.confirm("Make this correction?", yes)
+            confirm("Make this correction?", yes)
             try:
                 index = correct(client, seen, reason, timeout)
             except TransitionFailed as error:
