@@ -7,6 +7,7 @@ import os
 import sqlite3
 import tempfile
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -133,6 +134,17 @@ def test_without_a_temporary_directory_text_loads_and_a_copy_fails_clearly(three
         db.backup(target)
     assert caught.value.errno == errno.ENOENT
     assert db.execute("select a from t").fetchall() == [(1,), (2,)]
+
+
+def test_a_failed_copy_can_be_caught_as_the_error_of_the_operating_system(open_one, monkeypatch):
+    db = open_one(autocommit=True)
+    for number in (errno.ENOENT, errno.EACCES, errno.ENOTDIR, errno.ENOSPC):
+        cause = OSError(number, os.strerror(number), "somewhere")
+        monkeypatch.setattr("raftplug_sqlite.dumps.TemporaryDirectory", Mock(side_effect=cause))
+        with pytest.raises(type(cause)) as caught:
+            list(db.iterdump())
+        assert isinstance(caught.value, sqlite3.OperationalError)
+        assert (caught.value.errno, caught.value.filename) == (number, "somewhere")
 
 
 def test_the_client_keeps_no_more_than_the_bound(three, open_one, monkeypatch):

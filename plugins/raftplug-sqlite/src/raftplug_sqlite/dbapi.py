@@ -52,7 +52,7 @@ from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
 from raftplug_sqlite import dumps, pragmas, scripts
 from raftplug_sqlite.client import STEPS, Database
-from raftplug_sqlite.errors import TemporaryFileError, TransactionEnded, checked
+from raftplug_sqlite.errors import TransactionEnded, checked, temporary_file_error
 from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
@@ -332,7 +332,7 @@ class Connection:
                 if error.errno is None:  # Such as a signal handler's TimeoutError.
                     raise
                 problem = f"cannot copy the database to the temporary directory, which TMPDIR selects: {error.strerror}"
-                raise TemporaryFileError(error.errno, problem) from error
+                raise temporary_file_error(error, problem) from error
             yield path
 
     def iterdump(self) -> Iterator[str]:
