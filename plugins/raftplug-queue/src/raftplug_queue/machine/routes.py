@@ -98,10 +98,11 @@ class Routes:
         return False
 
     def _is_sole_recipient(self, tube: str) -> bool:
-        """Return whether each message for the tube goes to no other tube.
+        """Return whether the tube has only direct bindings, and no other tube has a direct binding with the same key.
 
-        Only then does a publisher notice that the binding is gone, since its message reaches no tube at all.  Otherwise
-        this tube's copy would be lost silently.
+        A publisher notices that a binding is gone only if its message reaches no tube at all.  Otherwise this tube's
+        copy would be lost silently.  That can still happen if the same exchange has topic or fanout bindings too.
+        Counting those would change what logged entries do, and so needs a new version of the machine.
         """
         return all(
             kind == "direct" and len(self._slots[exchange, pattern]) == 1
