@@ -84,6 +84,7 @@ def serial() -> int:
     """Return a number that increases with every call and timer, also across a restore.  Use it for fencing tokens.
 
     It stays the same within a call, and is the same for all keyed objects in one `migrate`.
+    A call that fails spends no number, so never pass one out in an exception.
     """
     at, of_call = _entry("serial"), _state("serial").serial
     return int(of_call()) if of_call else at.serial

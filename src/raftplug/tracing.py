@@ -5,6 +5,10 @@ The instrumentor wraps the few methods through which all requests pass, so a pro
 A request's future does not tell how the request ends for the caller: a proxy turns TransitionFailed into the user's own
 exception, and a failed SQL statement is an ordinary result.  Such clients are written with `raftplug.facade`, so the
 span of the latest request stays open until their call ends or sends another request, and takes the call's exception.
+
+An operation is named after a proxy's method, the "op" of a dict, or else the kind of request, such as `propose`.  A
+pipeline, or a batch of `propose_many`, is one span with `db.operation.batch.size`.  Renewals, a mirror's polls and
+calls on a `Node` make no spans.
 """
 
 from __future__ import annotations

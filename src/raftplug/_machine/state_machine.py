@@ -159,6 +159,14 @@ class StateMachine:
     `NotImplemented` to leave the query waiting.  If the machine also defines `progress_while_busy()`, a long call costs
     no leadership for as long as that value keeps changing.
 
+    `last_change_query` is a request that `query_while_busy` answers with the index of the last transition whose change
+    may be visible, and `query` with None.  If all other replicas give an index, the leader offers a declined query
+    again, with a backlog that ends at the highest.
+
+    In a group with one voter, leases would expire while Redis is unreachable.  To extend them, define
+    `offline_transition()`, which returns a transition to propose, or None.  The node calls it twice a second during
+    the outage, possibly while another method runs.
+
     Replicas compare a fingerprint of the machine's code: its module, the application's modules that this imports, the
     contents of the libraries that those import, Python's minor version, and, if the code uses them, the processor's
     arithmetic, the time zones and `python -O`.  Optional attributes adjust it:
@@ -367,6 +375,10 @@ class StateMachine:
 
         A slow query can capture the state that it needs and return a new `concurrent.futures.Future` of the answer:
         transitions are applied while another thread computes it.  The future is cancelled if the caller gives up.
+        Without that, a leader whose query has run for eight election timeouts hands over as soon as an entry waits.
+
+        To refuse an oversized answer before building it, raise an exception whose class is named `ResponseTooLarge`.
+        `Client.read` then raises TooLarge with its message.
 
         Raises:
             NotOverridden: the machine does not support queries.

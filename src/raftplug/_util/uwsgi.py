@@ -2,6 +2,7 @@
 
 By default it does not.  If another thread holds or awaits the interpreter lock at such a fork, the worker hangs before
 it runs any Python code.  So before this process gets a thread of raftplug, the server's option for that is turned on.
+With threads, that needs uWSGI 2.0.21 or later.
 """
 
 import logging

@@ -321,6 +321,9 @@ def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0, keep_bugs: 
     A repetition returns the first result, or raises the first exception.  With another method or other arguments it
     raises `IdempotencyConflict`.  Each keyed object has its own keys, and `Objects.atomically` has the group's.
 
+    Two calls are the same if each parameter and field has equal values in both, or its default in both.  Numbers count
+    by value, as 10 and `Decimal("10.00")` do, and datetimes by instant; other values also need the same type.
+
     Args:
         target: a proxy of a `Replicated` class or of a keyed object, or a group's objects; blocking or for asyncio.
         key: up to 1,000 characters, such as an HTTP request's `Idempotency-Key`; None makes ordinary calls.

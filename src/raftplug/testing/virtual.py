@@ -37,6 +37,9 @@ class VirtualCluster(ThreeNodes):
     those of `spawn` run one at a time: the cluster makes progress only while the test waits for a future, a call or
     `sleep`.  Clusters that are open in one thread share a clock.
 
+    Write a plain test, not an `async def` one, and give coroutines to `run`.  Ids and election timeouts are random, so
+    the leader differs between runs.  Nodes and clients on other URLs keep real time.
+
     Args:
         machine: the state machine's class, another factory of it, or the name of an installed plugin.
         settings: the settings of the nodes and the client.

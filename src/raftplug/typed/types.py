@@ -77,6 +77,10 @@ class Types:
     Tuples, sets, the containers of `collections`, Decimal, UUID, dates and times need no declaration.  Only declared
     classes are ever instantiated, and their constructors and validators are not run.
 
+    A `StateMachine` takes library values such as `Fraction`, attrs classes and subclasses of str only if its `Types`
+    has a `StoredAs`, `Fraction` or a subclass of str.  In a `Replicated` class, name a frozen attrs class in the code
+    and not here: otherwise the instances that `__init__` makes are stored as plain objects, which cannot be keys.
+
     Args:
         classes: dataclasses, pydantic models, named tuples, Enums, attrs classes, subclasses of str, exceptions,
             and plain classes whose state is their attributes.  Their subclasses, and the classes that their fields are

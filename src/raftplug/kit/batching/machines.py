@@ -43,7 +43,11 @@ def apply_each(
     transitions: Iterable[Any],
     refusals: tuple[type[Exception], ...] = (ValueError, QuotaExceeded),
 ) -> list[list[Any]]:
-    """Apply a batch from `writes` in a state machine.  A transition that raises one of `refusals` fails alone."""
+    """Apply a batch from `writes` in a state machine.  A transition that raises one of `refusals` fails alone.
+
+    Any other exception fails the whole batch, although its earlier transitions were applied.  The results share the
+    size limit of one result, so propose a transition with a large result directly.
+    """
     outcomes = []
     for transition in transitions:
         try:

@@ -1,4 +1,8 @@
-"""What every service needs: URL options, a socket, TLS, tokens, the loopback rule, and the node's connection budget."""
+"""What every service needs: URL options, a socket, TLS, tokens, the loopback rule, and the node's connection budget.
+
+A server that opens its own sockets, such as grpcio, is outside the budget, and loads the certificate files itself.  To
+avoid both, relay connections to it, and count the relay's file descriptors with `Connection.costing`.
+"""
 
 from raftplug.kit.listener.connections import Connection
 from raftplug.kit.listener.credentials import Right, Tokens, read_tokens, token_of

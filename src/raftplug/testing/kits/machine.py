@@ -11,6 +11,9 @@ clients make mistakes.  The machine gives the examples itself, or a test does::
             return "value"
 
 For a `Replicated` class without these methods, calls are made from the annotations.
+
+The restart check reopens the machine's directory after `close`, and also a copy that was taken before `close`.  It
+does not simulate a loss of power.
 """
 
 from __future__ import annotations
