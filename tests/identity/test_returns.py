@@ -110,6 +110,24 @@ def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
         site.nodes["n1"].propose("after", timeout=seconds).result()
 
 
+def test_a_transport_that_lists_only_the_other_nodes_delays_no_write(site):
+    directory = MemoryCluster.directory
+
+    def others(cluster):
+        return [record for record in directory(cluster) if record["id"] != cluster._id]
+
+    with mock.patch.object(MemoryCluster, "directory", others):
+        site.stop()
+        write(site.start(), "n1", "started")
+        site.sleep(4)
+        site.cut.update(IDS)
+        site.sleep(5)
+        site.cut.clear()
+        began = site.clock.monotonic()
+        write(site, "n1", "after")
+        assert site.clock.monotonic() - began < 2.5
+
+
 def test_a_failover_does_not_wait_for_the_directory(site):
     leader = site.nodes["n1"].status("a")["leader"]
     with mock.patch.object(MemoryCluster, "directory_is_complete", return_value=False):

@@ -26,7 +26,7 @@ from raftplug._base.protocol import Protocol
 from raftplug.core import Future
 from raftplug.errors import DiskFull, InvalidArgument, WrongDirectory
 from raftplug.identity.decision import ID_IN_USE, decide
-from raftplug.identity.facts import Declared, Disk, Observed, Stage
+from raftplug.identity.facts import Declared, Disk, Life, Observed, Stage
 from raftplug.identity.observer import Observer
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
 from raftplug.node.registry.announcements import interval_us
@@ -115,6 +115,8 @@ class Joining:
         storage = self.storage
         drivers = self.drivers
         self.has_directory = False
+        self._has_seen_own_record = False
+        self._has_seen_renewal = False  # Of another node's record.
         self._id = storage.identity.node
         self._directory_id = storage.identity.directory_id
         self._observer = Observer(drivers, self.keys, storage.identity.nonce, interval_us)
@@ -177,6 +179,9 @@ class Joining:
         self.has_directory = self.has_directory or bool(records)
         self._is_read_due = True  # That was the transport's cache.  By the next heartbeat it has fetched newer ones.
         self._observed = self._observer.read(records, now, self.wall_ms())
+        nonces = [record.get("nonce") for record in records if isinstance(record, dict)]
+        self._has_seen_own_record |= self.storage.identity.nonce in nonces
+        self._has_seen_renewal |= Life.RUNNING in self._observed.nodes.values()
         here = [node for node in self._observed.nodes if node.cluster_id and node.names == self.identity.names]
         self._cluster_records = [node for node in here if node.id != self._id]
         for node in self._cluster_records:
@@ -187,6 +192,10 @@ class Joining:
                 self.last_location.bar(self.storage.identity.cluster_id)
             raise self._verdict.error(self._verdict.reason)
         return self._verdict
+
+    def is_own_record_omitted(self) -> bool:
+        """Return whether the transport lists only other nodes: it has shown their renewals, but never this node."""
+        return self._has_seen_renewal and not self._has_seen_own_record
 
     def _learn_lineage(self, node: NodeRecord) -> None:
         """Learn from a member's record which earlier clusters this one replaces.

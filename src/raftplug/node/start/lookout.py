@@ -124,4 +124,6 @@ class Lookout:
             return True  # A new transport has nothing stale in its cache.
         if not (records or self._joining.has_directory):
             return True  # This transport has never listed a record, so the own one would not appear either.
+        if self._joining.is_own_record_omitted():
+            return True  # Transports need not list it, and a wait for it would stall the node at every check.
         return self._announcements.is_listed(records, self._fresh_from)
