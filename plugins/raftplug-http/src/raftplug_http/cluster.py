@@ -36,6 +36,17 @@ _OF_CLIENT: Final = "this client: "
 class Cluster:
     """Polls the status of all nodes of a group once per second, as long as clients request it.
 
+    `GET /status` returns a sample with these fields:
+
+    - `me`, `leader`, `followers`: `id` and `address`, as in hraftd.  The leader's are empty if there is none.
+    - `group`, `term`, `quorum`, `survives`, `obstacle`, `nodes`, `cluster`: as in `raftplug status --json`.
+    - `nodes[].metrics`: counters since the node started.  A duration has `total_us`, and `counts[k]` for
+      [2^(k-1), 2^k) µs.  `peers` has the frames sent, bytes sent, frames received and bytes received for each peer.
+    - `problems`: each with `node`, `code`, `text` and `remedy`, and with `group` if it is another group's.
+    - `groups`, `group_count`: the 100 worst groups, each with `available`, and the number of all.
+    - `gauges`, `gauge_count`, `gauge_errors`: the first 200 gauges of this node's state machines.
+    - `at`: the Unix time of the sample, in milliseconds.
+
     Args:
         node: a running node.
         group: the group's name.

@@ -168,6 +168,12 @@ class MirroredPrefix(Mirror[PrefixSnapshot[K, V]], Mapping[K, V]):
     Each look-up and each iteration sees one whole revision, and no earlier one than before unless a restore was undone.
     For several look-ups at one revision, use `snapshot()`.  All raise Stale beyond `max_age`, TooLarge beyond
     `max_bytes`, and Unavailable once the mirror is closed.
+
+    Changing a list or dict in a value raises ReadOnlyState; `copy.deepcopy` gives a mutable copy.  Functions that
+    bypass an object's methods, as those of `heapq` do, are not stopped.
+
+    In a forked child, look-ups block for up to 5 s if the mirror is too old at its first use; with asyncio, await
+    `refresh_async()` first.  The mirror does not follow a restore if its client was given an open transport.
     """
 
     def __init__(self, client: Client, prefix: K, max_age: float | None, max_bytes: int, decode: Decode = _raw) -> None:
