@@ -66,9 +66,6 @@ JOB_ENTRIES: Final = 1_024
 PUT_OFF_ENTRIES: Final = 48
 PUT_OFF_US: Final = 20_000
 """After its answer to an append, a follower may leave fewer entries than these unexecuted, for this time at most."""
-SHORT_BUDGET_US: Final = 1_000
-"""The most of `apply_budget_us` that reads, or a step of a snapshot, may take.  Unlike entries they gain little from
-long batches, and answers wait for the end of the turn."""
 SLOW_US: Final = 5_000
 """A state machine is slow if one entry, read or capture takes longer than this."""
 FAST_US: Final = 5_000

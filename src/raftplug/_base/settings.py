@@ -23,6 +23,7 @@ MOST: Final = (1 << 40) - 1
 """No setting is larger."""
 _NEAR: Final = 0.85  # A name that is this similar to a known one is a misspelling of it.
 _FILE_BYTES: Final = 16 << 20
+_SHORT_BUDGET_US: Final = 1_000
 _RENAMED: Final = {"quiet_after_ms": "quiesce_after_ms"}
 _BOOLEAN: Final = ("repair_log", "accept_changed_outcomes", "strict_outcomes")
 _WARNINGS: Final = ("min_free_disk_bytes", "certificate_warning_ms", "max_backup_age_ms")
@@ -56,6 +57,19 @@ def throw(error: InvalidArgument) -> None:
 
 class DefaultEntries(int):
     """The default of `snapshot_entries`; its type tells it from an equal value that was set explicitly."""
+
+
+class _DefaultBudget(int):
+    """The default of `apply_budget_us`; its type tells it from an equal value that was set explicitly."""
+
+
+def short_budget_us(settings: Settings) -> int:
+    """Return for how long reads, or a step of a snapshot, may run in one turn of the event loop.
+
+    Unlike entries they gain little from long batches, and answers wait for the end of the turn.  So they get less than
+    entries do, unless the user has chosen a budget.
+    """
+    return _SHORT_BUDGET_US if isinstance(settings.apply_budget_us, _DefaultBudget) else settings.apply_budget_us
 
 
 @renamed(**_RENAMED)
@@ -125,10 +139,10 @@ class Settings:
     max_waiting: int = 100_000
     """Maximum number of queries waiting for a change, per group and node. Further ones are rejected with
     `Overloaded`."""
-    apply_budget_us: int = 5_000
+    apply_budget_us: int = _DefaultBudget(5_000)
     """Time that one iteration of the event loop may spend applying entries before it reads messages again. Reads and
-    steps of a snapshot get 1 ms of it at most. On a busy host, time without a processor is added, up to half a
-    heartbeat."""
+    steps of a snapshot get 1 ms by default; a value that you set applies to them too. On a busy host, time without a
+    processor is added, up to half a heartbeat."""
     snapshot_piece_bytes: int = 64 << 10
     """Size of the chunks in which snapshots are stored and transferred. At most 1 MiB."""
     snapshot_window_bytes: int = 1 << 20
@@ -188,7 +202,7 @@ class Settings:
             value = getattr(self, field.name)
             if field.name in _BOOLEAN and type(value) is bool:
                 continue
-            if type(value) not in (int, DefaultEntries) or not 0 <= value <= MOST:
+            if type(value) not in (int, DefaultEntries, _DefaultBudget) or not 0 <= value <= MOST:
                 raise InvalidArgument(
                     f"settings: {field.name} must be a whole number from 0 to {MOST}, not {short(value)}"
                 )

@@ -25,7 +25,6 @@ from raftplug._base.constants import (
     PUT_OFF_ENTRIES,
     PUT_OFF_US,
     SEAL,
-    SHORT_BUDGET_US,
     TRANSITION,
 )
 from raftplug._base.ids import Name
@@ -354,7 +353,7 @@ class Execution:
         if self._job.pace.on_thread:
             budget_us = _THREAD_BUDGET_US
         elif self._has_reads():
-            budget_us = min(budget_us, SHORT_BUDGET_US)
+            budget_us = self._applier.short_budget_us
         return budget_us + self._job.pace.slack_us  # On a busy host, part of the budget passes without a processor.
 
     @cython.cfunc

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftplug import Settings
 from raftplug._util import overhead
 from raftplug.replica.apply import pace
 from support.world import LINEARIZABLE, Future, World
@@ -131,8 +132,27 @@ def test_a_turn_applies_entries_for_5_ms(core):
     assert 5 * MS <= longest_turn(world, asked) < 10 * MS  # The last run begins within the budget.
 
 
-def test_a_turn_answers_reads_for_1_ms(core):
-    world = World(core)
+def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
+    world = World(core, settings=Settings(apply_budget_us=200 * MS, election_timeout_ms=5_000))
+    leader = world.elect()
+    machine = world.machines[leader]
+    apply = machine.apply_transition
+
+    def timed(transition):
+        world.now += MS
+        return apply(transition)
+
+    machine.apply_transition = timed
+    asked = [world.propose(leader, {"add": 1}) for _ in range(300)]
+    world.result(asked[-1])
+    assert world.driver(leader).applier.size == 64
+    assert not world.driver(leader).job.pace.judge()
+
+
+@pytest.mark.parametrize("budget_ms", [None, 5, 20])
+def test_a_turn_answers_reads_for_1_ms_or_for_the_budget_that_the_user_has_set(core, budget_ms):
+    environ = {"RAFTPLUG_APPLY_BUDGET_US": f"{budget_ms}ms"} if budget_ms else {}
+    world = World(core, settings=Settings.load(environ=environ))
     leader = world.elect()
     driver = world.driver(leader)
 
@@ -142,7 +162,7 @@ def test_a_turn_answers_reads_for_1_ms(core):
     asked = [Future() for _ in range(100)]
     for future in asked:
         world.nodes[leader].call(driver, driver.read, timed, future, world.now + 5_000 * MS, LINEARIZABLE)
-    assert longest_turn(world, asked) == MS
+    assert longest_turn(world, asked) == (budget_ms or 1) * MS
 
 
 def longest_turn(world, futures):

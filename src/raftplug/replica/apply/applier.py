@@ -44,7 +44,7 @@ from raftplug._base.constants import (
     SESSION_CLOSE,
     SESSION_OPEN,
     SESSION_TRANSITION,
-    SHORT_BUDGET_US,
+    SLOW_US,
     TICK,
     TRANSITION,
     UNDER_WAY,
@@ -52,7 +52,7 @@ from raftplug._base.constants import (
 )
 from raftplug._base.ids import Name
 from raftplug._base.protocol import FENCES, SUPPORTED, Protocol, StateLimits
-from raftplug._base.settings import Settings
+from raftplug._base.settings import Settings, short_budget_us
 from raftplug._machine.adapters import MigrationFailed, attached
 from raftplug._machine.apply_context import ApplyContext, Tick, Topic, shape_in
 from raftplug._machine.state_machine import Abilities, TransitionState, abilities
@@ -78,7 +78,7 @@ _logger = logging.getLogger("raftplug")
 _MIN_PREFETCH: Final = 4  # So many requests for keyed objects are worth reading their rows together.
 _READS_PER_PREFETCH: Final = 16
 _RUNS_DECODED_AHEAD: Final = 16
-_MAX_RUN_WEIGHT = cython.declare(cython.longlong, 8)  # A run that computes as long as so many slow calls is slow.
+_MAX_RUN_WEIGHT: Final = 8  # A run that computes as long as so many slow calls is slow.
 _ANY_AUTHOR: Final = b""
 _OWN_SCHEMA: Final = b""  # In place of a logged schema: that of this replica's code.
 _NOT_MIGRATED: Final = 12  # Part of the checksum of a tick whose version did not take effect.
@@ -151,6 +151,7 @@ class Applier:
     pace: Pace = cython.declare(Pace, visibility="readonly")
     listener: StateListener = cython.declare(StateListener, visibility="readonly")
     budget_us: int = cython.declare(cython.longlong, visibility="readonly")
+    short_budget_us: int = cython.declare(cython.longlong, visibility="readonly")
     applied: int = cython.declare(cython.longlong, visibility="readonly")
     loaded: int = cython.declare(cython.longlong, visibility="readonly")
     on_disk: int = cython.declare(cython.longlong, visibility="readonly")
@@ -191,6 +192,7 @@ class Applier:
     _snapshots: MachineSnapshots
     _digester: Digester
     _run_length: RunLength
+    _max_run_weight: cython.longlong
     _context: ApplyContext
     _execute: Callable[..., None]
     _noop_transition: Any
@@ -242,6 +244,7 @@ class Applier:
         self._is_keyed = self.abilities.is_keyed
         self._batches = self.abilities.batches
         self.budget_us = settings.apply_budget_us
+        self.short_budget_us = short_budget_us(settings)
         self.has_fixed_cost = self._batches or self.abilities.on_disk
 
         self._group = group
@@ -255,7 +258,9 @@ class Applier:
         digest_interval = settings.digest_entries if self.abilities.has_digest else 0
         self._digester = Digester(group, self.machine, digest_interval, clock, results)
         # A run cannot be interrupted, so it must fit into the short budget of a turn with reads.
-        self._run_length = RunLength(min(self.budget_us, SHORT_BUDGET_US), self._batches, self.has_fixed_cost)
+        self._run_length = RunLength(self.short_budget_us, self._batches, self.has_fixed_cost)
+        # A run that merely fills a large budget is not slow.
+        self._max_run_weight = _MAX_RUN_WEIGHT + self.short_budget_us // SLOW_US
         self.listener = StateListener(group, self.machine, self.abilities, noop_transition)
         self.pace = pace or Pace(clock, NEVER)
 
@@ -454,7 +459,7 @@ class Applier:
         A run is slow if its entries are slow on average.  That alone would hide one slow call among many fast ones, so
         the allowance is bounded, except for a machine with a fixed cost, whose runs are long on purpose.
         """
-        weight: cython.longlong = count if self.has_fixed_cost else min(count, _MAX_RUN_WEIGHT)
+        weight: cython.longlong = count if self.has_fixed_cost else min(count, self._max_run_weight)
         calls: cython.longlong = 1 if self._batches else count
         return self.pace.did(weight, calls)
 

@@ -17,8 +17,9 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import NEVER, PIECE_REQUEST, SHORT_BUDGET_US
+from raftplug._base.constants import NEVER, PIECE_REQUEST
 from raftplug._base.ids import Id
+from raftplug._base.settings import short_budget_us
 from raftplug._base.statuses import Status
 from raftplug.errors import Corrupt, InvalidArgument, InvariantViolated, MalformedMessage
 from raftplug.replica.environment import Context
@@ -298,7 +299,7 @@ class Installer:
 
         A large snapshot takes several turns, so that it does not hold up heartbeats.
         """
-        until = self._clock() + min(self._settings.apply_budget_us, SHORT_BUDGET_US)
+        until = self._clock() + short_budget_us(self._settings)
         snapshot = install.snapshot
         read = self._store.reader(snapshot)
         try:

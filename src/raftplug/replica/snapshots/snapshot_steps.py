@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftplug._base.constants import SHORT_BUDGET_US, SLOW_US
+from raftplug._base.constants import SLOW_US
+from raftplug._base.settings import short_budget_us
 from raftplug._base.statuses import Status
 from raftplug._util.threads import Executor
 from raftplug.errors import Unavailable
@@ -82,7 +83,7 @@ class SnapshotSteps:
         if debt:
             self._busy_until = self._raft.now + _BUSY_US
         is_busy = self._raft.now < self._busy_until and not self.is_urgent
-        budget_us = min(self._context.settings.apply_budget_us, SHORT_BUDGET_US)
+        budget_us = short_budget_us(self._context.settings)
         if self.is_urgent:
             budget_us = max(budget_us, _CATCH_UP_US)
         elif is_busy:
