@@ -19,7 +19,7 @@ from raftplug.node.peers.peers import Peers
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import Deployment
 from support.reminders import Reminders
-from support.world import IDS, World
+from support.world import IDS, Counter, World
 
 EPOCH_S = 1_800_000_000
 YEAR = 365 * 86_400
@@ -207,6 +207,19 @@ def test_a_failover_waits_for_no_measurement(core):
     del world.nodes[leader]
     world.until(world.leader)
     assert world.driver(world.leader()).leadership.takes_proposals()
+
+
+def test_a_group_that_logs_no_time_may_be_led_by_a_node_with_a_wrong_clock(core):
+    world = Skewed(core, machine=Counter)
+    leader = world.elect()
+    wrong = next(id for id in IDS if id != leader)
+    world.ahead[wrong] = YEAR
+    world.run(500)
+    assert wrong in world.reports()
+    driver = world.driver(leader)
+    world.nodes[leader].call(driver, driver.leadership.transfer, wrong)
+    world.run(3000)
+    assert world.leader() == wrong
 
 
 class Subscription(raftplug.Replicated):

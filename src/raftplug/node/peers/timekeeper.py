@@ -9,6 +9,8 @@ A node is *outvoted* in a group if most voters agree on a time that is far from 
 | they outvote it                                   | hands over; if that fails, logs the majority's time   |
 | no majority agrees on any time                    | logs its own time, and `status` reports the problem   |
 
+A leader whose state machine is not told the time never waits or hands over.
+
 A *step* is a jump of this node's wall clock, which outdates what `clocks` has measured.
 
 So clocks never stop a group for long.  An outvoted node still campaigns, since it may be the only one that can win.
@@ -155,7 +157,8 @@ class Timekeeper:
         if self._waiting:
             self._end_rest(now)  # A resting leader would notice too late that it is cut off.
         if self._sees_difference():
-            led = [driver for driver in self._drivers.values() if driver.raft.role == LEADER]
+            timed = [driver for driver in self._drivers.values() if driver.abilities.has_time]
+            led = [driver for driver in timed if driver.raft.role == LEADER]
             outvoted = [driver for driver in led if self._may_hand_over(driver, now) and self._opponents(driver)]
             for driver in outvoted[:_AT_ONCE]:
                 self._hand_over(driver, now)

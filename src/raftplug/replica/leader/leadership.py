@@ -171,7 +171,7 @@ class Leadership:
         """Begin to hand over to `target`; None leaves the choice to the rules.  Returns the target.
 
         Raises:
-            InvalidArgument: it is no voter, is a witness, or has a wrong clock.
+            InvalidArgument: it is no voter, is a witness, or would log a wrong time.
             ChangeRefused: another transfer is under way.
         """
         raft = self._raft
@@ -181,7 +181,7 @@ class Leadership:
             raise InvalidArgument(f"{target!r} is not a voter")
         if target in raft.configuration.witnesses:
             raise InvalidArgument(f"{target!r} is a witness: it never leads")
-        if self._has_wrong_clock(target):  # It would hand over again at once.
+        if self._logs_time and self._has_wrong_clock(target):  # It would hand over again at once.
             raise InvalidArgument(f"the clock of {target!r} differs from those of most voters: synchronize it first")
         raft.transfer(target)
         self.transfers += 1
