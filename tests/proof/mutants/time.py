@@ -61,7 +61,7 @@ MUTANTS = (
         WAITS,
         "Waits.touch",
         "self._ask_again(query)",
-        "self._park(taken := self._take(query), taken.wait)",
+        "self._park(taken := self._unpark(query), taken.wait)",
         faults=("wall_jump",),
     ),
     Mutant(
