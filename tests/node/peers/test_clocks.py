@@ -17,7 +17,7 @@ from raftplug._machine.apply_context import Tick
 from raftplug.node.peers.clocks import Clocks
 from raftplug.node.peers.peers import Peers
 from raftplug.transport.memory import MemoryCluster
-from support.deployment import Deployment
+from support.deployment import Deployment, Ledger
 from support.reminders import Reminders
 from support.world import IDS, Counter, World
 
@@ -311,6 +311,27 @@ def test_delay_loss_disorder_and_common_steps_neither_make_nor_hide_a_difference
             while pair.notes:
                 pair.deliver()
         assert "b" in pair.nodes["a"].differences and "a" in pair.nodes["b"].differences, seed
+
+
+def test_a_group_that_was_just_removed_still_answers_for_its_status(tmp_path):
+    options = {"peers": ["n1"], "settings": Settings(max_backup_age_ms=3_600_000)}
+    with Deployment(tmp_path / "site", {"a": Ledger, "b": Ledger}, **options) as site:
+        node = site.start("n1").nodes["n1"]
+        node.propose("item", group="b", timeout=30).result()
+        with raftplug.Client(group="b", **node.client_options()) as client:
+            client.backup(tmp_path / "backup")
+        site.until(lambda: node.status("b")["backup_ms"])
+
+        def remove_after_the_question():
+            statuses.append(node.status_async("b"))
+            loop.stop_group(loop.drivers["b"], "it was removed")
+
+        statuses = []
+        loop = node._loop
+        loop.call(None, remove_after_the_question)
+        site.sleep(1)
+        assert node.failure is None
+        assert statuses[0].result(0)["backup_ms"]
 
 
 def test_drift_is_found_without_a_step():

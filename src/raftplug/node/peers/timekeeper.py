@@ -83,7 +83,10 @@ class Timekeeper:
     def wall_us(self, group: str) -> int:
         """Return this node's wall clock, or the majority's if it is outvoted in the group."""
         own_us = self._clocks.read()
-        return own_us + _correction_us(self._opponents(self._drivers[group]))
+        driver = self._drivers.get(group)
+        if driver is None:  # A call that was queued before the group's removal still reaches its driver.
+            return own_us
+        return own_us + _correction_us(self._opponents(driver))
 
     def time_to_log(self, group: str) -> int | None:
         """Return `wall_us` for the group's leader, or None if that must wait.  Then it is visited again."""
@@ -140,7 +143,9 @@ class Timekeeper:
     def has_wrong_clock(self, group: str, id: Id) -> bool:
         """Return whether a peer's clock is far from this node's, and most voters of the group agree with this node."""
         clocks = self._clocks
-        driver = self._drivers[group]
+        driver = self._drivers.get(group)
+        if driver is None:
+            return False
         voters = driver.raft.configuration.voters
         near = {driver.id} | {peer for peer in clocks.differences if not clocks.is_far(peer)}
         return clocks.is_far(id) and 2 * len(near.intersection(voters)) > len(voters)
