@@ -641,3 +641,49 @@ def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_me
         group.driven.upgrade()
     group.deploy(with_method("del row.amount"))
     assert group.read() == 100
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
+    def rights(members):
+        above = f"Right = enum.Flag('Right', {members})"
+        return wallet(above=above, deposit="self.balance = Right.P1", read="self.balance.name")
+
+    members = [f"P{number}" for number in range(70)]
+    group.start(rights(members), protocol)
+    group.refuses(rights([*members[:-1], "NEW", "P69"]), r"Right\.P69 was stored as")
+    group.deploy(rights([*members, "NEW"]))
+    assert group.read() == "P1"
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "while parent is not None: parent = parent.parent",
+        "if parent is not None: self.next = Row(amount, parent.parent)",
+        "if not amount: raise SystemExit",
+        "if not amount: raise FileNotFoundError(2, 'no amount')",
+    ],
+)
+def test_a_path_of_a_nested_constructor_that_no_call_takes_stops_nothing(group, statement):
+    source = nested([statement], "amount, parent=None")
+    group.start(source)
+    group.deploy(source)
+    assert group.read() == "absent"
+
+
+def test_a_bare_except_in_a_nested_constructor_gives_no_default(group):
+    group.start(nested([]))
+    group.refuses(nested(["try: self.new = int(amount)", "except: self.new = 0"]), r"lack Row\.new")
+
+
+def test_a_lazy_proxy_that_a_method_names_is_not_evaluated(group):
+    above = """
+    class Lazy:
+        __class__ = property(lambda self: 1 / 0)
+    SETTINGS = Lazy()
+    """
+    more = "def _limit(self): return SETTINGS.limit"
+    group.start(wallet(more=more, above=above))
+    group.deploy(wallet(more=more, above=above, init="self.balance = 0; self.new = 1", read="self.new"))
+    assert b"usage" in b"".join(group.driven.snapshot()) and group.read() == 1

@@ -12,7 +12,7 @@ usage    describes the code of a schema:
          idle      the places that no method mentions
          migrated  the places that `migrate` mentions
          plain     by plain class, the attributes that its constructor assigns; they are places too
-         flags     by Flag class, the number of each member
+         flags     by Flag class, the `flag_number` of each member
 history  belongs to the state:
          since     for each place, the number of the edit that added it; 0 if the state began with it
          moved     the places that a `migrate` has mentioned
@@ -38,6 +38,7 @@ USAGE: Final = "usage"
 HISTORY: Final = "history"
 MACHINE_OWNER: Final = ""
 """The owner in a place of the machine's own object."""
+_PLAIN_INTEGERS: Final = range(-(1 << 63), 1 << 64)
 _MOST_EARLIER: Final = 8  # The schemas to which a return is recognized as a rollback.
 
 
@@ -85,7 +86,7 @@ def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[st
     flags = {}
     for name, kind in sorted(classes.items()):
         if issubclass(kind, enum.Flag):
-            flags[name] = {member: flag.value for member, flag in kind.__members__.items()}
+            flags[name] = {member: flag_number(flag.value) for member, flag in kind.__members__.items()}
     return {
         "plain": plain,
         "assigned": sorted(usage.assigned),
@@ -93,6 +94,13 @@ def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[st
         "migrated": [place for place in places if usage.migrates(name_of(place))],
         "flags": flags,
     }
+
+
+def flag_number(value: Any) -> int | str:
+    """Return the number of a Flag's member as plain data.  A Flag may have more members than plain data has bits."""
+    if not isinstance(value, int):
+        return repr(value)
+    return int(value) if int(value) in _PLAIN_INTEGERS else hex(value)
 
 
 def identity(interface: Interface) -> int:

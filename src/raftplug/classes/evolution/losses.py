@@ -395,11 +395,11 @@ def check_flags(own: Interface, stored: Interface) -> None:
                 )
 
 
-def _automatic_numbers(members: list[str], numbers: dict[str, int]) -> dict[str, int]:
+def _automatic_numbers(members: list[str], numbers: dict[str, int | str]) -> dict[str, int | str]:
     """Guess the stored numbers of a Flag from its order, all that was recorded before protocol 5, if it uses auto()."""
-    if [*numbers.values()] != [1 << position for position in range(len(numbers))]:
+    if [*numbers.values()] != [history.flag_number(1 << position) for position in range(len(numbers))]:
         return {}
-    return {member: 1 << position for position, member in enumerate(members)}
+    return {member: history.flag_number(1 << position) for position, member in enumerate(members)}
 
 
 def _are_related(old: str, new: str) -> bool:

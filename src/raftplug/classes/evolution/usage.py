@@ -5,6 +5,8 @@ they could read or assign, unless they compute it.  A stored value whose name is
 
 The types of variables are unknown, so `row.note` mentions the name `note` for every class.  That errs on the side of
 accepting an edit.
+
+The user's values are tested by their `type`, since `isinstance` would make a lazy proxy create its object.
 """
 
 from __future__ import annotations
@@ -168,16 +170,17 @@ def _mentions_of(code: CodeType) -> Mentions:
 
 def _wrapped_by(member: Any) -> list[Any]:
     """Return the functions behind a decorator or a descriptor."""
-    if isinstance(member, property):
+    kind = type(member)
+    if issubclass(kind, property):
         return [member.fget, member.fset, member.fdel]
-    if isinstance(member, staticmethod | classmethod):
+    if issubclass(kind, staticmethod | classmethod):
         return [member.__func__]
-    if isinstance(member, cached_property | partial):
+    if issubclass(kind, cached_property | partial):
         return [member.func]
     wrapped = [inspect.getattr_static(member, "__wrapped__", None)]
-    if type(member) is FunctionType:
+    if kind is FunctionType:
         return wrapped + [value for value in _closure_of(member) if type(value) is FunctionType]
-    return wrapped + [getattr(type(member), name, None) for name in ("__get__", "__set__")]
+    return wrapped + [getattr(kind, name, None) for name in ("__get__", "__set__")]
 
 
 def _closure_of(function: FunctionType) -> Iterator[Any]:
@@ -190,10 +193,10 @@ def _closure_of(function: FunctionType) -> Iterator[Any]:
 
 def _functions_named(function: FunctionType, names: frozenset[str]) -> list[Any]:
     """Return the global functions that a function names, also as `module.function` or `Class.function`."""
-    values = [function.__globals__.get(name) for name in names]
-    holders = [vars(value) for value in values if isinstance(value, ModuleType | type)]
+    values: list[Any] = [function.__globals__.get(name) for name in names]
+    holders = [vars(value) for value in values if issubclass(type(value), ModuleType | type)]
     values += [holder.get(name) for holder in holders for name in names if name != "__init__"]
-    return [value for value in values if isinstance(value, FunctionType | staticmethod | classmethod)]
+    return [value for value in values if issubclass(type(value), FunctionType | staticmethod | classmethod)]
 
 
 def _package(module: object) -> str:
