@@ -278,3 +278,57 @@ def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(ca
     shape = ClassSchema.decode(machine.own_schema())
     assert b"rate" in legacy.split_description(shape)[1]
     assert "cannot be logged" not in caplog.text
+
+
+NAMESAKES = """
+from dataclasses import dataclass
+import raftplug
+
+class Stock:
+    @dataclass
+    class Refused(Exception):
+        count: int
+        {stock}
+
+class Bank:
+    @dataclass
+    class Refused(Exception):
+        count: int
+        {bank}
+
+class App(raftplug.Replicated):
+    types = raftplug.Types(Stock.Refused, {declared})
+
+    @raftplug.replicated
+    def reserve(self):
+        raise Stock.Refused(1)
+
+    @raftplug.replicated
+    def pay(self):
+        raise Bank.Refused(1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("declared", "protocol", "codes"),
+    [("Declined=Bank.Refused", 5, [1, 2]), ("", 5, [1, None]), ("Declined=Bank.Refused", 4, [None, None])],
+)
+def test_exceptions_with_one_short_name_do_not_share_their_defaults(monkeypatch, declared, protocol, codes):
+    def app(stock="", bank=""):
+        module = types.ModuleType("app")
+        monkeypatch.setitem(sys.modules, "app", module)
+        exec(NAMESAKES.format(stock=stock, bank=bank, declared=declared), vars(module))  # noqa: S102
+        return module.App
+
+    def code(method):
+        with pytest.raises(Exception, match="1") as caught:
+            once(node, method)
+        return (vars(caught.value).get("_raftplug_fields") or {}).get("code")
+
+    node = Driven(app(), logs_schemas=False)
+    node.machine.effects_for(True, protocol)
+    node.logs_schemas = True
+    node.lead()
+    assert [code("reserve"), code("pay")] == [None, None]
+    node.restart(app("code: int = 1", "code: int = 2"))
+    assert [code("reserve"), code("pay")] == codes

@@ -13,7 +13,7 @@ from typing import Any
 from raftplug import codec
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.evolution.schemas import ClassSchema
-from raftplug.classes.ledger.history import SentClass
+from raftplug.classes.ledger.history import ALIAS_PREFIX, SentClass
 from raftplug.classes.state import State
 from raftplug.errors import InvalidTransition
 from raftplug.typed.earlier import declared_shape
@@ -42,12 +42,27 @@ def describe(state: State, schema: ClassSchema) -> bytes:
         else:
             continue
         classes[name] = SentClass(fields, _encoded_defaults(types, fields, defaults), is_model(kind))
-        if issubclass(kind, Exception):
-            # An idempotency record has only the `__name__` of an exception's class, which may not be its declared name.
-            # So it cannot tell two classes of one `__name__` apart.  Both get the defaults of the class that is
-            # declared under that name, or else of the first.
-            classes.setdefault(kind.__name__, classes[name])
+    classes |= _aliases_of_exceptions(types, classes)
     return codec.encode({name: [*classes[name]] for name in sorted(classes)})
+
+
+def _aliases_of_exceptions(types: Types, classes: dict[str, SentClass]) -> dict[str, SentClass]:
+    """Describe the exceptions that are declared under another name by their `__name__` too.
+
+    Records from before protocol 5 have only that.  If several classes share it, it stands for none of them.
+    """
+    declared_names: dict[str, list[str]] = {}
+    for name, kind in types.classes().items():
+        if issubclass(kind, Exception) and types.name_of(kind) == name:
+            declared_names.setdefault(kind.__name__, []).append(name)
+    unknown = SentClass(names=[], defaults={}, is_model=False)
+    aliases = {}
+    for short_name, names in declared_names.items():
+        if len(names) > 1:
+            aliases[ALIAS_PREFIX + short_name] = unknown
+        elif names != [short_name]:
+            aliases[ALIAS_PREFIX + short_name] = classes.get(names[0], unknown)
+    return aliases
 
 
 def has_exception_defaults(types: Types) -> bool:

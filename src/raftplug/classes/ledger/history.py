@@ -18,6 +18,8 @@ from raftplug._base.constants import LARGEST_RESULT
 from raftplug.errors import _FAILED_CALL, InvalidTransition
 from raftplug.typed.shapes import EXTRA, UNSET
 
+ALIAS_PREFIX: Final = "~"
+"""In a description, this precedes the `__name__` of an exception that is declared under another name."""
 _MOST_DEFAULT_BYTES: Final = 2 << 20  # Twice the largest schema.  Beyond it, the oldest additions are forgotten.
 _ADDITION_BYTES: Final = 64  # What an addition counts for beside its default and its names.
 _LARGEST_VALUE: Final = LARGEST_RESULT - (8 << 10)  # The rest is for a message's id and key.
@@ -156,10 +158,20 @@ class FieldHistory:
             data = self._completed(data, lambda addition: serial < addition.serial)
         return codec.decode(data)
 
-    def exception_fields(self, name: str, fields: Any, serial: int) -> Any:
-        """Return the fields of an exception of this class that was kept at this serial number, and those it lacks."""
-        if not self._by_class:
+    def exception_fields(self, kind: str, declared_name: str | None, fields: Any, serial: int) -> Any:
+        """Return the fields of an exception that was kept at this serial number, and those that it lacks.
+
+        `kind` is the `__name__` of its class, which other classes may share.  `declared_name` is unique, but empty
+        if the class was not declared, and None in a record from before protocol 5.
+        """
+        if not self._by_class or declared_name == "":
             return fields
+        if declared_name is not None and declared_name in self._classes:
+            name = declared_name
+        elif ALIAS_PREFIX + kind in self._classes:
+            name = ALIAS_PREFIX + kind
+        else:
+            name = kind
         data = codec.encode({"~object": [name, fields or {}]}, codec.SNAPSHOT_DEPTH)
         _, completed = self.result(data, serial)["~object"]
         return completed or fields

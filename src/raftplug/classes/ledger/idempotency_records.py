@@ -8,6 +8,8 @@ Each record is a row of the table "receipts".  Its deadline is the end of its ti
 
     [request fingerprints, outcome, serial number]   with the tag bit `_HAS_FINGERPRINTS`; the serial from protocol 5 on
     a digest of the call, then the outcome           before protocol 4
+
+The outcome of an error is [`__name__` of its class, text, fields], and from protocol 5 on also the declared name.
 """
 
 from __future__ import annotations
@@ -116,8 +118,10 @@ class IdempotencyRecords:
         except Exception as raised:
             if request.is_outcome(raised):
                 fields = vars(raised).get(FIELDS)
-                error = codec.encode([type_name(raised), text_of(raised), fields])
-                keep(_ERROR, error, _TEXT_BYTES + len(codec.encode(fields)))
+                error = [type_name(raised), text_of(raised), fields]
+                if request.rules.has_field_history:
+                    error.append(request.definition.types.name_of(type(raised)) or "")
+                keep(_ERROR, codec.encode(error), _TEXT_BYTES + len(codec.encode(fields)))
             raise
         encoded = core.encode(result)
         keep(_RESULT, encoded, len(encoded))
@@ -139,8 +143,10 @@ class IdempotencyRecords:
             key = short(request.key)
             raise IdempotencyConflict(f"the idempotency key {key} was used for another method or arguments")
         if row.tag & _ERROR:
-            kind, message, fields = codec.decode(outcome)
-            raise _rebuilt_exception(kind, message, self._history.exception_fields(kind, fields, serial))
+            kind, message, fields, *optional = codec.decode(outcome)
+            declared_name = optional[0] if optional else None
+            fields = self._history.exception_fields(kind, declared_name, fields, serial)
+            raise _rebuilt_exception(kind, message, fields)
         return self._history.result(outcome, serial)
 
     def prefetch(self, wanted: list[tuple[str, str]]) -> None:
