@@ -356,6 +356,9 @@ HAZARDS = {
     ("differs between processes", (15,)): ["def each():\n    yield from ROLES\nlist(each())"],
     ("differs between processes", ()): [
         "names = set()\nnames |= ROLES\nlist(names)",
+        "list(order or ROLES or [])",
+        "list(order or self.items or set(self.items) or self.items or [])",
+        "list([] if order else ROLES if self.items else ())",
         "names, other = set(self.items), 1\nlist(names)",
         "names = set(self.items) if order else []\nlist(names)",
         "list((set(self.items) | ROLES) - {order})",

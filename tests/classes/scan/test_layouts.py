@@ -13,6 +13,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import is_bug
 from raftplug._machine.fingerprint import code_of
 from raftplug.classes.definition import definition_of
+from raftplug.classes.evolution.additions import is_pure
 from raftplug.errors import UnsafeCode
 from support.carts import Driven
 
@@ -239,3 +240,12 @@ def test_a_record_that_only_a_configured_library_names_needs_no_new_shape(load, 
     leader, follower = machines
     follower.apply_schema(leader.own_schema(), ApplyContext())
     assert follower.lacks_schema() and not follower.lacks_schema(False)
+
+
+@pytest.mark.parametrize("hazard", ["datetime.date.today().year", "os.getpid()"])
+def test_a_default_factory_with_a_hazard_in_a_neighboring_module_is_not_pure(load, monkeypatch, hazard):
+    monkeypatch.setitem(FILES, "lay_shop.py", FILES["lay_shop.py"] + "def factory(): return lay_rules.line(1).count\n")
+    load(checkout)
+    assert is_pure(sys.modules["lay_shop"].factory)
+    load(one_wheel, "    return Line(count)", f"    import datetime, os\n    return Line({hazard})")
+    assert not is_pure(sys.modules["lay_shop"].factory)

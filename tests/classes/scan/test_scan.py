@@ -265,3 +265,11 @@ def test_a_cached_property_is_reported_at_its_own_line(load):
     head = "import functools, raftplug\nclass Shop(raftplug.Replicated):\n @functools.cached_property\n def f(s):\n"
     with pytest.raises(errors.UnsafeCode, match=r"shop\.py:3: the cache"):
         load("pass", head)
+
+
+def test_a_set_in_a_middle_branch_is_only_a_warning_where_the_basic_scan_errs(load, caplog):
+    harmless = "sorted(b for a in self.items for b in ROLES)"
+    shop = load(harmless)
+    assert not caplog.records and shop.change() is None
+    load(f"{harmless}\nfor name in order or ROLES or []:\n    pass").change()
+    assert "iteration over a set" in caplog.text

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 from zlib import crc32
 
+from raftplug.classes.scan.declarations import followed_in_050
 from raftplug.classes.scan.scan import Scan
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MASK, here, warn
@@ -202,4 +203,6 @@ def _is_deterministic(factory: Any) -> bool:
     # The scan reads classes, so the factory becomes the only method of one in its own module.
     module = getattr(factory, "__module__", None) or __name__
     holder = type("Default", (), {"make": staticmethod(factory), "__module__": module})
-    return not Scan(holder, ["make"]).thorough().findings
+    # The answer decides what logged entries store, and whether the factory runs on a node at all.  So the scan reads
+    # as much of other packages as it did in release 0.5.0.
+    return not Scan(holder, ["make"], is_thorough=True, follows=followed_in_050(holder)).findings

@@ -109,7 +109,7 @@ class Code:
         unread = [constant for constant in self._code.co_consts if isinstance(constant, CodeType)]
         for name, value in self._variables.items():
             self._note_container(name, value)
-        steps = linked(self._code) if is_thorough else compiled(self._code)
+        steps = linked(self._code, self._scan.joins_all_branches) if is_thorough else compiled(self._code)
         for step, following in pairwise(steps):
             self._line = step.line
             if step.inputs:

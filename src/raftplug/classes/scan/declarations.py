@@ -51,22 +51,23 @@ def declared_types(kind: type, given: Types, methods: list[str], accessors: list
     # Whatever is in another package, it must not keep a class from running.  After an error, the last result counts.
     with suppress(Exception):
         scan, types = search.first_step(follows=is_own_in_040)
-    roots = roots_of(loaded(base.__module__) for base in kind.__mro__)
-
-    def follows_in_050(module: Namespace) -> bool:
-        return is_own_in_040(module) or is_own_in_050(module, roots)
-
     of_050: list[type] = []
     of_all: list[type] = []
     widest = scan
     with suppress(Exception):
         if widest.is_partial:
-            widest = search.scan(follows_in_050)
+            widest = search.scan(followed_in_050(kind))
             of_050 = [found for found in widest.storable if found not in scan.storable]
         if widest.is_partial:
             widest = search.scan(is_application, most_functions=_MOST_OTHER_FUNCTIONS)
         of_all = search.all_classes(widest)
     return _widened(types, [*of_050, *search.nested_classes(scan)], of_all)
+
+
+def followed_in_050(kind: type) -> Callable[[Namespace], bool]:
+    """Return the test for the modules that the widest scan of release 0.5.0 reads for a class."""
+    roots = roots_of(loaded(base.__module__) for base in kind.__mro__)
+    return lambda module: is_own_in_040(module) or is_own_in_050(module, roots)
 
 
 class _Search(NamedTuple):

@@ -39,15 +39,19 @@ def check(kind: type, names: Iterable[str]) -> None:
 
 def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
     """Repeat a basic scan thoroughly.  Raise `UnsafeCode` if both have findings, and otherwise log each one once."""
+    declared = list(declared)
     distant: list[Finding] = []
     try:
-        thorough = scan.thorough(declared)
+        thorough = scan.thorough(declared, joins_all_branches=True)
         findings = list(thorough.findings)
         distant = [finding for finding in thorough.distant if finding not in findings]
+        # Release 0.5.0 ran a class whose thorough scan, with fewer branches, did not confirm the basic one.
+        is_refused = bool(findings and scan.findings and scan.thorough(declared).findings)
     except Exception as error:  # It inspects more of the application's objects, and perhaps a later Python's bytecode.
         _logger.warning("%s was only partly checked for clocks, randomness and I/O: %r", kind.__name__, error)
         findings = list(scan.findings)
-    if findings and scan.findings:
+        is_refused = bool(findings)
+    if is_refused:
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
     new = [finding for finding in (*findings, *distant) if finding not in _warned.get(kind, ())]
     if new:

@@ -69,8 +69,9 @@ class Scan:
         is_thorough: also follow operands, arguments and results, and know more hazards.  Every new rule depends on
             this: what the basic scan finds decides whether an existing class runs, and what it stores.
         follows: tells which modules of other packages to read as if they were the class's own.  Such a scan serves
-            to find classes; its findings mean nothing.
+            to find classes; its findings are complete only if it is thorough.
         most_functions: how many functions of those modules to read.
+        joins_all_branches: whether a thorough scan sees each branch of `a or b or c`; see `steps.linked`.
 
     Attributes:
         findings: the hazards in the own packages, and the clocks and randomness in the functions that those call.
@@ -91,9 +92,11 @@ class Scan:
         is_thorough: bool = False,
         follows: Callable[[Namespace], bool] | None = None,
         most_functions: int = sys.maxsize,
+        joins_all_branches: bool = False,
     ) -> None:
         self.machine = machine
         self.is_thorough = is_thorough
+        self.joins_all_branches = joins_all_branches
         self._root_names = list(names)
         self._declared = list(declared)
         self._follows = follows
@@ -120,9 +123,10 @@ class Scan:
         self._unread_distant: deque[tuple[Any, Caller]] = deque()  # Functions and classes, perhaps of other packages.
         self._walk()
 
-    def thorough(self, declared: Iterable[type] = ()) -> Scan:
+    def thorough(self, declared: Iterable[type] = (), joins_all_branches: bool = False) -> Scan:
         """Return the thorough scan of the same code, with further declared classes."""
-        return Scan(self.machine, self._root_names, [*self._declared, *declared], is_thorough=True)
+        classes = [*self._declared, *declared]
+        return Scan(self.machine, self._root_names, classes, is_thorough=True, joins_all_branches=joins_all_branches)
 
     def following(self, follows: Callable[[Namespace], bool]) -> Scan:
         """Return a scan of the same code that also reads these modules of other packages."""
@@ -325,7 +329,9 @@ class Scan:
                 self._unread.append(Code.of(self, function))
             for kind in annotated(function):
                 self._note_class(kind)
-        elif self._follows is None and _package(function) not in ("raftplug", *sys.stdlib_module_names):
+            return
+        wants_findings = self._follows is None or self.is_thorough
+        if wants_findings and _package(function) not in ("raftplug", *sys.stdlib_module_names):
             self._unread.append(Code.of(self, function, caller))
 
     def _may_read(self, function: FunctionType) -> bool:

@@ -95,9 +95,12 @@ def compiled(code: CodeType) -> Iterator[Step]:
         yield Step(instruction.opname, line, (line, column), instruction.arg, instruction.argval, instruction.argrepr)
 
 
-def linked(code: CodeType) -> Iterator[Step]:
-    """Yield the instructions with their operands.  Where branches leave different values, a step `EITHER` has both."""
-    linker = _Linker(code)
+def linked(code: CodeType, joins_all_branches: bool) -> Iterator[Step]:
+    """Yield the instructions with their operands.  Where branches leave different values, a step `EITHER` has both.
+
+    Without `joins_all_branches`, only the first jump to a place counts, as in release 0.5.0: `a or b or c` lacks `b`.
+    """
+    linker = _Linker(code, joins_all_branches)
     for decoded in _unoptimized(code):
         yield from linker.take(decoded)
     yield Step("NOP", line=0, start=(0, 0))  # The reader looks one step ahead, and would miss the last real one.
@@ -106,10 +109,11 @@ def linked(code: CodeType) -> Iterator[Step]:
 class _Linker:
     """Simulates the stack of one code object, top to bottom.  In place of values, it has the steps that made them."""
 
-    def __init__(self, code: CodeType) -> None:
+    def __init__(self, code: CodeType, joins_all_branches: bool) -> None:
         self._code = code
+        self._joins_all_branches = joins_all_branches
         self._stack: list[Step] = []
-        self._stacks_at: dict[int, list[Step]] = {}  # By the offset of a jump's target, the stack that arrives there.
+        self._stacks_at: dict[int, list[list[Step]]] = {}  # By the target of jumps, the stacks that arrive there.
         self._keywords: tuple[str, ...] = ()  # Of the next call.
 
     def take(self, decoded: _Decoded) -> Iterator[Step]:
@@ -117,7 +121,8 @@ class _Linker:
         instruction, step, effect = decoded
         name = step.opname
         placeholder = Step("NOP", step.line, step.start)  # For a value that no step has made.
-        yield from self._join_branch(instruction.offset, placeholder)
+        for jumped in self._stacks_at.pop(instruction.offset, []):
+            yield from self._join_branch(jumped, placeholder)
         if instruction.opcode in dis.hasjrel:
             self._note_jump(instruction, placeholder)
 
@@ -142,10 +147,9 @@ class _Linker:
         if name.startswith(_NO_NEXT):
             self._stack = []
 
-    def _join_branch(self, offset: int, placeholder: Step) -> Iterator[Step]:
-        """Merge the stack of a jump to this offset into the present one, as after `a if b else c`."""
+    def _join_branch(self, jumped: list[Step], placeholder: Step) -> Iterator[Step]:
+        """Merge the stack of a jump to this place into the present one, as after `a if b else c`."""
         stack = self._stack
-        jumped = self._stacks_at.pop(offset, [])
         missing = max(0, len(jumped) - len(stack))
         stack[:0] = jumped[:missing]
         if jumped and jumped[-1] is not stack[-1]:  # The branches have left different values on top.
@@ -155,7 +159,9 @@ class _Linker:
     def _note_jump(self, jump: dis.Instruction, placeholder: Step) -> None:
         effect = dis.stack_effect(jump.opcode, jump.arg, jump=True)
         after_jump = self._stack[:effect] if effect < 0 else self._stack + [placeholder] * effect
-        self._stacks_at.setdefault(jump.argval, after_jump)
+        arriving = self._stacks_at.setdefault(jump.argval, [])
+        if self._joins_all_branches or not arriving:
+            arriving.append(after_jump)
 
     def _link_call(self, instruction: dis.Instruction, call: Step) -> Iterator[Step]:
         """Give a call its keywords.  If it starts a comprehension, yield the GET_ITER that some Pythons leave out."""
