@@ -69,7 +69,7 @@ def raftplug_commands() -> Sequence[click.Command]:  # type: ignore[empty-body]
     """Add commands to the command line: `[export]`.
 
     Returns:
-        click commands.  One with the name of a built-in command is ignored.
+        click commands.  One with the name of a built-in command is ignored, except that `objects` replaces it.
     """
 
 

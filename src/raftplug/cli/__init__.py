@@ -79,6 +79,8 @@ _SHORT_HELP: Final = {
     "config": "Check a configuration file.",
 }
 _MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
+# Commands that are newer than release 0.5.0.  A plugin may have had such a name first, and then keeps it.
+_REPLACEABLE: Final = frozenset({"objects"})
 # The packages in plugins/ that add commands, for the error when one is missing.
 _PACKAGES: Final = {
     "election": "raftplug-primitives",
@@ -113,10 +115,13 @@ class _Commands(click.Group):
         return super().__call__(*args, **{"windows_expand_args": False, **kwargs})
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*built_in_commands(), *sorted(_given())]
+        given = _given()
+        return [*(name for name in built_in_commands() if name not in given), *sorted(given)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in built_in_commands():  # Built-in commands load no plugins.
+        if cmd_name in _REPLACEABLE and (given := _given().get(cmd_name)):
+            return given
+        if cmd_name in built_in_commands():  # The other built-in commands load no plugins.
             command: click.Command = import_module(f"raftplug.cli.{_MODULES.get(cmd_name, cmd_name)}").command
             return command
         return _given().get(cmd_name)
@@ -141,9 +146,9 @@ class _Commands(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _SHORT_HELP[name]) for name in built_in_commands()])
         given = _given()
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, _SHORT_HELP[name]) for name in built_in_commands() if name not in given])
         if given:
             with formatter.section("Commands of plugins"):
                 formatter.write_dl([(name, _help_of(command)) for name, command in sorted(given.items())])
@@ -196,10 +201,15 @@ def built_in_commands() -> list[str]:
     return [name for name in _SHORT_HELP if find_spec(f"raftplug.cli.{name}") is not None]
 
 
+def reserved_commands() -> set[str]:
+    """Return the names that no command of a plugin may have."""
+    return _SHORT_HELP.keys() - _REPLACEABLE
+
+
 def _given() -> dict[str, click.Command]:
     from raftplug.plugins import default
 
-    return default().commands(_SHORT_HELP)
+    return default().commands(reserved_commands())
 
 
 def _why_missing(command: str, package: str) -> str:

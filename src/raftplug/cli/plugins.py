@@ -232,7 +232,7 @@ def new(name: str, kind: str) -> None:
 
 
 def _listing(plugins: Plugins) -> list[dict[str, Any]]:
-    from raftplug.cli import built_in_commands
+    from raftplug.cli import reserved_commands
 
-    plugins.commands(built_in_commands())  # A command with the name of a built-in one is among the errors.
+    plugins.commands(reserved_commands())  # A command with the name of a built-in one is among the errors.
     return plugins.listing()
