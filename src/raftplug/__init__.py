@@ -14,9 +14,6 @@ from typing import TYPE_CHECKING, Any
 from raftplug import errors as errors
 from raftplug._compat.aliases import MODULES as _MODULES
 from raftplug._compat.aliases import Finder as _Finder
-from raftplug._util.imports import import_thread_pool as _import_thread_pool
-
-_import_thread_pool()
 
 if TYPE_CHECKING:
     from raftplug import heaps as heaps

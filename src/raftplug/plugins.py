@@ -37,7 +37,7 @@ from raftplug._base.version import VERSION
 from raftplug._machine import hooks, machine_factory
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug._util.forks import follow, notice, on_fork
-from raftplug._util.imports import is_being_imported, unfinished_module, wait_for_import
+from raftplug._util.imports import import_thread_pool, is_being_imported, unfinished_module, wait_for_import
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
 from raftplug.transport.cluster import room_in_messages
@@ -151,6 +151,7 @@ class Plugins:
     """
 
     def __init__(self, *, built_in: bool = True) -> None:
+        import_thread_pool()  # Before any transport or plugin is imported.
         self._lock = threading.RLock()
         self._pluggy = pluggy.PluginManager(hooks.PROJECT)
         self._pluggy.add_hookspecs(hooks)
@@ -635,7 +636,20 @@ def _arguments_of(hook: str, impl: pluggy.HookImpl) -> tuple[tuple[str, ...], tu
             keywords.append(parameter.name)
         elif parameter.kind is parameter.POSITIONAL_ONLY and place == len(positional):
             positional.append(parameter.name)
+    if not _accepts(impl.function, positional, keywords):
+        return tuple(impl.argnames), ()
     return tuple(positional), tuple(keywords)
+
+
+def _accepts(function: Callable[..., object], positional: Sequence[str], keywords: Sequence[str]) -> bool:
+    """Return whether these arguments can be passed.  A decorator may take fewer than the signature that it copies."""
+    try:
+        signature_of(function, follow_wrapped=False).bind(*positional, **dict.fromkeys(keywords))
+    except TypeError:
+        return False
+    except ValueError:  # A compiled wrapper, such as that of `functools.cache`, may have no signature of its own.
+        pass
+    return True
 
 
 def _usable(hook: str, value: Any) -> Sequence[tuple[str, Any]]:

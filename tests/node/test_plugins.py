@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 import logging
@@ -701,6 +702,15 @@ def test_a_plugin_can_neither_take_a_built_in_command_nor_share_one() -> None:
     assert "expected a list of click commands" in row(found, "c")["errors"][0]
 
 
+def test_a_plugin_keeps_a_command_whose_name_raftplug_took_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = click.Command("objects", callback=lambda: click.echo("the plugin's"), help="List our objects.")
+    monkeypatch.setattr(plugins, "_default", registered(Gives(commands=[own])))
+    assert run("objects").stdout == "the plugin's\n"
+    listed = [line.split(None, 1)[1] for line in run("--help").stdout.splitlines() if line.startswith("  objects ")]
+    assert listed == ["List our objects."]
+    assert not any(plugin["errors"] for plugin in json.loads(run("plugins", "--json").stdout)["plugins"])
+
+
 @pytest.mark.parametrize("name", cli.built_in_commands())
 def test_the_short_help_of_every_command_is_its_own(name: str) -> None:
     command = cli.main.get_command(click.Context(cli.main), name)
@@ -834,6 +844,30 @@ def test_errors_and_progress_go_to_stderr(capsys: pytest.CaptureFixture[str]) ->
     output.error("a\nb")
     output.note("half done")
     assert capsys.readouterr() == ("", "Error: a b\nhalf done\n")
+
+
+def test_an_observer_is_called_although_its_decorator_passes_no_keywords() -> None:
+    seen = []
+
+    def decorated(function):
+        return functools.wraps(function)(lambda *arguments: function(*arguments))
+
+    class Observer:
+        @hookimpl
+        @decorated
+        def raftplug_leader_changed(self, group, leader=None):
+            seen.append(group)
+
+    registered(Observer()).events("raftplug_leader_changed", group="g", node="n1", leader="n2", term=3)
+    assert seen == ["g"]
+
+
+def test_importing_raftplug_leaves_the_thread_pool_for_gevent_to_patch() -> None:
+    """gevent before 26.8 does not replace that module's lock, and a pool whose job starts a subprocess then hangs."""
+    code = (
+        "import sys; from raftplug import Client, Node, Replicated; print('concurrent.futures.thread' in sys.modules)"
+    )
+    assert python(code).stdout == "False\n"
 
 
 def test_an_observers_argument_gets_its_value_whether_it_has_a_default_or_is_keyword_only() -> None:

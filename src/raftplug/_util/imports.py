@@ -35,6 +35,9 @@ def import_thread_pool() -> None:
 
     Another thread or an `atexit` handler may open the first client then.  The module registers a handler that joins its
     pools at the end of the main thread, and `threading` refuses that with RuntimeError once it is too late.
+
+    Do not call this while raftplug is imported.  A program may patch with gevent afterwards, and gevent before 26.8
+    leaves the module's lock unpatched: a pool whose job starts a subprocess would hang.
     """
     try:
         import_module("concurrent.futures.thread")

@@ -10,16 +10,16 @@ from types import FunctionType
 from typing import Any
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """`inspect.signature`, which from Python 3.14 on would raise NameError for such an annotation."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
         # The strict way first: the lenient one discards any exception, also that of a signal handler.
         with suppress(NameError, AttributeError, TypeError, ImportError, LookupError, ValueError):
-            return inspect.signature(function)
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+            return inspect.signature(function, follow_wrapped=follow_wrapped)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 def defaults_of(function: FunctionType) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftplug import urls
+from raftplug._util.imports import import_thread_pool
 from raftplug.errors import InvalidArgument
 from raftplug.wire.cluster_key import HINT, VARIABLE, Key
 
@@ -25,6 +26,7 @@ def require_key(url: str, keys: Sequence[Key]) -> bool:
         return False not in [require_key(each, keys) for each in url.urls]
     if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return False
+    import_thread_pool()
     from raftplug.transport.redis.connection import route  # Other transports do not need redis-py, 100 ms to import.
 
     if not route(url).is_local:

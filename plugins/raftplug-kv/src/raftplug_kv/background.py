@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent import futures  # Importing `ThreadPoolExecutor` itself fails once the main thread has ended.
+from concurrent.futures import Future
 from functools import cache
 from threading import Semaphore
 from typing import Final
@@ -29,6 +30,6 @@ def answer(read: Callable[[], Request]) -> Request | Future[Request]:
 
 
 @cache
-def _worker(pid: int) -> tuple[ThreadPoolExecutor, Semaphore]:
+def _worker(pid: int) -> tuple[futures.ThreadPoolExecutor, Semaphore]:
     """By process, because a fork copies no threads."""
-    return ThreadPoolExecutor(1, "raftplug-kv-ranges"), Semaphore(_MOST_PENDING)
+    return futures.ThreadPoolExecutor(1, "raftplug-kv-ranges"), Semaphore(_MOST_PENDING)

@@ -3,7 +3,7 @@
 import errno
 import re
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures  # Importing `ThreadPoolExecutor` itself fails once the main thread has ended.
 from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import entry_points
@@ -105,7 +105,7 @@ def _with_whole_stack(call: Callable[..., Any], *arguments: Any) -> Any:
         return call(*arguments)
     except RecursionError:
         pass
-    with ThreadPoolExecutor(1, "raftplug-sqlite-deep") as thread:
+    with futures.ThreadPoolExecutor(1, "raftplug-sqlite-deep") as thread:
         try:
             future = thread.submit(call, *arguments)
         except RuntimeError as error:

@@ -5,7 +5,8 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from concurrent import futures  # Importing `ThreadPoolExecutor` itself fails once the main thread has ended.
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -33,7 +34,7 @@ _STABLE_PLANS = apsw.SQLITE_DBCONFIG_ENABLE_QPSG
 class Readers:
     def __init__(self, directory: Path, node_id: Any) -> None:
         self._directory, self._node_id = directory, node_id
-        self._threads = ThreadPoolExecutor(8, "raftplug-sqlite")
+        self._threads = futures.ThreadPoolExecutor(8, "raftplug-sqlite")
         self.pool = Pool()
         self.views = Views(self.pool)
         self._cursors: dict[str, tuple[Spool, bool, float]] = {}  # Least recently used first.
