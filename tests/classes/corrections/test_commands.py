@@ -110,6 +110,7 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     refused(group.set('{"cents": 5}', "--yes", "--revision", tried["revision"]), 1, "has changed")
 
     monkeypatch.setattr(confirmation, "can_ask", lambda: True)
+    monkeypatch.setattr("raftplug.cli.objects.set.can_ask", lambda: True)
     words = ["objects", "set", "--redis", REFUSED_URL, *group.key, '{"cents": 5, "token": "new"}', "--reason", "why"]
     assert CliRunner().invoke(main, words, input="n\n").exit_code == 1
     assert group.account.balance() == 2

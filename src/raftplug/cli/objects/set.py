@@ -15,6 +15,7 @@ from raftplug.cli.objects.show import show_secrets
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TransitionFailed
 
 if TYPE_CHECKING:
+    from raftplug.client.client import Client
     from raftplug.client.corrections import Preview
 
 _LONGEST_REASON: Final = 1_000
@@ -62,7 +63,7 @@ def command(
     Example:
       raftplug objects set alice '{"cents": 100}' --reason 'refund was lost' --group wallets
     """
-    from raftplug.client.corrections import correct, preview
+    from raftplug.client.corrections import preview
 
     if len(arguments) > 2:
         raise click.UsageError("expected a key and one JSON object of attributes")
@@ -80,32 +81,58 @@ def command(
         is_changing = bool(seen.values) and not dry_run
         if not as_json:
             _print_differences(seen, to_stderr=False)
-        is_shown = output.is_terminal() and not as_json
-        if is_changing and not yes and can_ask() and not is_shown:
-            _print_differences(seen, to_stderr=True)  # That is where the question appears.
         if is_changing:
             assert reason is not None
-            confirm("Make this correction?", yes)
-            try:
-                index = correct(client, seen, reason, timeout)
-            except TransitionFailed as error:
-                if error.kind == "ObjectChanged":
-                    raise RaftplugError(_CHANGED_SINCE) from None
-                raise
-            except OutcomeUnknown as error:
-                error.add_note(f"it is safe to run the command again with --revision {seen.revision}")
-                raise
-
+            _ask(seen, yes, is_shown=output.is_terminal() and not as_json)
+            index = _correct(client, seen, reason, timeout)
     if as_json:
-        differences = [_as_data(difference) for difference in seen.differences]
-        result = {"key": key, "revision": seen.revision, "differences": differences, "type_changes": seen.type_changes}
-        output.emit_json(result | {"changed": is_changing, "index": index})
-    elif not seen.values:
-        output.say("the object already has these values: nothing was changed")
-    elif dry_run:
+        _report_as_json(seen, is_changing, index)
+    else:
+        _report(seen, is_changing, index)
+
+
+def _ask(seen: Preview, is_confirmed: bool, is_shown: bool) -> None:
+    """Return only if the user agrees.  `is_shown`: whether the differences are already in the terminal."""
+    if not is_confirmed and can_ask() and not is_shown:
+        _print_differences(seen, to_stderr=True)  # That is where the question appears.
+    confirm("Make this correction?", is_confirmed)
+
+
+def _correct(client: Client, seen: Preview, reason: str, timeout: float) -> int | None:
+    """Log the correction, and return the index of its entry if that is known.  An error says what to do next."""
+    from raftplug.client.corrections import correct
+
+    try:
+        return correct(client, seen, reason, timeout)
+    except TransitionFailed as error:
+        if error.kind == "ObjectChanged":
+            raise RaftplugError(_CHANGED_SINCE) from None
+        raise
+    except OutcomeUnknown as error:
+        error.add_note(f"it is safe to run the command again with --revision {seen.revision}")
+        raise
+
+
+def _report(seen: Preview, is_changed: bool, index: int | None) -> None:
+    if is_changed:
+        output.say("corrected" if index is None else f"corrected by entry {index}")
+    elif seen.values:
         output.say(f"nothing was changed; the object has revision {seen.revision}")
     else:
-        output.say("corrected" if index is None else f"corrected by entry {index}")
+        output.say("the object already has these values: nothing was changed")
+
+
+def _report_as_json(seen: Preview, is_changed: bool, index: int | None) -> None:
+    output.emit_json(
+        {
+            "key": seen.key,
+            "revision": seen.revision,
+            "differences": [_as_data(difference) for difference in seen.differences],
+            "type_changes": seen.type_changes,
+            "changed": is_changed,
+            "index": index,
+        }
+    )
 
 
 def _standard_input() -> str:
