@@ -427,7 +427,6 @@ def texts(path: Path) -> Iterator[str]:
 
 def test_no_error_of_the_library_names_an_option() -> None:
     programs = {"cli", "bench", "testing", "embedded_server.py"}
-    programs.add("conversion.py")  # Only `raftplug objects set` causes its errors.
     files = [path for path in SOURCE.rglob("*.py") if not programs.intersection(path.relative_to(SOURCE).parts)]
     assert len(files) > 40
     found = [(path.name, text) for path in files for text in texts(path) if re.search(r"(^|\s)--[a-z]", text)]

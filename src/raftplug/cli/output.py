@@ -25,6 +25,8 @@ from raftplug.cli.terminal import Column, escaped, escaped_line, table_lines, wi
 
 # The option of a command for each argument that an error of the library names.
 _OPTIONS: Final = {
+    "as_is": "--as-is",
+    "as_stored": "--as-stored",
     "auto_join": "--auto-join",
     "bootstrap": "--bootstrap",
     "cluster": "--cluster",
@@ -41,6 +43,7 @@ _OPTIONS: Final = {
     "prefix": "--prefix",
     "redis": "--redis",
     "renamed": "--renamed",
+    "secrets": "--show-secrets",
     "serve": "--serve",
     "session": "--session",
     "take_over": "--take-over",

@@ -7,7 +7,7 @@ answers, `status_groups` their summaries of all groups.  `admin` changes members
 `status_conflicts` finds groups with two logs, `status_rivals` clusters that serve the same group.
 `assembly` makes the loop and its parts.  `repairs` has the background work that a closing client waits for.
 `groups` lists the groups of a cluster.  `export` reads the objects of a `Replicated` class as JSON data.
-`erasure` has all members remove deleted data from their files.
+`erasure` has all members remove deleted data from their files.  `new_file` writes the file of a backup or an export.
 """
 
 from raftplug._compat.aliases import moved

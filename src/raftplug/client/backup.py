@@ -17,7 +17,6 @@ import contextlib
 import hashlib
 import io
 import os
-import stat
 import time
 from collections.abc import Callable, Iterator
 from itertools import chain
@@ -26,12 +25,12 @@ from typing import Any, BinaryIO, Final
 
 from raftplug import codec, core
 from raftplug._util.foreign import short
+from raftplug.client.new_file import NewFile
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.storage import owner, snapshot_format
-from raftplug.storage.directory import create, os_errors, path_of, room, sync
+from raftplug.storage import snapshot_format
+from raftplug.storage.directory import os_errors, path_of, room
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import Reader
-from raftplug.system import sync_all
 from raftplug.wire.description import description_of
 
 __all__ = ["Archive"]
@@ -203,9 +202,9 @@ class Writer(StreamWriter):
 
     def __init__(self, path: str | os.PathLike[str], group: str, snapshot: StoredSnapshot, following: int = 0) -> None:
         path = path_of(path, "the backup")
-        self._new = f"{path}.{os.urandom(4).hex()}.new"  # Not the pid, which repeats in a container.
+        self._new = NewFile(path)
         with os_errors(path, "written"):
-            super().__init__(open(create(self._new), "wb"), path)  # noqa: SIM115
+            super().__init__(self._new.open(), path)
         try:
             self.begin_group(group, snapshot, following)
         except BaseException:
@@ -225,24 +224,15 @@ class Writer(StreamWriter):
             StorageFailed, DiskFull: the file cannot be written.
         """
         with self._errors():
-            self._file.flush()
-            with contextlib.suppress(FileNotFoundError):
-                if stat.S_ISREG((replaced := os.lstat(self._path)).st_mode):
-                    owner.give(self._file.fileno(), replaced)
-            sync_all(self._file.fileno())
-            self._file.close()
-            with open(self._new, "rb") as file:
+            self._new.complete()
+            with open(self._new.temporary_path, "rb") as file:
                 written = verified(file, self._path)
-            os.replace(self._new, self._path)
-            sync(os.path.dirname(self._path))
+            self._new.rename()
         return written[0]
 
     def abandon(self) -> None:
         """Remove the file if it is unfinished."""
-        with contextlib.suppress(OSError):
-            self._file.close()  # Closing writes what is buffered, which may fail.
-        with contextlib.suppress(OSError):
-            os.unlink(self._new)
+        self._new.abandon()
 
 
 def verified(file: BinaryIO, name: str, progress: Progress = ignore) -> list[Backup]:

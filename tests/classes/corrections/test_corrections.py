@@ -283,7 +283,7 @@ def test_as_is_applies_only_where_nothing_tells_the_type(single):
 def test_as_is_is_neither_a_way_nor_the_advice_for_a_wrong_value(single, attributes, as_is):
     with pytest.raises(errors.InvalidArgument) as refusal:
         preview(single, attributes, as_is)
-    assert "--as-is" not in str(refusal.value)
+    assert "as_is" not in str(refusal.value)
 
 
 def test_a_tag_changes_a_type_and_the_preview_says_so(single):

@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 STORAGE = "storage/records.py"
 RECOVERY = "node/start/recovery.py"
-BACKUP = "client/backup.py"
+NEW_FILE = "client/new_file.py"
 RESTORE = "client/restore.py"
 JOURNAL = "storage/journal.py"
 OPENING = "storage/opening.py"
@@ -300,9 +300,9 @@ MUTANTS = (
     ),
     Mutant(
         "backup: it is named before it is synced",
-        BACKUP,
-        "Writer.finish",
-        "            sync_all(self._file.fileno())\n",
+        NEW_FILE,
+        "NewFile.complete",
+        "        sync_all(self._file.fileno())\n",
         "",
         tests=(
             "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[backup]",
@@ -310,9 +310,9 @@ MUTANTS = (
     ),
     Mutant(
         "backup: its directory is not synced",
-        BACKUP,
-        "Writer.finish",
-        "sync(os.path.dirname(self._path))",
+        NEW_FILE,
+        "NewFile.rename",
+        "sync(os.path.dirname(os.path.abspath(self._path)))",
         "pass",
         tests=(
             "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[backup]",

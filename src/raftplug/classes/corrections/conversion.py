@@ -114,7 +114,7 @@ class Converter:
             return self._convert_like_stored(given, place)
         if allows_any or self._as_is or given is None or type(given) is bool:
             return self._convert_as_is(given, place)
-        advice = 'name it, as in {"~decimal": "1.50"}, or pass --as-is to store such places as plain JSON'
+        advice = 'name it, as in {"~decimal": "1.50"}, or pass as_is=True to store such places as plain JSON'
         raise InvalidArgument(f"no annotation or stored value tells the type of {place.path}: {advice}")
 
     def _convert_to_one_of(self, given: Any, place: Place, choices: list[Choice]) -> Any:
@@ -159,7 +159,8 @@ class Converter:
         except Mismatch as mismatch:
             if mismatch.path != place.path:
                 raise
-            raise InvalidArgument(f"{mismatch}, like what is stored; only a tag changes a type (see --help)") from None
+            advice = 'only a tag changes a type, as in {"~str": "1.50"}'
+            raise InvalidArgument(f"{mismatch}, like what is stored; {advice}") from None
 
     def _text_of(self, stored: Any) -> str:
         """Return the canonical JSON of a stored value; an empty text if it has none, as for a cycle."""
@@ -429,7 +430,7 @@ def _is_tagged(given: Any) -> bool:
 
 
 def _hidden_secret(place: Place) -> InvalidArgument:
-    return InvalidArgument(f"{place.path} is a hidden secret: give its value, which --show-secrets shows")
+    return InvalidArgument(f"{place.path} is a hidden secret: give its value, which secrets=True shows")
 
 
 @contextmanager

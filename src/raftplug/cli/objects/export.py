@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
-import stat
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
@@ -17,7 +16,7 @@ from click.core import ParameterSource
 
 from raftplug.cli import options, output
 from raftplug.cli.objects.show import show_secrets
-from raftplug.errors import InvalidArgument, UpgradePending
+from raftplug.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from raftplug.client.export import Export
@@ -74,14 +73,11 @@ def command(
         _check_destination(file, backup, force)
     path = os.path.realpath(file) if os.path.islink(file) else file  # A link stays, and its target is replaced.
     with output.binary_stdout() if streams else _complete_file(path) as destination:
-        try:
-            if backup is None:
-                assert url is not None
-                export = _from_group(options.Target(url, group, prefix, key), choices)
-            else:
-                export = _from_backup(backup, group, choices)
-        except UpgradePending as error:
-            raise UpgradePending(str(error).replace("as_stored=True", "--as-stored")) from None
+        if backup is None:
+            assert url is not None
+            export = _from_group(options.Target(url, group, prefix, key), choices)
+        else:
+            export = _from_backup(backup, group, choices)
         with export:
             # A progress bar would run into the lines on the same terminal.
             _write_lines(export, destination, shows_progress=not (streams and output.is_terminal()))
@@ -139,25 +135,17 @@ def _check_destination(path: str, backup: str | None, force: bool) -> None:
 @contextmanager
 def _complete_file(path: str) -> Iterator[BinaryIO]:
     """Yield a file that gets its name, durably, only if the block succeeds.  Otherwise nothing of it remains."""
-    from raftplug.storage import owner
-    from raftplug.storage.directory import create, os_errors, sync
-    from raftplug.system import sync_all
+    from raftplug.client.new_file import NewFile
+    from raftplug.storage.directory import os_errors
 
-    unfinished = f"{path}.{os.urandom(4).hex()}.new"
     with _termination_as_interrupt(), os_errors(path, "written"):
+        new = NewFile(path)
         try:
-            with open(create(unfinished), "wb") as file:
-                yield file
-                file.flush()
-                with suppress(FileNotFoundError):
-                    if stat.S_ISREG((replaced := os.lstat(path)).st_mode):
-                        owner.give(file.fileno(), replaced)
-                sync_all(file.fileno())
-            os.replace(unfinished, path)
-            sync(os.path.dirname(os.path.abspath(path)))
+            yield new.open()
+            new.complete()
+            new.rename()
         finally:
-            with suppress(OSError):
-                os.unlink(unfinished)
+            new.abandon()
 
 
 @contextmanager
