@@ -1,8 +1,10 @@
-"""Run the previous release's tests of the public API against the installed code.  Arguments are passed to pytest.
+"""Run the previous release's public tests and its manual's examples against the installed code.
 
-The tests come from git history.  A test module is selected if it imports only those modules of raftplug and its plugins
-that the release declared in docs/public.toml.  From the plugins' other test modules, a test is selected if neither it
-nor its fixtures and helpers in that module use a private import.
+The tests and the manual come from git history.  Arguments are passed to pytest.
+
+A test module is selected if it imports only those modules of raftplug and its plugins that the release declared in
+docs/public.toml.  From the plugins' other test modules, a test is selected if neither it nor its fixtures and helpers
+in that module use a private import.  MANUAL names the remaining tests that run examples.  Slow tests run too.
 
 A failure is a break of compatibility, unless EXCLUDED gives a reason.
 """
@@ -15,13 +17,43 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-RELEASE = "1df5301"  # 0.4.0
+RELEASE = "dc93a16"  # 0.5.0
+# Tests that run examples of the manual, in modules that also import private names.
+MANUAL = [
+    "tests/client/test_bulk.py::test_the_example_of_the_page",
+    "tests/node/test_plugins.py::test_the_command_of_the_documentation_works",
+    "tests/node/test_plugins.py::test_the_plugin_of_the_documentation_works",
+    "tests/node/test_services.py::test_the_service_of_the_documentation_works",
+    "tests/project/test_lease_lock.py",
+    "tests/system/test_deploy.py::test_the_steps_of_the_manual_restore_and_recover",
+    "tests/system/test_operators.py::test_the_commands_of_the_operations_page_can_be_pasted",
+    "tests/system/test_operators.py::test_the_first_commands_of_a_page_can_be_pasted",
+    "tests/testing/test_transport_kit.py::test_the_transport_of_the_documentation_keeps_its_contract",
+]
 # Prefixes of test ids, by reason.
 EXCLUDED = {
-    "checks the release's own source, manual or simulator": ["tests/project/", "tests/proof/"],
+    "checks the release's own source, reference or simulator": [
+        "tests/project/test_api.py",
+        "tests/project/test_long_runs.py",
+        "tests/project/test_manual.py::test_each_problem_code_leads_to_a_section_that_names_it",
+        "tests/project/test_manual.py::test_the_reference_is_not_stale",
+        "tests/project/test_packaging.py",
+        "tests/proof/",
+    ],
+    "expects a wrong result: a span named TransitionFailed where the caller got its own exception": [
+        "tests/client/test_tracing.py::test_a_failure_has_its_type_but_not_its_text",
+    ],
 }
-# Lines to append to the release's helpers, which may use private names.
-ADAPTED = {"tests/support/faulty_world.py": "FakeClient._loop = None  # It is a property of Client now."}
+# By file of the release's tests: private names that it uses, and what they are called now.
+RENAMED = {
+    "plugins/raftplug-queue/tests/test_queue_machine_limits.py": {"queue._WORK": "queue._MAX_WORK"},
+    "tests/system/test_operators.py": {"Founding": "StartupChecks"},
+    "tests/support/carts.py": {
+        "machine.reshape": "machine.apply_schema",
+        "machine.lacks_shape": "machine.lacks_schema",
+        "machine.own_shape": "machine.own_schema",
+    },
+}
 
 
 def private_imports(tree: ast.AST, private: set[str]) -> Iterator[str]:
@@ -61,17 +93,24 @@ def private_modules(root: Path) -> set[str]:
     }.difference(*pages.values())
 
 
+def follow_renames(root: Path) -> None:
+    for name, renames in RENAMED.items():
+        text = (root / name).read_text()
+        for old, new in renames.items():
+            text = text.replace(old, new)
+        (root / name).write_text(text)
+
+
 def run(root: Path, arguments: list[str]) -> int:
     archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).resolve().parents[2])
     subprocess.run(["tar", "-x", "-C", root], input=archive, check=True)
-    for name, line in ADAPTED.items():
-        (root / name).write_text(f"{(root / name).read_text()}{line}\n")
+    follow_renames(root)
     private = private_modules(root)
     excluded = tuple(prefix for prefixes in EXCLUDED.values() for prefix in prefixes)
     files = [*sorted(root.glob("plugins/*/tests/test_*.py")), *sorted(root.glob("tests/*/test_*.py"))]
     public = [name for file in files for name in public_tests(root, file, private)]
-    selected = [name for name in public if not name.startswith(excluded)]
-    options = ["-q", "--continue-on-collection-errors", *(f"--deselect={prefix}" for prefix in excluded)]
+    selected = [name for name in public + MANUAL if not name.startswith(excluded)]
+    options = ["-q", "-m", "", "--continue-on-collection-errors", *(f"--deselect={prefix}" for prefix in excluded)]
     return subprocess.call([sys.executable, "-m", "pytest", *options, *arguments, *selected], cwd=root)
 
 
