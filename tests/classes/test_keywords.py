@@ -143,3 +143,9 @@ def test_a_receipt_of_release_0_4_knows_a_retry_whose_keywords_have_moved(edit):
     with pytest.raises(errors.IdempotencyConflict):
         once.charge(amount=10, tip=3)
     assert once.count() == 1
+
+
+def test_a_client_that_can_only_propose_takes_keywords_for_a_class_without_the_base():
+    client = Mock(spec=["propose", "read"])
+    raftplug.proxy(till(OLD, object), client).charge(amount=3)
+    assert client.propose.call_args.args[0] == ["charge", 3]

@@ -7,7 +7,7 @@ import weakref
 from concurrent.futures import Future
 from contextlib import nullcontext
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -212,3 +212,29 @@ def test_a_method_that_was_wrapped_or_renamed_can_be_awaited():
     cart.count.__name__ = "other"
     assert raftplug.wait(wrapper, "tea") == raftplug.wait(cart.count, "tea") == 3
     assert client.requests == [{calls.WAIT: [["count", "tea"], None]}] * 2
+
+
+@pytest.mark.parametrize("make", [raftplug.proxy, lambda kind, client: raftplug.objects(kind, client)["alice"]])
+def test_a_method_of_a_proxy_also_works_as_a_bound_method(make):
+    cart = make(Cart, Scripted(1, 2, 3, 4))
+
+    class Holder:
+        count = cart.count
+
+    weak = weakref.WeakMethod(cart.count)
+    assert cart.count.__self__ is cart
+    assert weak() == cart.count
+    assert [Holder().count("tea"), weak()("tea"), type(cart).count(cart, "tea")] == [1, 2, 3]
+    with patch.object(type(cart), "count", return_value=7):
+        assert cart.count("tea") == 7
+    assert cart.count("tea") == 4
+    assert not hasattr(functools.wraps(cart.count)(lambda name: None), "__self__")
+
+
+def test_a_method_outlives_its_proxy_without_forming_a_cycle_with_it():
+    cart = raftplug.proxy(Cart, Scripted(1))
+    method = cart.count
+    reference = weakref.ref(cart)
+    del cart
+    assert reference() is None
+    assert weakref.WeakMethod(method)()("tea") == 1

@@ -28,6 +28,7 @@ scan/                  finds clocks, randomness, I/O and untracked changes in it
 **Calling it**
 
 proxies.py             the caller's side; workers.py has that of messages, failed_timer_calls.py that of failed timers
+proxy_methods.py       the methods of proxies, as callbacks for other libraries
 calls.py               the requests that stand for calls
 local.py               drives an object without a replica, as in a unit test; local_keys.py has its key
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import cache, wraps
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
@@ -29,6 +29,7 @@ from raftplug.classes.calls import (
 )
 from raftplug.classes.decorators import ORDER
 from raftplug.classes.definition import OPERATORS, definition_of
+from raftplug.classes.proxy_methods import ORIGIN, Method, no_method
 from raftplug.classes.proxy_requests import Calls as Calls
 from raftplug.classes.proxy_requests import Route
 from raftplug.errors import (
@@ -47,9 +48,6 @@ T = TypeVar("T")
 R = TypeVar("R")
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")
-
-_ORIGIN: Final = "_raftplug_origin"
-"""The attribute of a proxy's method that holds the proxy's `Calls` and the method's name."""
 
 
 def proxy(
@@ -111,57 +109,7 @@ class _NoAttributes:
         object.__setattr__(self, name, value)
 
 
-class _Method:
-    """A method of a class's proxies, blocking or for asyncio.
-
-    Each proxy gets a plain function for it, not a bound method.  Libraries copy their callbacks and set attributes on
-    them: a bound method takes no attributes, and a deep copy of it would copy the proxy with its client.
-    """
-
-    def __init__(self, form: Callable[..., Any], machine: type, name: str) -> None:
-        definition = definition_of(machine)
-        self._signature = definition.writes.get(name) or definition.reads.get(name)
-        if self._signature is None:
-            raise _no_method(machine, name)
-        original = getattr(machine, name)
-        self._name = name
-        self._qualname = getattr(original, "__qualname__", name)
-        self._doc = original.__doc__
-        self._run = form(Calls.call)
-        self._run.__name__ = name  # For the error in a thread that must not wait.
-        self._is_async = inspect.iscoroutinefunction(self._run)
-
-    def __get__(self, proxy: Proxy | None, owner: type | None = None) -> Any:
-        if proxy is None:
-            return self
-        attributes = proxy.__dict__
-        if self._name not in attributes:
-            # The function lives as long as its proxy, and so do its attributes and weak references to it.
-            attributes[self._name] = self.function_for(proxy._calls)
-        return attributes[self._name]
-
-    def function_for(self, calls: Calls) -> Callable[..., Any]:
-        """Return a new function that makes this call, with the name, docstring and signature of the class's method."""
-        run = self._run
-        name = self._name
-        function: Any
-        if self._is_async:
-
-            async def function(*args: Any, **kwargs: Any) -> Any:
-                return await run(calls, name, args, kwargs)
-        else:
-
-            def function(*args: Any, **kwargs: Any) -> Any:
-                return run(calls, name, args, kwargs)
-
-        function.__name__ = name
-        function.__qualname__ = self._qualname
-        function.__doc__ = self._doc
-        function.__dict__ = {"__signature__": self._signature, _ORIGIN: (calls, name)}
-        return function  # type: ignore[no-any-return]
-
-
-_method_of = cache(_Method)
+_method_of = cache(Method)
 
 
 @cache
@@ -193,9 +141,11 @@ class Proxy(_NoAttributes):
 
     _form: Any = staticmethod(sync)  # Turns a generator of steps into a blocking function or a coroutine function.
     _calls: Calls
+    _bound_methods: dict[str, Any]  # By name; see `Method`.
 
     def __init__(self, calls: Calls, form: Callable[..., Any] | None = None) -> None:
         object.__setattr__(self, "_calls", calls)
+        object.__setattr__(self, "_bound_methods", {})
         if form is not None:
             self._form = form
 
@@ -203,12 +153,13 @@ class Proxy(_NoAttributes):
         method = self._method(name)
         if name in self._calls.definition.properties:
             return method()
-        return vars(self).setdefault(name, method)
+        return method
 
     def _method(self, name: str) -> Callable[..., Any]:
         if name == "_calls":  # A copy that is being made lacks it, and looking for it again would never end.
-            raise _no_method(type(self), name)
-        return _method_of(self._form, self._calls.route.machine, name).function_for(self._calls)
+            raise no_method(type(self), name)
+        method: Callable[..., Any] = _method_of(self._form, self._calls.route.machine, name).__get__(self)
+        return method
 
     def __dir__(self) -> list[str]:
         return [*self._calls.definition.writes, *self._calls.definition.reads]
@@ -254,7 +205,7 @@ class _BareProxy(_NoAttributes):
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._machine, name, None)
         if name.startswith("_") or not inspect.isfunction(method):
-            raise _no_method(self._machine, name)
+            raise no_method(self._machine, name)
         is_replicated = name in getattr(self._machine, bare.NAMES)
         send = self._propose if is_replicated else self._read
         is_static = isinstance(inspect.getattr_static(self._machine, name), staticmethod)
@@ -291,20 +242,23 @@ class _BareProxy(_NoAttributes):
                 self._client.upgrade_protocol(self._timeout)
             except Unconfirmed as error:  # The call itself was not sent.
                 raise Unavailable(str(error)) from None
-        elif bare.reads_own_requests(self._machine) or not legacy.keywords.takes_keywords(self._client, left):
+        elif not self._takes_keywords(left):
             request = as_list
         return self._client.propose(request, left())
+
+    def _takes_keywords(self, left: Callable[[], float | None]) -> bool:
+        """Return whether every member is known to understand a call with keywords."""
+        if bare.reads_own_requests(self._machine):
+            return False
+        if not hasattr(self._client, "upgrade_protocol"):  # An application's own client may only propose and read.
+            return False
+        return legacy.keywords.takes_keywords(self._client, left)
 
 
 def _countdown(timeout: float | None) -> Callable[[], float | None]:
     """Return a function that returns the rest of a timeout."""
     began = time.monotonic()
     return lambda: None if timeout is None else max(0.0, began + timeout - time.monotonic())
-
-
-def _no_method(machine: type, name: str) -> AttributeError:
-    hint = f"; if it is to be replicated, {ORDER}" if name in bare.class_body(machine) else ""
-    return AttributeError(f"{machine.__name__} has no method {name!r}, and only methods can be called{hint}")
 
 
 def calls_of(source: object) -> Calls:
@@ -361,8 +315,8 @@ def getter(target: Any, member: Any, /) -> Any:
 def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
     """Return the `Calls` of the proxy that a read method belongs to, and the request for these arguments."""
     # A decorator of the caller's may wrap it.
-    function = inspect.unwrap(method, stop=lambda wrapper: hasattr(wrapper, _ORIGIN)) if callable(method) else None
-    calls, name = getattr(function, _ORIGIN, (None, ""))
+    function = inspect.unwrap(method, stop=lambda wrapper: hasattr(wrapper, ORIGIN)) if callable(method) else None
+    calls, name = getattr(function, ORIGIN, (None, ""))
     if calls is None or name not in calls.definition.reads:
         raise InvalidArgument(
             f"expected a method of a Replicated class's proxy that only reads, not {short(method)}; for a property, "

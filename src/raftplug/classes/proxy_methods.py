@@ -1,0 +1,126 @@
+"""The methods of proxies, in a form that other libraries accept as callbacks.
+
+Some libraries copy a callback or set attributes on it, which works only for a function.  Others hold it through
+`weakref.WeakMethod` or keep it in a class body, which works only for a bound method.  `BoundMethod` allows all of that.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable
+from types import FunctionType
+from typing import Any, Final, Self
+
+from raftplug.classes import bare
+from raftplug.classes.decorators import ORDER
+from raftplug.classes.definition import definition_of
+from raftplug.classes.proxy_requests import Calls
+from raftplug.facade import Steps
+
+ORIGIN: Final = "_raftplug_origin"
+"""The attribute of a proxy's method that holds the proxy's `Calls` and the method's name."""
+
+
+def no_method(machine: type, name: str) -> AttributeError:
+    hint = f"; if it is to be replicated, {ORDER}" if name in bare.class_body(machine) else ""
+    return AttributeError(f"{machine.__name__} has no method {name!r}, and only methods can be called{hint}")
+
+
+class Method:
+    """A method in the class of a machine's proxies.
+
+    Args:
+        form: turns a generator of steps into a blocking function or a coroutine function.
+        machine, name: the user's class, and the name of its method.
+
+    Attributes:
+        function: the method as the class shows it.  Its first argument is a proxy.
+    """
+
+    def __init__(self, form: Callable[..., Any], machine: type, name: str) -> None:
+        definition = definition_of(machine)
+        signature = definition.writes.get(name) or definition.reads.get(name)
+        if signature is None:
+            raise no_method(machine, name)
+        self.name = name
+        self.signature = signature
+        self.run = form(Calls.call)
+        self.run.__name__ = name  # For the error in a thread that must not wait.
+
+        def call(proxy: Any, /, *args: Any, **kwargs: Any) -> Steps[Any]:
+            calls: Calls = proxy._calls
+            return calls.call(name, args, kwargs)
+
+        original = getattr(machine, name)
+        first = inspect.Parameter("_raftplug_proxy", inspect.Parameter.POSITIONAL_ONLY)
+        function = self.function = form(call)
+        function.__name__ = name
+        function.__qualname__ = getattr(original, "__qualname__", name)
+        function.__doc__ = original.__doc__
+        function.__signature__ = signature.replace(parameters=[first, *signature.parameters.values()])
+        function._raftplug_proxy_method = self
+        del function.__wrapped__, function.__annotations__
+
+    def __get__(self, proxy: Any, owner: type | None = None) -> Any:
+        if proxy is None:
+            return self.function
+        # The bound method lives as long as its proxy, and so do its attributes and weak references to it.
+        bound = proxy._bound_methods.get(self.name)
+        if bound is None:
+            bound = proxy._bound_methods[self.name] = BoundMethod(self.function, proxy)
+        return bound
+
+
+class BoundMethod:
+    """A method of one proxy.  It passes for a function, and has the `__self__` and `__func__` of a bound method."""
+
+    # `functools.wraps` copies `__dict__`, and a wrapper must not pass for a bound method.
+    __slots__ = ("__dict__", "__func__", "__weakref__", "_proxy", "_proxy_calls", "_proxy_class", "_weak_proxy")
+    __class__ = FunctionType  # type: ignore[assignment]
+
+    def __init__(self, function: Any, proxy: Any) -> None:
+        """The arguments are those of `types.MethodType`, since `WeakMethod` passes them."""
+        method = function._raftplug_proxy_method
+        self.__func__ = function
+        self._proxy_class = type(proxy)
+        self._proxy_calls = proxy._calls
+        # The proxy holds this object.  A cycle would leave each short-lived proxy to the garbage collector.
+        self._weak_proxy = weakref.ref(proxy)
+        self._proxy: Any = None
+        self.__dict__ = {
+            "__doc__": function.__doc__,
+            "__signature__": method.signature,
+            ORIGIN: (proxy._calls, method.name),
+        }
+
+    @property
+    def __self__(self) -> Any:
+        """The proxy, or an equal one if that is gone.  It stays the same from now on."""
+        if self._proxy is None:
+            self._proxy = self._weak_proxy() or self._proxy_class(self._proxy_calls)
+        return self._proxy
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        method = self.__func__._raftplug_proxy_method
+        return method.run(self._proxy_calls, method.name, args, kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__func__, name)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, BoundMethod):
+            return NotImplemented
+        return self.__func__ is other.__func__ and self._proxy_calls is other._proxy_calls
+
+    def __hash__(self) -> int:
+        return hash((self.__func__, self._proxy_calls))
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # A copy of the proxy would include its client.
+
+    def __repr__(self) -> str:
+        return f"<method {self.__qualname__} of a proxy>"
