@@ -90,7 +90,10 @@ class Rules:
     declares_everywhere: bool = True
     """All code that a method calls declares types, whatever package it is in."""
     ignores_licenses: bool = True
-    """What counts as a bug, or as a watched constant, does not depend on how a package is installed or published."""
+    """What counts as a bug, or as a watched constant, does not depend on how a package is installed or published.
+
+    A constant that has become unequal to its copies is no longer watched.
+    """
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry may use, or with `is_initial` those for `__init__`.

@@ -85,7 +85,9 @@ class State(Atomic):
         self.rules = self.commit.rules
         self._noted = 0
         self._migrated: set[Any] = set()  # What `migrate` has changed: names of attributes, and keys of `Aside.places`.
-        self._constants = Constants(self.definition.constants)
+        # Both are made now: what a container holds at this moment decides whether it is watched.
+        self._constants = self._present_constants = Constants(self.definition.constants)
+        self._constants_in_050 = Constants(self.definition.constants_in_050, rechecks=False)
         self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
         attributes, timers = self.initial()
         self.begin(attributes, self.definition.version, timers)
@@ -103,10 +105,7 @@ class State(Atomic):
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
-        if rules.ignores_licenses != self.rules.ignores_licenses:
-            definition = self.definition
-            watched = definition.constants if rules.ignores_licenses else definition.constants_in_050
-            self._constants = Constants(watched)
+        self._constants = self._present_constants if rules.ignores_licenses else self._constants_in_050
         self.rules = self.commit.rules = rules
 
     # The initial state

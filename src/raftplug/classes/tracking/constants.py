@@ -27,9 +27,12 @@ class Constants:
 
     Args:
         found: the name and the value of each constant that the code uses.
+        rechecks: whether to stop watching a container once other code has made it unequal to its copies.  Otherwise
+            every later call fails, as before protocol 5.
     """
 
-    def __init__(self, found: Iterable[tuple[str, Any]]) -> None:
+    def __init__(self, found: Iterable[tuple[str, Any]], *, rechecks: bool = True) -> None:
+        self._rechecks = rechecks
         small = []
         room = _MOST_ITEMS
         for name, value in found:
@@ -50,8 +53,12 @@ class Constants:
 
     def begin(self) -> None:
         """Refresh the copies before a call, so that it is not blamed for what other code has changed."""
-        if self.values != self._copies:
+        if self.values == self._copies:
+            return
+        if self._rechecks:
             self._watch(zip(self._names, self.values, strict=True))
+        else:
+            self._copies = deepcopy(self.values)
 
     def end(self) -> None:
         """Undo the changes that a call has made to the containers.
