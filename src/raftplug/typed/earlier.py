@@ -20,7 +20,18 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from raftplug.errors import InvalidTransition
-from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, VALUE, AttrsShape, Shape, is_model, needs_arguments, shape_of
+from raftplug.typed.shapes import (
+    EXTRA,
+    PRIVATE,
+    UNSET,
+    VALUE,
+    AttrsShape,
+    Shape,
+    is_model,
+    needs_arguments,
+    shape_of,
+    unassigned_fields,
+)
 from raftplug.typed.types import Known, Types
 
 _HASHED_CONTAINERS: Final = frozenset({"~set", "~frozenset", "~dict", "~counter", "~ordereddict", "~defaultdict"})
@@ -115,6 +126,9 @@ def _faithful_instance(shape: Shape, fields: dict[str, Any]) -> Any:
     declared = [name for name in fields if not name.startswith("~")] or [*attributes]
     dropped = [name for name in declared if name in attributes and name not in shape.names]
     lacking = [name for name in shape.names if name not in attributes and name not in fields]
+    if not any(name in fields for name in dropped):
+        # These may always have been extra attributes.  Then a field that `__init__` leaves out shows no edit.
+        lacking = [name for name in lacking if name not in unassigned_fields(shape.kind)]
     if dropped and lacking:
         return None  # A field may have been renamed, and would show its default instead of the stored value.
     if is_model(shape.kind):
@@ -127,10 +141,25 @@ def _faithful_instance(shape: Shape, fields: dict[str, Any]) -> Any:
         return None
     if issubclass(shape.kind, tuple) and any(name not in given for name in shape.names):
         return None  # A named tuple cannot lack a field.
-    instance = shape.build(given)
     # A property may have replaced a dropped field, and compute another value than the stored one.
-    shadowed = [name for name in dropped if hasattr(shape.kind, name)]
-    return instance if all(_shows(instance, name, attributes[name]) for name in shadowed) else None
+    for name in dropped:
+        if hasattr(shape.kind, name) and not _uses_stored_value(shape, given, name, attributes[name]):
+            return None
+    return shape.build(given)
+
+
+def _uses_stored_value(shape: Shape, fields: dict[str, Any], name: str, stored: Any) -> bool:
+    """Return whether a member of the class shows the stored attribute of its name, as it is or in another form."""
+    instance = shape.build(fields)
+    if _shows(instance, name, stored):
+        return True
+    # A descriptor may store cents under its own name, and show euros.  Then another stored value changes the result.
+    try:
+        shown = getattr(instance, name)
+    except Exception:
+        return False
+    is_stable = _shows(instance, name, shown)
+    return is_stable and not _shows(shape.build(fields | {name: object()}), name, shown)
 
 
 def _model_fields(shape: Shape, fields: dict[str, Any]) -> dict[str, Any]:

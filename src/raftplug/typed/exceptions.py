@@ -10,7 +10,7 @@ from raftplug import codec
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short
 from raftplug.errors import _FAILED_CALL, InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.typed.shapes import Unannounced, shape_of
+from raftplug.typed.shapes import Unannounced, shape_of, unassigned_fields
 
 if TYPE_CHECKING:
     from raftplug.typed.types import Known, Types
@@ -89,7 +89,9 @@ def _possibly_renamed(kind: type, fields: dict[str, Any]) -> tuple[str, ...]:
     """Return the fields that a kept exception lacks, if it has others: their defaults might hide its values."""
     names = shape_of(kind).names
     has_others = bool(fields.keys() - {*names, _FAILED_CALL})
-    return tuple(name for name in names if name not in fields) if has_others else ()
+    if not has_others:
+        return ()
+    return tuple(name for name in names if name not in fields and name not in unassigned_fields(kind))
 
 
 def _instance(

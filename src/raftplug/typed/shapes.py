@@ -52,6 +52,15 @@ def is_mutable_attrs(kind: type) -> bool:
     return hasattr(kind, "__attrs_attrs__") and is_plain_class(kind) and not has_fields(kind)
 
 
+def unassigned_fields(kind: Any) -> set[str]:
+    """Return the fields with `init=False` that the generated `__init__` may leave unassigned."""
+    if dataclasses.is_dataclass(kind):  # It leaves a plain default in the class.
+        fields = dataclasses.fields(kind)
+        return {field.name for field in fields if not field.init and field.default_factory is dataclasses.MISSING}
+    attributes = getattr(kind, "__attrs_attrs__", ())
+    return {field.name for field in attributes if not field.init and type(field.default).__name__ == "_Nothing"}
+
+
 def caches_of(kind: Any) -> list[str]:
     """Return the slots in which an attrs class caches its hash or a `cached_property`."""
     fields = {field.name for field in kind.__attrs_attrs__}
