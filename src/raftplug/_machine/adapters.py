@@ -9,6 +9,8 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final, TypeVar
 
+from raftplug.errors import OutOfSpace
+
 HOOK: Final = "_raftplug_adapter"
 """The class attribute that returns the adapter of an instance."""
 
@@ -17,6 +19,10 @@ A = TypeVar("A", bound="Adapter")
 
 class MigrationFailed(Exception):
     """An adapter's `upgraded` failed and changed nothing: the machine goes on at its earlier version."""
+
+
+class StoreOutOfSpace(OutOfSpace):
+    """The disk of an adapter's own store is full.  If a read meets that, the user's query is not at fault."""
 
 
 class Adapter:

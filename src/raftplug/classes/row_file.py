@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 from zlib import crc32
 
+from raftplug._machine.adapters import StoreOutOfSpace
 from raftplug.classes import changes
 from raftplug.classes.changes import Changes
 from raftplug.classes.memtable import TOMBSTONE, Memtable
@@ -188,7 +189,7 @@ class RowFile:
         """Stop using the rows, and raise.  They are rebuilt by the next start, or once a full disk has room."""
         text = f"{self.path or 'a table in memory'}: {cause}"
         if self._lacks_space(cause):
-            self._failure = OutOfSpace(text, self._reset_if_room)
+            self._failure = StoreOutOfSpace(text, self._reset_if_room)
         else:
             self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")
             with suppress(OSError):

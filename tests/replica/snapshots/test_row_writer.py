@@ -14,7 +14,7 @@ from raftplug.classes import store as store_module
 from raftplug.classes.row_file import FILE, RowFile, damage_of
 from raftplug.classes.store import Store, Table
 from raftplug.core import Future
-from raftplug.errors import OutOfSpace, Unavailable
+from raftplug.errors import OutOfSpace, QueryFailed, Unavailable
 from support.fleet import Fleet
 
 
@@ -156,6 +156,17 @@ def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replic
         fleet.result(future)
     fleet.write()
     fleet.until(lambda: fleet.has(Status.OUT_OF_SPACE, fleet.first))
+
+
+def test_a_query_that_raises_out_of_space_itself_has_failed(fleet):
+    driver, future = fleet.driver(fleet.first), Future()
+
+    def query(_):
+        raise OutOfSpace("no room for my report")
+
+    fleet.nodes[fleet.first].call(driver, driver.read, query, future, fleet.now + 1_000_000, "stale")
+    with pytest.raises(QueryFailed, match="OutOfSpace: no room for my report"):
+        fleet.result(future)
 
 
 def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):

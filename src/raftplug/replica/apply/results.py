@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug._base.constants import FAILED, LARGEST_RESULT, OK, UNDELIVERABLE
+from raftplug._machine.adapters import StoreOutOfSpace
 from raftplug._machine.failures import describe, result_of
 from raftplug._machine.failures import is_exhausted as is_exhausted
 from raftplug._machine.failures import reply_of as reply_of
@@ -33,7 +34,6 @@ from raftplug.errors import (
     LocalFailure,
     MachineFailed,
     MissingDependency,
-    OutOfSpace,
     QueryFailed,
     RaftplugError,
     TransitionFailed,
@@ -69,7 +69,7 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
 
 def query_failure(raised: BaseException) -> QueryFailed | Unavailable:
     """Return the answer to a read on which the machine raised."""
-    if is_a(raised, OutOfSpace):  # That is no fault of the query, and another replica can answer it.
+    if is_a(raised, StoreOutOfSpace):  # That is no fault of the query, and another replica can answer it.
         return Unavailable(f"this replica's disk is full: {text_of(raised)}")
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
 
