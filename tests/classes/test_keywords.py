@@ -1,5 +1,6 @@
 """A call through a proxy means what it means in Python on the nodes' code, whatever version the caller has."""
 
+import functools
 from concurrent.futures import Future
 from decimal import Decimal
 from unittest.mock import Mock
@@ -149,3 +150,29 @@ def test_a_client_that_can_only_propose_takes_keywords_for_a_class_without_the_b
     client = Mock(spec=["propose", "read"])
     raftplug.proxy(till(OLD, object), client).charge(amount=3)
     assert client.propose.call_args.args[0] == ["charge", 3]
+
+
+def positions_only(method):
+    @functools.wraps(method)
+    def wrapper(self, *args):
+        return method(self, *args)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("base", [raftplug.Replicated, object])
+def test_keywords_pass_a_decorator_that_takes_only_positions(base):
+    class Till(base):
+        @raftplug.replicated
+        @positions_only
+        def charge(self, amount, note="", tip=0):
+            return [amount, note, tip]
+
+        @positions_only
+        def quote(self, amount, tip=0):
+            return [amount, tip]
+
+    with VirtualCluster(Till) as cluster:
+        proxy = raftplug.proxy(Till, cluster.client)
+        assert proxy.charge(tip=2, amount=10) == [10, "", 2]
+        assert proxy.quote(10, tip=2) == [10, 2]

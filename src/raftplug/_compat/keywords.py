@@ -1,7 +1,9 @@
-"""Keyword arguments for the nodes of release 0.1.1, which take a call only as a list of positional arguments.
+"""Two cases in which a proxy gives each keyword argument the position that it has in the caller's own code.
 
-That release runs only classes without the base class.  While it may be in a group, a proxy of such a class gives each
-keyword the position that it has in the caller's own code.
+- The nodes of release 0.1.1 take a call only as a list of positional arguments.  That release runs only classes without
+  the base class, so their proxies send positions while it may be in the group.
+- Up to release 0.5.0, all proxies sent positions.  So a program may pass keywords to a method whose decorator takes
+  only `*args`, although Python itself would refuse that call.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from inspect import Signature
+from inspect import CO_VARARGS, CO_VARKEYWORDS, Signature, isfunction, unwrap
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -39,6 +41,15 @@ def as_list(name: str, signature: Signature, args: tuple[Any, ...], kwargs: dict
             break
         request.append(unplaced.pop(parameter.name, parameter.default))
     return None if unplaced else request
+
+
+def needs_positions(method: Any) -> bool:
+    """Return whether one of a method's decorators passes on `*args`, but no keywords."""
+    return hasattr(unwrap(method, stop=_takes_only_positions), "__wrapped__")
+
+
+def _takes_only_positions(wrapper: Any) -> bool:
+    return isfunction(wrapper) and wrapper.__code__.co_flags & (CO_VARARGS | CO_VARKEYWORDS) == CO_VARARGS
 
 
 def has_refused_keywords(error: QueryFailed) -> bool:

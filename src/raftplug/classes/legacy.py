@@ -51,7 +51,7 @@ __all__ = [  # noqa: RUF022
     "awaiting_transactions",
     "lacking_feature",  # These recognize such refusals.
     "lacks_reserve",
-    "keywords",  # Keyword arguments for the nodes of release 0.1.1.
+    "keywords",  # Keyword arguments that are sent as positions.
     "dropped_timer_rows",  # The failed timers of a group before protocol 5.
 ]
 

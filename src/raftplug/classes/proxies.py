@@ -215,6 +215,8 @@ class _BareProxy(_NoAttributes):
         def call(*args: Any, **kwargs: Any) -> Any:
             request = request_of(name, signature, args, kwargs)
             as_list = legacy.keywords.as_list(name, signature, args, kwargs) if kwargs else None
+            if as_list is not None and legacy.keywords.needs_positions(method):
+                return send(as_list, None)
             return send(request, as_list)
 
         return call

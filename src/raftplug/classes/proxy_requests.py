@@ -86,6 +86,8 @@ class Calls:
             # Binding is slow, so it is done only for keywords, or to raise the TypeError of a wrong call.
             signature = self.definition.writes.get(name) or self.definition.reads[name]
             request = request_of(name, signature, args, kwargs)
+            if kwargs and legacy.keywords.needs_positions(getattr(self.route.machine, name)):
+                request = legacy.keywords.as_list(name, signature, args, kwargs) or request
         if type(request) is list and _are_scalars(request):
             return request
         if type(request) is dict:
