@@ -27,7 +27,7 @@ from typing import Any, Final, Self
 from zlib import crc32
 
 from raftplug import codec
-from raftplug._base.protocol import SUPPORTED
+from raftplug._base.protocol import HAS_SHAPES, SUPPORTED
 from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
@@ -38,6 +38,7 @@ from raftplug.classes import calls, legacy
 from raftplug.classes.corrections.execution import correct
 from raftplug.classes.corrections.preview import preview
 from raftplug.classes.definition import MIGRATE
+from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL, Executor, bound_method
@@ -260,6 +261,14 @@ class ReplicatedMachine(Executor, Adapter):
                 raise
             _logger.warning("the defaults of %s's classes cannot be logged: %s", type_name(self), described(raised))
             return b""
+
+    def expect_schema(self, data: bytes) -> None:
+        """At a start, note a schema in the log that follows the snapshot.  It may show that an edit is not new."""
+        logged = ClassSchema.decode(data)
+        if USAGE not in logged.interface:  # It is from before protocol 5.
+            shaper = self.state.shaper
+            own = shaper.code.schema(legacy.rules_of_log(is_sealed=True, protocol=HAS_SHAPES))
+            shaper.guard.has_run_before = own is not None and own.is_outlined_in(logged.interface)
 
     def has_schema(self) -> bool:
         """Return whether the group has had a schema."""

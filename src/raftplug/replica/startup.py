@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftplug._base.constants import Limits
+from raftplug._base.constants import TICK, Limits
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
+from raftplug._machine.apply_context import shape_in
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.apply.replay import Replay
@@ -91,7 +92,19 @@ def recover(
         reader = Reader(stored.snapshot, store.reader(stored.snapshot))
     except MalformedMessage as error:
         raise Corrupt(f"group {group!r}: the stored snapshot at {stored.snapshot.index}: {error}") from None
+    if applier.abilities.tracks:
+        _announce_schemas(log, applier.machine)
     return Recovered(log, reader.configuration, reader, None)
+
+
+def _announce_schemas(log: Log, machine: Any) -> None:
+    """Show the machine of a `Replicated` class the schemas in the log, before it judges the older snapshot."""
+    index = log.find(TICK, log.base_index + 1)
+    while index:
+        _code, schema = shape_in(log.payload_at(index)) or (b"", b"")
+        if schema:
+            machine.expect_schema(schema)
+        index = log.find(TICK, index + 1)
 
 
 def resume(context: Context, checkpoints: Checkpoints, replay: Replay, membership: Membership) -> Reader | None:

@@ -13,6 +13,7 @@ from raftplug import codec, logged
 from raftplug._base.constants import LINEARIZABLE, TICK, TRANSITION
 from raftplug._machine.apply_context import Tick, shape_in
 from raftplug.classes import calls
+from raftplug.classes.evolution.losses import LossCheck
 from raftplug.core import Future
 from raftplug.testing import VirtualCluster, advance
 from support.carts import Driven
@@ -335,3 +336,17 @@ def test_a_running_group_logs_the_usage_of_its_code_once_it_has_protocol_5(core)
     fleet.deploy(app(), *fleet.followers, fleet.first)
     fleet.run(5_000)
     assert all(have_usage()) and not copies(fleet)
+
+
+def test_an_edit_that_release_050_accepted_still_starts_from_an_older_snapshot(core):
+    edited = app("s.count = 0")  # It drops a field of `Row` and adds an attribute, which looks like a rename today.
+    with patch("raftplug.wire.releases.SUPPORTED", 4), patch.object(LossCheck, "is_needed", return_value=False):
+        fleet = Fleet(core, app(notes=[1]))
+        fleet.add(["run", "s.rows.append(Row(1))"])
+        fleet.deploy(edited, *fleet.followers, fleet.first)
+        fleet.add(["run", "s.count += 1"])
+        fleet.run(1_000)
+    for _ in range(2):  # Crashes, so that the snapshots stay those of the earlier class.
+        fleet.start(edited, *IDS)
+        assert answers(fleet, "[len(s.rows), s.count]") == [[1, 1]] * 3
+        fleet.run(5_000)

@@ -23,11 +23,17 @@ if TYPE_CHECKING:
 
 
 class EditGuard:
-    """Compares the running code with the states that one `State` loads."""
+    """Compares the running code with the states that one `State` loads.
+
+    Attributes:
+        has_run_before: whether the log shows that the group has run this class before protocol 5.  The edit was then
+            accepted in its time, and a snapshot from before it must still load: to refuse it could save no value.
+    """
 
     def __init__(self, state: State, code: OwnCode) -> None:
         self._state = state
         self._code = code
+        self.has_run_before = False
 
     def check_declarations(self, loader: Loader, interface: Interface) -> None:
         """Refuse a state with this interface if its declarations conflict with this code's.
@@ -46,7 +52,7 @@ class EditGuard:
         version = loader.header["version"]
         stored = loader.header["interface"]
         own = self._code.schema(PRESENT)  # Only under the present rules does a schema list the names that are used.
-        if own is None:
+        if own is None or self._was_accepted(stored):
             yield
             return
         losses.check_flags(own.interface, stored)
@@ -63,10 +69,13 @@ class EditGuard:
     def could_lose_values(self, version: int, stored: Interface) -> bool:
         """Return whether `watching_load` could refuse a state with this version and interface, for what it holds."""
         own = self._code.schema(PRESENT)
-        if own is None:
+        if own is None or self._was_accepted(stored):
             return False
         check = self._loss_check(own, version, stored)
         return check.could_refuse(self._code.nested, may_be_migrated=version > 1)
+
+    def _was_accepted(self, stored: Interface) -> bool:
+        return self.has_run_before and history.USAGE not in stored
 
     def _loss_check(self, own: ClassSchema, version: int, stored: Interface) -> losses.LossCheck:
         classes = {history.MACHINE_OWNER: self._code.kind}
