@@ -358,7 +358,7 @@ HAZARDS = {
         "names = set()\nnames |= ROLES\nlist(names)",
         "list(order or ROLES or [])",
         "list(order or self.items or set(self.items) or self.items or [])",
-        "list([] if order else ROLES if self.items else ())",
+        "self.items.extend(list([] if order else ROLES if self.items else ()) + [1, order])",
         "names, other = set(self.items), 1\nlist(names)",
         "names = set(self.items) if order else []\nlist(names)",
         "list((set(self.items) | ROLES) - {order})",
