@@ -43,6 +43,9 @@ EXCLUDED = {
     "expects a wrong result: a span named TransitionFailed where the caller got its own exception": [
         "tests/client/test_tracing.py::test_a_failure_has_its_type_but_not_its_text",
     ],
+    "expects a refusal of something that works now": [
+        "tests/client/test_greenlets.py::test_a_process_that_was_patched_too_late_is_told_the_order",
+    ],
 }
 # By file of the release's tests: private names that it uses, and what they are called now.
 RENAMED = {

@@ -74,7 +74,8 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
     output = shell(before + valkey_server.url + after, tmp_path)
     assert "\ngreen\n" in output and "group default: leader" in output
-    assert output.endswith(f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n")
+    assert f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n" in output
+    assert output.endswith("; machine kv\n")
 
 
 @pytest.mark.slow

@@ -274,7 +274,10 @@ def _show(report: Report, has_table: bool) -> None:
     if lines := screen(report):
         click.echo("\n" * has_table + "\n".join(lines))
     click.echo()
-    for line in (*caption(report.machine).split("; "), *subject(report.machine)):
+    footer = [*subject(report.machine), *caption(report.machine).split("; ")]
+    if "state_machine" in report.machine:  # Scripts read it from the end of the last line.
+        footer[-1] += f"; machine {report.machine['state_machine']}"
+    for line in footer:
         click.echo(_wrapped(line, sys.stdout))
 
 
