@@ -387,7 +387,7 @@ class Driver:
 
         if raft.has_news() or not is_fast:
             self._handle_changes(now)
-        elif raft.role == LEADER:
+        else:
             self.quiescence.turn(now)
         if self.compaction.has_begun:
             self._may_have_pieces = True

@@ -62,6 +62,16 @@ def test_idle_nodes_send_each_peer_one_frame_a_second(core):
     assert not world.alarms() and not world.driver(leader).status()["problems"]
 
 
+def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
+    world = Resting(core, witnesses=("n3",))
+    leader, *_ = world.settled()
+    term = world.raft(leader).term
+    world.nodes["n3"].wake(leader)  # As after a false report that the leader is gone.
+    assert world.raft(leader).quiesced and not world.raft("n3").quiesced
+    world.settled()
+    assert world.frames_in(2000) == 12 and world.raft(leader).term == term
+
+
 def test_nobody_rests_beside_a_node_that_does_not(core):
     world = Resting(core)
     *_, other = world.settled()

@@ -242,6 +242,14 @@ MUTANTS = (
         tests=("tests/node/test_fake_clock.py::test_a_quiesced_group_finds_a_node_that_waits_to_join[python]",),
     ),
     Mutant(
+        "a witness that wakes alone stays awake",
+        "replica/leader/quiescence.py",
+        "Quiescence.receive",
+        "raft.unquiesce()",
+        "pass",
+        tests=("tests/node/peers/test_rest.py::test_a_member_that_never_campaigns_rests_again_after_it_woke_alone",),
+    ),
+    Mutant(
         "a leader that hears nothing asks its followers to quiesce",
         "replica/leader/quiescence.py",
         "Quiescence._ask_followers",

@@ -19,9 +19,10 @@ The group wakes on:
   carry another nonce): all groups that it leads here, and all that are led here and have it as a member.
 
 So a member that was left out is found again: its node's first frame is a return, and the leader's heartbeats follow.  A
-member that missed the end (a message was lost) at worst campaigns by pre-vote, which wakes the leader.  A follower that
-is quiesced under a deposed leader lags for the new leader, which therefore does not quiesce and keeps sending, unless
-it does not hear that follower's node; once it does, the group wakes.
+member that wakes alone at worst campaigns by pre-vote, which wakes the leader.  A witness or a learner never campaigns,
+so it sends QUIESCE to its leader instead.  A follower that is quiesced under a deposed leader lags for the new leader,
+which therefore does not quiesce and keeps sending, unless it does not hear that follower's node; once it does, the
+group wakes.
 
 A quiesced leader may have been deposed, as any leader may: it answers reads only after a round of a quorum, as always,
 and holds no lease.
@@ -75,6 +76,8 @@ class Quiescence:
     _heartbeat_us: cython.longlong
     _idle_us: cython.longlong
     _asked: tuple[Id, bytes] | None
+    _patience_us: cython.longlong
+    _reminded_at: cython.longlong
 
     def __init__(
         self,
@@ -96,6 +99,8 @@ class Quiescence:
         self.ask_from = -self._heartbeat_us
         self.agreed = None
         self._asked = None  # The leader that asked in this turn, and its message.
+        self._patience_us = 2000 * settings.election_timeout_ms  # A follower that may lead has campaigned by then.
+        self._reminded_at = 0
 
     @cython.ccall
     def turn(self, now: cython.longlong) -> None:
@@ -110,7 +115,11 @@ class Quiescence:
             if raft.role == FOLLOWER and raft.leader == source and self._is_idle_at(body):
                 raft.quiesce()
                 self._send(source, QUIESCE_RESPONSE, body)
-        if raft.role != LEADER or raft.quiesced or self._heard_at is None:
+        if raft.quiesced or self._heard_at is None:
+            return
+        if raft.role != LEADER:
+            if now - self._patience_us > max(raft.contact, self._reminded_at):
+                self._remind_leader(now)
             return
         if not raft.is_idle():
             self.postpone(now)
@@ -119,6 +128,17 @@ class Quiescence:
         if now >= next_heartbeat:
             self._ask_followers(now)
             self._quiesce_if_agreed(now)
+
+    def _remind_leader(self, now: int) -> None:
+        """Wake a leader that is silent although its node is heard, if this member cannot do so by a campaign.
+
+        Otherwise this member would stay awake until the group's next request, and no node could rest.
+        """
+        raft = self._raft
+        self._reminded_at = now
+        if raft.configuration.may_lead(raft.id) or not raft.is_idle() or self._is_lost(raft.leader):
+            return
+        self._send(raft.leader, QUIESCE, _BODY.pack(raft.term, raft.log.last_index))
 
     def _ask_followers(self, now: int) -> None:
         """Send QUIESCE to each follower that has the whole log."""
@@ -143,7 +163,9 @@ class Quiescence:
         raft = self._raft
         if self._heard_at is None:
             return
-        if kind == QUIESCE:
+        if kind == QUIESCE and raft.role == LEADER and source in raft.progress:
+            raft.unquiesce()  # That member is awake.  It gets heartbeats, and is asked again.
+        elif kind == QUIESCE:
             # `turn` answers, after the replies to earlier Raft messages.  Arriving later, those would wake the leader.
             self._asked = source, body
         elif raft.role == LEADER and source in raft.progress and self._is_idle_at(body):
