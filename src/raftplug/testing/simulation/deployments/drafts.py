@@ -179,7 +179,9 @@ class Draft(NamedTuple):
         reads = []
         for name in MEMBERS:
             owner = _OWNERS.get(_kind_of(name))
-            if owner is not None and name not in self.members:
+            # A holder is assigned only in the line of its notice.
+            is_present = name in self.members and name.replace("holder", "notice") in self.members
+            if owner is not None and not is_present:
                 place, path = owner
                 places[place].append(f"{name} = None")
                 reads.append(f"{path}.{name}")
