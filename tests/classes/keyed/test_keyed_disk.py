@@ -138,6 +138,9 @@ def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, see
         act(one, donor)
         sure = save(one)
         act(one)
+        if chance.random() < 0.5:
+            one.machine.store.run("SELECT 1")  # Spills the changed rows into the file's open transaction.
+            act(one)
         for _ in range(chance.randrange(1, 3)):
             act(donor)
             save(donor)

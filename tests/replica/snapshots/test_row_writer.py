@@ -177,7 +177,8 @@ def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
     driver.compaction.want(index)
     assert fleet.deposit("a") == 3
     fleet.run(50)
-    assert not fleet.store.frozen.has_ended() and driver.raft.snapshot_index < index
+    assert fleet.store.frozen is not None and not fleet.store.frozen.has_ended()
+    assert driver.raft.snapshot_index < index
     fleet.write()
     fleet.until(lambda: driver.raft.snapshot_index >= index)
 
