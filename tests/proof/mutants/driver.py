@@ -693,7 +693,7 @@ MUTANTS = (
         APPLY,
         "Applier._take_again",
         'known or (UNKNOWN, b"")',
-        "known or (OK, codec.encode(None))",
+        'known or (OK, b"\\xc0")',  # An encoded None.
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
         ),
