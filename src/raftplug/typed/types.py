@@ -147,9 +147,10 @@ class Types:
         return types
 
     def _copy(self) -> Types:
+        # `self` is read only once: another thread's `classes` may replace its tables, and they must fit together.
         types = copy(self)
-        types._classes, types._names = self._classes.copy(), self._names.copy()
-        types._stored, types._stored_names = self._stored.copy(), self._stored_names.copy()
+        types._classes, types._names = types._classes.copy(), types._names.copy()
+        types._stored, types._stored_names = types._stored.copy(), types._stored_names.copy()
         return types
 
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
@@ -188,6 +189,8 @@ class Types:
         """The declared classes by name.  The first call resolves their annotations, so it follows the import."""
         if not self._is_complete:
             whole = self._copy()  # Other threads see all of the classes that are found, or none.
+            if whole._is_complete:  # Another thread has just finished.
+                return self._classes
             reached = list(whole._names)
             for kind in reached:
                 found = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]

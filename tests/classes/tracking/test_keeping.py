@@ -282,6 +282,19 @@ def test_threads_may_use_a_class_and_its_types_first_together():
         sys.setswitchinterval(interval)
 
 
+def test_types_stay_whole_if_another_thread_completes_them_while_they_are_copied():
+    class Interrupted(dict):
+        def copy(self):
+            if others:
+                others.pop()()
+            return dict(self)
+
+    types = raftplug.Types(make_dataclass("Row", [("token", Token)]))
+    types._classes = Interrupted(types._classes)
+    others = [types.classes]
+    assert list(types.known()) == ["Row", "Token"] and not others
+
+
 @pytest.mark.parametrize("factory", [lambda start: partial(dict, a=[start]), lambda start: [start].copy])
 def test_a_default_factory_is_stored_only_if_it_is_bound_to_the_initial_values(factory):
     class Counts(raftplug.Replicated):
