@@ -125,7 +125,7 @@ def all_results(function: Callable[[Unknown], T]) -> list[T]:
     raise NeedsValue
 
 
-def _is_from_raise_statement(raised: Exception) -> bool:
+def _is_from_raise_statement(raised: BaseException) -> bool:
     """Return whether Python code has raised an exception on purpose, by `raise` or `assert`."""
     last = raised.__traceback__
     while last is not None and last.tb_next is not None:
