@@ -41,6 +41,8 @@ def import_thread_pool() -> None:
     """
     try:
         import_module("concurrent.futures.thread")
+    except ImportError:
+        pass  # A process that has dropped its privileges may be unable to read it, and may not need it.
     except RuntimeError:
         flags = vars(threading)
         flags["_SHUTTING_DOWN"] = False  # Python has no public way.  The handler is never called, which does no harm.
