@@ -55,12 +55,8 @@ def throw(error: InvalidArgument) -> None:
     raise error from None
 
 
-class DefaultEntries(int):
-    """The default of `snapshot_entries`; its type tells it from an equal value that was set explicitly."""
-
-
-class _DefaultBudget(int):
-    """The default of `apply_budget_us`; its type tells it from an equal value that was set explicitly."""
+class Default(int):
+    """The default value of a setting; its type tells it from an equal value that was set explicitly."""
 
 
 def short_budget_us(settings: Settings) -> int:
@@ -69,7 +65,7 @@ def short_budget_us(settings: Settings) -> int:
     Unlike entries they gain little from long batches, and answers wait for the end of the turn.  So they get less than
     entries do, unless the user has chosen a budget.
     """
-    return _SHORT_BUDGET_US if isinstance(settings.apply_budget_us, _DefaultBudget) else settings.apply_budget_us
+    return _SHORT_BUDGET_US if isinstance(settings.apply_budget_us, Default) else settings.apply_budget_us
 
 
 @renamed(**_RENAMED)
@@ -112,7 +108,7 @@ class Settings:
     max_unapplied_bytes: int = 64 << 20
     """Maximum size of the entries that are committed but not yet applied. Above it, a leader rejects proposals with
     `Overloaded`, and a follower accepts no entries until its state machine has caught up."""
-    snapshot_entries: int = DefaultEntries(10_000)
+    snapshot_entries: int = Default(10_000)
     """If set, the number of applied entries after which a node takes a snapshot and compacts its log; 0 disables
     compaction. If unset, a snapshot is due when the log has grown by the size of the last one, and by at least
     10,000 entries or 16 MiB. Above 80 MiB half that size suffices, but no less than 80 MiB. With keyed objects it is
@@ -139,7 +135,7 @@ class Settings:
     max_waiting: int = 100_000
     """Maximum number of queries waiting for a change, per group and node. Further ones are rejected with
     `Overloaded`."""
-    apply_budget_us: int = _DefaultBudget(5_000)
+    apply_budget_us: int = Default(5_000)
     """Time that one iteration of the event loop may spend applying entries before it reads messages again. Reads and
     steps of a snapshot get 1 ms by default; a value that you set applies to them too. On a busy host, time without a
     processor is added, up to half a heartbeat."""
@@ -202,7 +198,7 @@ class Settings:
             value = getattr(self, field.name)
             if field.name in _BOOLEAN and type(value) is bool:
                 continue
-            if type(value) not in (int, DefaultEntries, _DefaultBudget) or not 0 <= value <= MOST:
+            if type(value) not in (int, Default) or not 0 <= value <= MOST:
                 raise InvalidArgument(
                     f"settings: {field.name} must be a whole number from 0 to {MOST}, not {short(value)}"
                 )

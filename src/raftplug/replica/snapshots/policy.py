@@ -11,7 +11,7 @@ from bisect import bisect_left
 from typing import Final
 
 from raftplug._base.constants import NEVER
-from raftplug._base.settings import DefaultEntries
+from raftplug._base.settings import Default
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.snapshots import Snapshots
@@ -44,7 +44,7 @@ class SizePolicy:
         """Return the index at which to ask again, or one up to `applied` if the log calls for a snapshot now."""
         interval = self._settings.snapshot_entries
         last = self._raft.snapshot_index
-        if not isinstance(interval, DefaultEntries):  # The user has set it.
+        if not isinstance(interval, Default):  # The user has set it.
             return last + interval if interval > 0 else NEVER  # 0 turns automatic snapshots off.
         size = self.snapshot_size()
         if self._checkpoints.are_kept:  # The state is on disk.
