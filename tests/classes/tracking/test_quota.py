@@ -98,8 +98,8 @@ def shown(driven):
 
 
 def reloaded(driven):
-    other = Driven(type(driven.machine.subject))
-    other.restart(pieces=driven.snapshot())
+    other = Driven(type(driven.machine.subject), logs_schemas=False)  # The snapshot has the schema.
+    other.machine.load_snapshot(driven.at.index, 1, iter(driven.snapshot()))
     other.at.index, other.at.time_us = driven.at.index, driven.at.time_us
     return other
 
