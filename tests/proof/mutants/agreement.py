@@ -38,7 +38,7 @@ MUTANTS = tuple(
             VERIFIER,
             "Verifier._limit",
             "if trail.is_granted:",
-            "if trail.is_granted or raft.role == LEADER:",
+            "if trail.is_granted or self._raft.role == LEADER:",
             "any",
         ),
         (

@@ -531,7 +531,8 @@ MUTANTS = (
         "Requests.turn",
         "if self.held and not self._leadership.is_moving():",
         "if self.held and self._raft.role == 3:",
-        faults=("transfer_leadership", "client_burst"),
+        # No seeds: with this bug a node takes a turn every microsecond, so that a simulation hardly advances.
+        tests=("tests/replica/requests/test_answers.py::test_what_waits_for_a_successor_is_redirected_to_it",),
     ),
     Mutant(
         "who asks again for a change is answered before it is committed",

@@ -279,6 +279,18 @@ def test_what_waits_for_a_successor_is_bounded(core: Any) -> None:
     assert sorted(told.answers) == list(range(10))
 
 
+def test_what_waits_for_a_successor_is_redirected_to_it(world: World) -> None:
+    old = world.elect()
+    world.result(world.propose(old, {"add": 1}))
+    successor = others_of(old)[0]
+    told = Told(world, old)
+    world.raft(old).transfer(successor)
+    told.ask(0, "open", None)
+    assert told.answers == {}
+    world.run(100)
+    assert told.answers == {0: (REFUSED_NOT_LEADER, successor)}
+
+
 def test_what_clients_ask_counts_against_the_bounds_of_a_leader(core: Any) -> None:
     world = World(core, settings=Settings(max_pending=3, max_transition_bytes=100))
     leader = world.elect()
