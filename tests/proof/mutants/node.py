@@ -59,6 +59,7 @@ MUTANTS = (
         "GroupCommit._write",
         "self._storage.commit(writes, heard)",
         "self._storage.commit(writes)",
+        faults=("older_file", "crash"),
     ),
     Mutant(
         "a frame's signature is not verified",

@@ -170,6 +170,7 @@ MUTANTS = (
         "Raft.ready",
         "if self._new_reads and self.commit >= self._term_start:",
         "if self._new_reads:",
+        faults=("transfer_leadership", "deaf_leader", "crash"),
     ),
     Mutant(
         "pre-vote raises the term",
@@ -303,6 +304,7 @@ MUTANTS = (
         "Raft._confirm_rounds",
         "self._lease_until = began + self._lease",
         "self._lease_until = self.now + self._lease",
+        faults=("late_answers",),
     ),
     Mutant(
         "newer term ends the promise behind a lease",

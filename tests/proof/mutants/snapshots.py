@@ -12,6 +12,7 @@ MUTANTS = (
         "SnapshotDownload.take",
         "self._arrived.setdefault(number, data)",
         "self._arrived.setdefault(next(each for each in self._asked if each not in self._arrived), data)",
+        faults=("snapshot_piece_lost", "isolate", "lose_disk"),
     ),
     Mutant(
         "damaged piece taken",
