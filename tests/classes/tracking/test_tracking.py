@@ -206,6 +206,20 @@ def test_survivors_of_a_slow_collection_are_frozen_until_the_heap_outgrows_the_s
     assert calls == ["freeze", "unfreeze"]
 
 
+def test_snapshots_of_small_states_beside_a_large_one_rarely_measure_the_heap(monkeypatch):
+    watcher, large, small, measure = collector._Collector(), Tracked(), Tracked(), Mock(return_value=10**6)
+    monkeypatch.setattr(collector, "_SLOW_S", -1)
+    monkeypatch.setattr(collector, "gc", Mock(callbacks=[]))
+    monkeypatch.setattr(collector, "sys", Mock(getallocatedblocks=measure))
+    watcher.note(large, collector.LARGE, True)
+    (callback,) = collector.gc.callbacks
+    for phase in ("start", "stop"):
+        callback(phase, {"generation": 2})
+    for _ in range(300):
+        watcher.note(small, collector.LARGE // 100, True)
+    assert measure.call_count == 3
+
+
 def test_records_pass_for_their_class():
     subject = Tracked()
     assert repr(subject.item) == repr(Item("a")) and repr(subject.recent) == "deque([1, 2], maxlen=3)"

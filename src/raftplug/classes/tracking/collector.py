@@ -32,6 +32,7 @@ class _Collector:
         self._collection_began = 0.0
         self._has_frozen = False
         self._lowest_ratio = float("inf")  # Of allocated blocks to live objects, since the first freeze.
+        self._objects_since_check = 0  # The sum of the exact numbers since the heap was last measured.
 
     def note(self, state: object, objects: int, is_exact: bool) -> None:
         """Record a state's number of objects, or an upper bound if not `is_exact`."""
@@ -42,7 +43,13 @@ class _Collector:
             if self._on_collection not in gc.callbacks:
                 gc.callbacks.append(self._on_collection)
         # An upper bound includes garbage, and would distort the ratio.
-        if is_exact and self._has_frozen:
+        if not (is_exact and self._has_frozen):
+            return
+        # Measuring the heap walks all of it.  That is too slow for each snapshot of a small state, such as those of
+        # a pass over keyed objects.
+        self._objects_since_check += objects
+        if self._objects_since_check >= LARGE or not self._large_states:
+            self._objects_since_check = 0
             self._thaw_if_leaking()
 
     def _thaw_if_leaking(self) -> None:
