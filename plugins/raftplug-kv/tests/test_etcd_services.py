@@ -5,12 +5,14 @@ import asyncio
 import pytest
 from raftplug_kv import AsyncKV
 from raftplug_kv.errors import InvalidRequest
-from raftplug_kv.etcd import Backend, Budget, Elections, Responses, read
+from raftplug_kv.etcd import Backend, Budget, Elections, Responses, read, status_of
 from raftplug_kv.machine import Machine
 
+from raftplug.errors import TooLarge
 from raftplug.testing import VirtualCluster
 
 A, B = 1, 2
+UNAVAILABLE = 14  # The gRPC code after which a write may have been applied.
 
 
 class Services:
@@ -113,3 +115,14 @@ def test_a_request_that_can_never_succeed_is_not_logged(request_, monkeypatch):
 def test_the_operations_of_a_txn_are_counted_before_they_are_read():
     with pytest.raises(InvalidRequest, match="too many operations"):
         read("txn", {"success": [{"requestTxn": {"compare": ["invalid"] * 128}}]}, txn_ops=128)
+
+
+def test_a_txn_whose_response_is_too_large_is_not_reported_as_refused_if_it_was_applied():
+    async def scenario(services):
+        requests = [{**PUT, "value": bytes(1 << 20)}, *[{"op": "range", "key": b"k"}] * 10]
+        with pytest.raises(TooLarge) as raised:
+            await services.backends["n1"].ask({"op": "txn", "success": requests})
+        assert await services.kv.get(b"k") is not None
+        assert status_of(raised.value)[1] == UNAVAILABLE
+
+    play(scenario)

@@ -98,7 +98,9 @@ def status_of(error: Exception) -> tuple[str, int]:
             return str(error), error.code
         case TransitionFailed() | QueryFailed():
             return error.message, code_of(error)
-        case TooLarge() if not error.executed:  # The machine itself refuses large answers.
+        case TooLarge() if error.executed:  # The code of a refusal would say that nothing has changed.
+            return f"etcdserver: {error}", 14
+        case TooLarge():
             return "etcdserver: request is too large", InvalidRequest.code
         case OutcomeUnknown():
             return "etcdserver: request timed out", 14
