@@ -404,8 +404,8 @@ class Client(forks.OfOneProcess):
     def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
         """Upgrade the group to protocol 2, and wait for it.  Every member must support that protocol.
 
-        Call it before a transition that needs it: see docs/upgrading.md.  After a success, later calls return
-        immediately.
+        Call it before a transition that needs it: see docs/earlier-releases.md.  After a success, later calls
+        return immediately.
 
         Raises:
             Unconfirmed: a member is too old or did not answer in time; the upgrade may still take effect.
