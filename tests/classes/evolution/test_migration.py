@@ -450,8 +450,9 @@ def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_s
 @pytest.mark.parametrize(("frozen", "migration"), [(False, None), (True, "")])
 def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migration):
     old, new = (make_dataclass("Row", fields, frozen=frozen) for fields in (["id"], ["id", "more"]))
-    with pytest.raises(errors.InvalidArgument, match="lack the new field"):
+    with pytest.raises(errors.InvalidArgument, match="lack the new field") as raised:
         deployed(with_row(old), edition("", new, number=2, migration=migration))
+    assert ("assign it in migrate" in str(raised.value)) == (not frozen)
 
 
 @pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])

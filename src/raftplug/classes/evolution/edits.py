@@ -105,10 +105,9 @@ class _InterfaceCheck:
         without_default = [name for name in added if name not in defaults]
         migrate_can_assign = self._is_newer and self._definition.migrates and not layout.is_frozen
         if without_default and not migrate_can_assign:
-            text = (
-                f"stored objects lack the new field {title}.{without_default[0]}: give it a constant default, or raise "
-                f"{machine}.version and assign it in migrate"
-            )
+            text = f"stored objects lack the new field {title}.{without_default[0]}: give it a constant default"
+            if not layout.is_frozen:
+                text += f", or raise {machine}.version and assign it in migrate"
             self._refuse(InvalidArgument(text), layout.kind)
         self.dropped += [f"{title}.{name}" for name in removed]
 
