@@ -132,6 +132,15 @@ def test_a_large_answer_is_complete(port, options):
     assert rows == [[n, "0" * 1000] for n in range(1, 2001)] and again == large and "syntax" in failed["error"]
 
 
+def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refused(port):
+    results(
+        port, "execute", [f"create trigger refuse before delete on t begin select raise(abort, '{'x' * 1000}'); end"]
+    )
+    status, text = request(port, "/db/execute", ["insert into t(b) values(1)"] + ["delete from t"] * 9000)
+    assert results(port, "query", ["select b from t"])[0]["values"] == [[1]]
+    assert status == 504 and b"was executed" in text
+
+
 def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
     def put(n):
         return request(port, "/db/execute?queue", [["insert into t(b) values(?)", n]])[1]["sequence_number"], [n]

@@ -16,6 +16,7 @@ from raftplug_sqlite import TransactionEnded, connect, machine, session, turns
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
 
+from raftplug.errors import TooLarge
 from raftplug.testing import ThreeNodes
 from support.waiting import wait_until
 
@@ -172,6 +173,19 @@ def test_large_answers_and_files_arrive_in_pages(three, db):
     file.seek(0)
     Database(three.client).load(file)
     assert db.execute("select a from t where a != 1 order by a").fetchall() == rows
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_call_whose_errors_are_too_large_to_deliver_is_executed_once(three, db, in_transaction):
+    db.executescript(f"create trigger refuse before delete on t begin select raise(abort, '{'x' * 1000}'); end")
+    database = Database(three.client)
+    if in_transaction:
+        database.begin()
+    with pytest.raises(TooLarge) as raised:
+        database.execute([("update t set a = a + 1", ())] + [("delete from t", ())] * 9000, atomic=False)
+    database.commit()
+    assert raised.value.executed
+    assert db.execute("select a from t").fetchall() == [(2,)]
 
 
 @pytest.mark.parametrize(("end", "names"), [("commit", ["b", "c"]), ("rollback", ["a"])])

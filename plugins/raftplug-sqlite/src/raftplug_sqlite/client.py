@@ -386,6 +386,8 @@ class _Calls(Pages):
                 return (yield self._propose({**call, "ticket": ticket}))
             return answer
         except TooLarge as error:
+            if error.executed:  # Only its results are too large: sent in parts, it would run again.
+                raise
             if len(data := msgpack.packb(call)) > MAX_STAGED_BYTES:
                 text = f"{len(data)} bytes encoded; at most {MAX_STAGED_BYTES} are accepted: send less at a time"
                 raise TooLarge(text) from None

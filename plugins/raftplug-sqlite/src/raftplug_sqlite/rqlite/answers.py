@@ -71,7 +71,7 @@ def answer(found: Any, options: Options) -> Response:
 def failure(error: RaftplugError) -> Response:
     """The response for a request that failed as a whole.  Clients retry after 503, so it means "not executed"."""
     match error:
-        case OutcomeUnknown() | SessionExpired():
+        case OutcomeUnknown() | SessionExpired() | TooLarge(executed=True):
             status = 504
         case TooLarge():
             status = 413
