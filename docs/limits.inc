@@ -148,6 +148,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | statements of a call | 50,000, 16 MiB | refused |
 | statements of a transaction | 1 GiB | it is rolled back |
 | rows that a call returns through the log | 4 MiB | its transaction is rolled back |
+| all results of a call, with its error messages | 8 MiB | it is executed, but raises `TooLarge`; rqlite's API answers 504 |
 | answer to a query; one of its rows | 1 GiB, in pages of 256 KiB; 4 MiB | `DataError` |
 | part of an answer that a DB-API cursor keeps on the client | 128 MiB | [the rest stays on the node](../sqlite.md#large-answers) |
 | unfinished answers per node | 64, 4 GiB plus the newest, 10 min idle | the least recently read is dropped |

@@ -133,6 +133,7 @@ def test_a_large_answer_is_complete(port, options):
 
 
 def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refused(port):
+    """9,000 messages of 1,000 characters exceed the 8 MiB of a result."""
     results(
         port, "execute", [f"create trigger refuse before delete on t begin select raise(abort, '{'x' * 1000}'); end"]
     )
