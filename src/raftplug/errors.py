@@ -35,7 +35,8 @@ RaftplugError
 │   ├── DiskFull                no space: the write was rolled back
 │   ├── LocalFailure            raised by a state machine whose own storage failed: that replica stops
 │   │   ├── MissingDependency   … or this node lacks a package that the state needs
-│   │   └── OutOfSpace          … because its disk is full: that replica resumes once there is space
+│   │   ├── OutOfSpace          … because its disk is full: that replica resumes once there is space
+│   │   └── StateDamaged        … because its files are damaged: that replica rebuilds its state
 │   └── StorageFailed           a write or a sync failed; never retried
 └── InvariantViolated           a bug of raftplug: the replica stops
 """
@@ -78,6 +79,7 @@ __all__ = [
     "Removed",
     "SessionExpired",
     "Stale",
+    "StateDamaged",
     "StorageError",
     "StorageFailed",
     "TooLarge",
@@ -350,6 +352,23 @@ class OutOfSpace(LocalFailure):
     """
 
     def __init__(self, message: str = "", reset: Callable[[], bool] = bool) -> None:
+        super().__init__(message)
+        self.reset = reset
+
+
+class StateDamaged(LocalFailure):
+    """For a state machine to raise, from any method, when a file of its own cannot be read or has the wrong content.
+
+    The replica hands over, sends its callers to other members, calls `reset`, and rebuilds the state from its snapshot
+    and its log.
+
+    Args:
+        message: the file, and what is wrong with it.
+        reset: discards the machine's files, returns it to its initial, empty state, and returns True.  If it returns
+            False, it is called again later.  Without it, the replica stays stopped until its node is restarted.
+    """
+
+    def __init__(self, message: str = "", reset: Callable[[], bool] | None = None) -> None:
         super().__init__(message)
         self.reset = reset
 

@@ -149,6 +149,12 @@ class StateMachine:
     `state_problems()`, which returns `raftplug.problems.Problem`s for `status`.  It may also define `state_gauges()`,
     which yields `raftplug.Gauge`s for the metrics and the status page, and is called like `query`.
 
+    A machine that keeps files of its own may define `verify_state_files()`, which checks all of them against the disk.
+    It is called like `stream_snapshot`: the call is quick, and returns an iterator that another thread runs while
+    transitions are applied.  Each step checks about a megabyte at most, and yields the bytes that it has read.  Damage
+    is reported by raising `StateDamaged`, there and in any other method; `stream_snapshot` must raise it rather than
+    finish a damaged copy.
+
     A machine may declare its typical load for `raftplug bench`: the static method `__raftplug_load__(number)` returns
     the transition with that number.  A new machine receives the transitions 0, 1, 2, … in order, and must accept all.
 
