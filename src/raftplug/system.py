@@ -7,10 +7,12 @@ no `poll`, and none of the locks, descriptors of directories and process groups 
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import select
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -22,7 +24,7 @@ try:
 except ImportError:
     fcntl = resource = None  # type: ignore[assignment]
 
-__all__ = ["POLLIN", "POLLOUT", "open_files", "poll", "read_at", "require_posix"]
+__all__ = ["POLLIN", "POLLOUT", "open_files", "poll", "read_at", "read_uncached", "require_posix"]
 
 IS_POSIX: Final = fcntl is not None
 POLLIN: Final[int] = getattr(select, "POLLIN", 1)
@@ -34,6 +36,7 @@ _FULL: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _HAS_DATA_SYNC: Final = _FULL is None and hasattr(os, "fdatasync")
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
 _WANTED_FILES: Final = (1 << 20, 10_240)  # macOS refuses more than the second, whatever its hard limit says.
+_UNCACHED_BYTES: Final = 256 << 10
 _SELECTED_SOCKETS: Final = 512  # The most that `select` takes on Windows.
 
 
@@ -62,6 +65,38 @@ def read_at(descriptor: int, size: int, offset: int) -> bytes:
         return os.read(descriptor, size)
     finally:
         os.lseek(descriptor, position, os.SEEK_SET)
+
+
+def read_uncached(path: str | os.PathLike[str]) -> Iterator[bytes]:
+    """Yield a file's content in parts: from the disk, not from the page cache, if the file system allows that.
+
+    The cache is left as it is.  Like any `close`, the end releases this process's POSIX locks on the file.
+
+    Raises:
+        OSError: the file cannot be read.
+    """
+    # O_DIRECT needs an aligned buffer, which a mapping is.
+    with open(path, "rb", buffering=0) as file, mmap.mmap(-1, _UNCACHED_BYTES) as buffer:
+        _bypass_cache(file.fileno(), True)
+        while True:
+            try:
+                count = file.readinto(buffer)
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+                _bypass_cache(file.fileno(), False)  # Refused only now, as after a read that ended within a block.
+                count = file.readinto(buffer)
+            if not count:
+                return
+            yield buffer[:count]
+
+
+def _bypass_cache(descriptor: int, is_on: bool) -> None:
+    with suppress(OSError):
+        if IS_POSIX and hasattr(os, "O_DIRECT"):
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DIRECT if is_on else 0)
+        elif hasattr(fcntl, "F_NOCACHE"):
+            fcntl.fcntl(descriptor, fcntl.F_NOCACHE, is_on)
 
 
 def sync_all(descriptor: int) -> None:

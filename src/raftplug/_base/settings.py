@@ -32,6 +32,7 @@ _OPTIONAL: Final = (
     "snapshot_entries",
     "digest_entries",
     "lease_ms",
+    "scrub_interval_ms",
     *_WARNINGS,
 )  # 0 or false: off.
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
@@ -165,6 +166,9 @@ class Settings:
     strict_outcomes: int = 0
     """Whether every answer waits until its outcome is in the log, which takes a second commit. Then answers stay true
     also if the state machine is not deterministic. Set it on every node."""
+    scrub_interval_ms: int = 86_400_000
+    """Interval at which a node reads its files in the background, to find and repair damage before the data is needed;
+    the default is a day. 0 disables scrubbing."""
 
     @classmethod
     def load(
