@@ -314,15 +314,20 @@ def test_the_scheduled_backup_is_recorded_and_deletes_only_after_success(engine,
     with open(directory / ".lock") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert "another backup" in fails()
+    done = run_backup(tmp_path, words, {**environment, "RAFTPLUG_BACKUP_UPLOAD": "false | cat"})
+    assert done.returncode == 1 and "the upload failed" in done.stderr
+    assert set(os.listdir(directory)) == {*old, *foreign, "not-uploaded.backup"}
     assert "raftplug_backup_timestamp_seconds{" not in metrics()
 
-    done = run_backup(tmp_path, words, environment)
+    upload = f'cp "$1" {shlex.quote(str(tmp_path))}'
+    done = run_backup(tmp_path, words, {**environment, "RAFTPLUG_BACKUP_UPLOAD": upload})
     assert done.returncode == 0, done.stderr
     wait_until(lambda: 'code="backup_old"' not in metrics(), "the problem ends")
     assert metrics().count("raftplug_backup_timestamp_seconds{") == 2
     *kept, new = sorted(set(os.listdir(directory)) - foreign)
     assert kept == old[2:] and foreign < set(os.listdir(directory))
     assert "primitives" in succeeded(invoke("verify", str(directory / new))).stdout
+    assert (tmp_path / new).read_bytes() == (directory / new).read_bytes()
     assert (directory / new).stat().st_mode & 0o077 == 0
 
     # A run within the same second would choose the same name.

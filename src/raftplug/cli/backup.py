@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 import click
 
@@ -30,6 +30,7 @@ _STATUS_S: Final = 3.0
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @click.option("--stale", is_flag=True, help="Work without a quorum; the backup may lack the newest writes.")
 @click.option("--no-record", is_flag=True, help="Do not count it as the last backup, for a copy that you discard.")
+@click.option("--record-only", is_flag=True, help="Make no backup; count the existing FILE as one that was made now.")
 @options.redis
 @options.only_groups("Back up only this group; repeatable. Default: all groups of the cluster, or of the node --id.")
 @options.prefix
@@ -42,6 +43,7 @@ def command(
     force: bool,
     stale: bool,
     no_record: bool,
+    record_only: bool,
     url: str,
     only: tuple[str, ...],
     prefix: str,
@@ -59,7 +61,8 @@ def command(
     --id. Such a backup may lack the newest writes, even acknowledged ones.
 
     If the nodes have max_backup_age_ms, each group records the time of the backup. For a drill or a test, add
-    --no-record, so that the copy does not hide that the scheduled backups fail.
+    --no-record, so that the copy does not hide that the scheduled backups fail. To count a backup only once it
+    is uploaded, make it with --no-record, and repeat the command with --record-only instead after the upload.
 
     With - as FILE, the backup is streamed to standard output, and the report goes to standard error.
 
@@ -70,6 +73,11 @@ def command(
     """
     from raftplug.client.backup import Archive
 
+    counts = not (stale or no_record)
+    if record_only:
+        if counts:
+            _record_file(ManyGroups(url, prefix, key, timeout), file)
+        return
     streams, find_s = file == "-", min(timeout, options.DISCOVERY_S)
     if streams and sys.stdout.isatty():
         raise InvalidArgument("a backup is binary: redirect standard output, or name a file")
@@ -96,23 +104,43 @@ def command(
     if stale:
         output.note("warning: no quorum has confirmed this backup, so it may lack the newest writes")
     _warn_of_conflicts(cluster, groups, placement if id is None else {})
-    unwatched = set()  # Groups on the same nodes share their settings.
-    for group in () if stale or no_record else groups:
-        if (nodes := frozenset(placement.get(group, ()))) and nodes in unwatched:
-            continue
-        try:
-            with cluster.connect(group) as client:
-                if not client.record_backup(find_s):
-                    unwatched.add(nodes)
-        except RaftplugError as error:
-            output.note(f"warning: the backup is complete, but group {group} has not recorded it: {error}")
-            break
+    if counts:
+        _record(cluster, groups, placement)
     if as_json:
         click.echo(output.as_json({**done[0], "groups": done}), err=streams)
     else:
         for each in done:
             line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
             click.echo(line.format_map(each), err=streams)
+
+
+def _record_file(cluster: ManyGroups, file: str) -> None:
+    """Verify an existing backup, and have the groups in it record it."""
+    from raftplug.client.backup import verified
+    from raftplug.storage.directory import os_errors
+
+    with os_errors(file, "read"), click.open_file(file, "rb") as stream:
+        groups = [backup.group for backup in verified(cast(BinaryIO, stream), file)]
+    placement: Placement = {}
+    if len(groups) > 1:
+        with suppress(RaftplugError):  # It only saves requests.
+            placement = cluster.placement(groups[0])
+    _record(cluster, groups, placement)
+
+
+def _record(cluster: ManyGroups, groups: list[str], placement: Placement) -> None:
+    """Have the groups record that they were backed up now."""
+    unwatched = set()  # Groups on the same nodes share their settings.
+    for group in groups:
+        if (nodes := frozenset(placement.get(group, ()))) and nodes in unwatched:
+            continue
+        try:
+            with cluster.connect(group) as client:
+                if not client.record_backup(min(cluster.timeout, options.DISCOVERY_S)):
+                    unwatched.add(nodes)
+        except RaftplugError as error:
+            output.note(f"warning: the backup is complete, but group {group} has not recorded it: {error}")
+            break
 
 
 def _warn_of_conflicts(cluster: ManyGroups, groups: list[str], placement: Placement) -> None:
