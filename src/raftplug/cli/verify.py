@@ -70,8 +70,8 @@ def _of_backup(path: str) -> dict[str, Any]:
 def _of_directory(data_dir: Path) -> dict[str, Any]:
     from raftplug import core
     from raftplug.classes import store
-    from raftplug.storage import snapshot_format
     from raftplug.storage.disk import DirectoryStorage
+    from raftplug.storage.scrub import check_snapshot
 
     problems: list[str] = []
     groups: list[dict[str, Any]] = []
@@ -95,8 +95,7 @@ def _of_directory(data_dir: Path) -> dict[str, Any]:
                 assert stored is not None
                 base = stored.snapshot
                 if base is not None:
-                    pieces = (storage.piece(group, base.slot, number) for number in range(base.count))
-                    for _ in snapshot_format.verify(base, pieces):
+                    for _ in check_snapshot(storage, group, base):
                         pass
                 log = stored.log(core)
                 groups.append({"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index})

@@ -31,6 +31,8 @@ PLACE_NAME: Final = "place"
 """The file that tells where the last node on the directory ran."""
 RESIDENCE_NAME: Final = "residence"
 """The file that tells under which prefix the directory has worked, and under which it was refused."""
+SCRUBBED_NAME: Final = "scrubbed"
+"""The file that tells when the last scrub ended."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _RESTORE: Final = "restore the original files and restart the node, or replace it by a new one with a new id"
@@ -354,7 +356,8 @@ class Directory:
         mode = stat.S_IMODE(os.fstat(self._place).st_mode)
         if not mode & _OTHERS:
             return
-        if set(os.listdir(self._place)) - {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME} == self.parts():
+        own = {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME, SCRUBBED_NAME}
+        if set(os.listdir(self._place)) - own == self.parts():
             with contextlib.suppress(PermissionError):
                 os.fchmod(self._place, 0o700)
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)

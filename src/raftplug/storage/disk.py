@@ -18,6 +18,7 @@ from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
 from raftplug.storage.records import RecordStorage, new_directory
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
+from raftplug.storage.segment import Header
 
 _LOOK_S: Final = 0.05
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""
@@ -131,6 +132,16 @@ class DirectoryStorage(RecordStorage):
         rows = MemoryRows()
         rows.where = path
         return rows
+
+    @property
+    def path(self) -> str:
+        """The absolute path of the directory."""
+        return self._directory.path
+
+    def durable_records(self) -> dict[Header, range]:
+        """See `Journal.durable_records`.  Any thread; it waits for the commit that is under way."""
+        with self._lock:
+            return {} if self._journal is None else self._journal.durable_records()
 
     def outcome_file(self) -> OutcomeFile:
         return self._outcomes

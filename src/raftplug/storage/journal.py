@@ -168,6 +168,18 @@ class Journal(Transactional):
                     path = os.path.join(os.path.dirname(self.where), name_of(pair, lane))
                     raise StorageFailed(f"{path} was deleted or moved by another process while it was in use")
 
+    def durable_records(self) -> dict[Header, range]:
+        """Return the sequence numbers of the records in each file that a start would read.  Not during a write."""
+        stamp = self._last.stamp if self._tail is None else Stamp(*self._tail.record()[0])
+        found = {}
+        end = stamp.sequence + 1
+        for pair in range(stamp.newest, stamp.oldest - 1, -1):
+            begin = self._begins.get(pair, end)
+            for first in (begin, begin + 1):
+                found[self._headers[pair, first & 1]] = range(first, end, 2)
+            end = begin
+        return found
+
     def begin(self, is_new: bool = False) -> None:
         """Replace the newest files by copies of what was read, and remove unused files of earlier processes.
 
