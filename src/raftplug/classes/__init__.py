@@ -51,6 +51,7 @@ names.py               the names of factories and frozen constants in a snapshot
 store.py               rows in sqlite3, for keyed/ and ledger/; changes.py notes which have changed
 memtable.py            the changed rows of a store, in memory
 row_file.py            its file, and the batches that another thread writes to it
+row_checks.py          finds damage in that file
 scrub.py               rewrites that file without the bytes of deleted rows
 remnants.py            searches a snapshot for texts that should be gone
 

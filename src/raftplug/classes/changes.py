@@ -10,7 +10,7 @@ that is further behind then needs a whole snapshot.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import compress, decompress
 
@@ -85,3 +85,17 @@ class Changes:
         run("INSERT INTO changes VALUES (?, ?, ?, ?)", end, low, index, packed)
         kept_bytes = min(max(file_bytes // _SHARE, _LEAST_BYTES), _MOST_BYTES)
         run("DELETE FROM changes WHERE end < ?", end - kept_bytes)
+
+
+def check(db: Connection, head: bytes) -> Iterator[int]:
+    """Raise unless the spans are intact, and lead to the commit with `head` without a gap.  Yield the bytes of each."""
+    last_end = last_high = None
+    for end, low, high, packed in db.execute("SELECT end, low, high, keys FROM changes ORDER BY end"):
+        decompress(packed)  # It has a checksum.
+        if last_end is not None and (end != last_end + _SPAN_BYTES + len(packed) or low > last_high):
+            raise ValueError("the list of changed rows has a gap")
+        last_end = end
+        last_high = high
+        yield _SPAN_BYTES + len(packed)
+    if last_end is not None and last_high != codec.decode(head).get(INDEX):
+        raise ValueError("the list of changed rows is outdated")

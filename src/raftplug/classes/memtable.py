@@ -17,6 +17,7 @@ Position = tuple[Any, ...]
 """The place of a row in an `Order`: its values in that order's columns.  The last one is the key."""
 
 _ROW_BYTES: Final = 256  # About what Python needs for a row beside its key and its body.
+_ORIGINALS_BYTES: Final = 4 << 20
 
 
 class Order(Enum):
@@ -42,11 +43,15 @@ class Memtable:
     Attributes:
         rows: whole rows and tombstones, by table and key.
         size: the bytes of memory that they take, roughly.
+        originals: some rows of the file as they were read, by table and key; None for a missing one.  The running
+            sum needs the rows that are replaced, and the writer need not read these again.
     """
 
     def __init__(self) -> None:
         self.rows: dict[str, dict[bytes, Any]] = {table: {} for table in TABLES}
         self.size = 0
+        self.originals: dict[str, dict[bytes, Any]] = {table: {} for table in TABLES}
+        self._room_for_originals = _ORIGINALS_BYTES
         # The sorted positions, by table and order.  Most memtables are never scanned, so the first scan makes them.
         self._indexes: dict[str, dict[Order, list[Position]]] = {table: {} for table in TABLES}
 
@@ -63,6 +68,14 @@ class Memtable:
         rows[key] = row
         for order, index in self._indexes[table].items():
             _move(index, order.position(replaced), order.position(row))
+
+    def keep_original(self, table: str, key: bytes, row: Any) -> None:
+        """Note what the file has for a key.  Beyond a bound it is forgotten, as is what an earlier read has found."""
+        if self._room_for_originals < 0:
+            self.originals[table].pop(key, None)
+            return
+        self.originals[table][key] = row
+        self._room_for_originals -= _ROW_BYTES + len(key) + (0 if row is None else len(row[BODY]))
 
     def scan(self, table: str, order: Order, low: Position, high: Position, backwards: bool) -> Iterator[Position]:
         """Return the positions of the rows in [low, high).  Nothing may be put while they are read."""

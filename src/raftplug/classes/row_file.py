@@ -3,6 +3,8 @@
 One transaction is always open.  It is committed together with a *head*: the encoded rest of the state that the rows
 belong to.  A start uses the file only if it is asked for exactly that head, so rows are never paired with the wrong
 index of the log.  The commit of a checkpoint also has a *note*, the replica's own state.  Each commit is synced.
+
+A file that is found damaged (row_checks.py) is deleted at once, so that no later start believes it.
 """
 
 from __future__ import annotations
@@ -10,21 +12,21 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto
 from functools import cache, cached_property
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
-from zlib import crc32
 
 from raftplug._machine.adapters import StoreOutOfSpace
-from raftplug.classes import changes
+from raftplug.classes import changes, row_checks
 from raftplug.classes.changes import Changes
 from raftplug.classes.memtable import TOMBSTONE, Memtable
-from raftplug.classes.rows import BODY, COLUMNS, KEY, TABLES, checked_rows
+from raftplug.classes.row_checks import Saved, is_damage, read_saved, with_crc
+from raftplug.classes.rows import BODY, COLUMNS, KEY, TABLES, sum_of
 from raftplug.classes.scrub import Scrub
-from raftplug.errors import LocalFailure, OutOfSpace
+from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged
 from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 
 FILE: Final = "raftplug-objects.db"
-_SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
+_SCHEMA: Final = "CREATE TABLE saved(head, note, row_sum);" + "".join(
     f"CREATE TABLE {table}(key BLOB NOT NULL UNIQUE, due, tag, size, crc, body);"
     f"CREATE INDEX {table}_due ON {table}(due, key) WHERE due IS NOT NULL;"
     for table in TABLES
@@ -53,7 +55,8 @@ _SPARE_SHARE: Final = 16
 # Each statement gives up the GIL and must wait to get it back, so one statement writes many rows.
 _ROWS_AT_ONCE: Final = 128  # SQLite before 3.32 takes only 999 values.
 _BYTES_AT_ONCE: Final = 256 << 10  # A prepared statement keeps a copy of its last values.
-_CRC_BYTES: Final = 4
+_CHECKED_AT_START_BYTES: Final = 8 << 20  # A larger file would delay the start, so it is left to `verify`.
+_STEP_BYTES: Final = 1 << 20
 
 
 class LastCommit(NamedTuple):
@@ -62,6 +65,7 @@ class LastCommit(NamedTuple):
     reader: Connection
     head: bytes
     note: bytes | None
+    row_sum: int | None
 
 
 class RowFile:
@@ -70,17 +74,20 @@ class RowFile:
     It has two connections.  The main one has the open transaction, and belongs to the thread that writes a `Batch`
     while there is one.  The state machine reads through the second one meanwhile.
 
-    An error of SQLite may have undone earlier changes, so after one every use raises LocalFailure.
+    An error of SQLite may have undone earlier changes, so after one every use raises LocalFailure.  For a
+    file that is wrong or unreadable, that is StateDamaged.
 
     Args:
         path: None keeps the tables in memory.
-        reset: called after a full disk, to have the owner start again from nothing; it returns whether it has.
+        reset: called after a full disk or damage, to have the owner start from nothing; it returns whether it has.
 
     Attributes:
         changes: the keys that were written since the last commit, unless the tables are in memory.
         size: the bytes of the file's pages at that commit.
         scrub: removes the bytes of deleted rows after a commit, on request.
         is_in_use: whether it is open, and has not failed.
+        row_sum: the running sum of the rows in the open transaction.  Tables in memory keep none.
+        discarded: why `saved` has deleted the file of an earlier run, if it has.
     """
 
     def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
@@ -89,6 +96,11 @@ class RowFile:
         self.size = 0
         self.scrub = Scrub()
         self.is_in_use = False
+        self.row_sum = 0
+        self.discarded = ""
+        self._committed_sum = 0
+        self._saved: Saved | None = None  # What an earlier run has left, once it is checked.
+        self._closing = threading.Lock()
         self._reset = reset
         self._failure: LocalFailure | None = None
         self._total_at_commit = 0  # SQLite's count of the changed rows, when the open transaction began.
@@ -99,6 +111,7 @@ class RowFile:
     def _db(self) -> Connection:
         """An empty database, made at the first use.  Any file is stale then, or `reopen` would have been called."""
         self._delete_files()
+        self.row_sum = self._committed_sum = 0
         db = self._connect(_LAYOUT)
         db.executescript(f"BEGIN; {_SCHEMA} {_SCHEMA_ADDITIONS} COMMIT; BEGIN;")
         self.is_in_use = True
@@ -117,8 +130,12 @@ class RowFile:
         self.run("SELECT 1")
 
     def reopen(self) -> None:
-        """Continue with the existing file.  One of release 0.4.0 is rewritten once, so that it can shrink."""
-        db = self._db = self._connect()
+        """Continue with the file that `saved` has found.  One of 0.4.0 is rewritten once, so that it can shrink."""
+        self.saved()
+        assert self._saved is not None and self._saved.row_sum is not None
+        self.row_sum = self._saved.row_sum
+        with self.reading():
+            db = self._db = self._connect()
         self.is_in_use = True
         if self.run("PRAGMA auto_vacuum") == [(0,)]:
             try:
@@ -126,6 +143,9 @@ class RowFile:
             except db.Error as error:  # Damage is dealt with where a request meets it.
                 _logger.warning("%s: %s; it cannot shrink until a start has rewritten it", self.path, error)
         self._run_all(*_SCHEMA_ADDITIONS.split(";"))
+        if not self.run("SELECT 1 FROM pragma_table_info('saved') WHERE name = 'row_sum'"):
+            # A commit of an earlier release sets it to NULL, so a rollback leaves no outdated sum.
+            self.run("ALTER TABLE saved ADD COLUMN row_sum")
         self._shrink()
         self._begin()
 
@@ -148,9 +168,11 @@ class RowFile:
         """Close the file, and lose what was written since the last commit."""
         self.is_in_use = False
         self._total_at_commit = 0
-        for connection in ("_second_db", "_db"):
-            if connection in vars(self):
-                vars(self).pop(connection).close()
+        self._saved = None
+        with self._closing:
+            for connection in ("_second_db", "_db"):
+                if connection in vars(self):
+                    vars(self).pop(connection).close()
 
     # Statements and failures
 
@@ -186,16 +208,35 @@ class RowFile:
             raise self._failure.with_traceback(None)
 
     def fail(self, cause: object) -> NoReturn:
-        """Stop using the rows, and raise.  They are rebuilt by the next start, or once a full disk has room."""
+        """Stop using the rows, and raise.  Any thread may call it."""
+        if self.is_damaged():
+            self.check()  # Later errors follow from the first.
         text = f"{self.path or 'a table in memory'}: {cause}"
         if self._lacks_space(cause):
             self._failure = StoreOutOfSpace(text, self._reset_if_room)
+        elif self.path is not None and is_damage(cause):
+            self._failure = StateDamaged(text, self._reset)
         else:
             self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")
-            with suppress(OSError):
-                self._delete_files()
         self.is_in_use = False
+        with self._closing, suppress(OSError):
+            # A reader may outlive `close`, and then the path belongs to the next file.
+            if self.is_open() and not isinstance(self._failure, OutOfSpace):
+                self._delete_files()
         raise self._failure
+
+    def is_damaged(self) -> bool:
+        return isinstance(self._failure, StateDamaged)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Fail if a block that uses a connection directly meets damage.  Its other errors do the file no harm."""
+        try:
+            yield
+        except Exception as error:
+            if is_damage(error):
+                self.fail(error)
+            raise
 
     def _lacks_space(self, cause: object) -> bool:
         """Return whether the cause of a failure is a full disk, from which the owner can recover."""
@@ -214,25 +255,42 @@ class RowFile:
 
     def write(self, memtable: Memtable) -> None:
         """Put the rows and tombstones of a memtable into the open transaction."""
+        if memtable.size and self.path is not None:
+            # The second connection may have answered from a wrong page of which this one has a right copy.  Writing
+            # that copy would remove the only evidence.
+            self.run("PRAGMA shrink_memory")
         for table, rows in memtable.rows.items():
             if rows and self.path is not None:
                 self.changes.keys[table].update(rows)
+                self._subtract_replaced(table, memtable)
             keys = sorted(rows)  # The order of the table's index, so that each of its pages is visited once.
             self._delete(table, [key for key in keys if rows[key] is TOMBSTONE])
             self.upsert(table, [rows[key] for key in keys if rows[key] is not TOMBSTONE])
+
+    def _subtract_replaced(self, table: str, memtable: Memtable) -> None:
+        """Take the rows that a memtable replaces or deletes out of the running sum."""
+        keys = memtable.rows[table].keys()
+        originals = memtable.originals[table]
+        replaced = [*filter(None, map(originals.get, keys))]
+        for some_keys in _in_runs(sorted(keys - originals.keys()), len):
+            replaced += self.run(_numbers_statement(table, len(some_keys)), *map(bytearray, some_keys))
+        with self.reading():
+            self.row_sum -= sum_of(replaced)
 
     def _delete(self, table: str, keys: list[bytes]) -> None:
         for some_keys in _in_runs(keys, len):
             self.run(_delete_statement(table, len(some_keys)), *map(bytearray, some_keys))
 
     def upsert(self, table: str, rows: list[Any]) -> None:
-        """Put whole rows into the open transaction."""
+        """Put whole rows into the open transaction.  Those that they replace must have left the running sum."""
         for some_rows in _in_runs(rows, lambda row: len(row[BODY])):
             values = [*chain.from_iterable(some_rows)]
             # sqlite3 binds a bytearray directly, but for bytes it first searches for an adapter, which is slow.
             for column in (KEY, BODY):
                 values[column::COLUMNS] = map(bytearray, values[column::COLUMNS])
             self.run(_upsert_statement(table, len(some_rows)), *values)
+        if self.path is not None:
+            self.row_sum += sum_of(rows)
 
     # Commits
 
@@ -242,8 +300,10 @@ class RowFile:
 
     def commit(self, head: bytes, note: bytes | None = None) -> None:
         """Make the present rows durable, with a head."""
-        stored_note = note and _with_crc(note)
-        self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _with_crc(head), stored_note)
+        row_sum = row_checks.encode_sum(self.row_sum)
+        stored = [with_crc(head), note and with_crc(note), with_crc(row_sum)]
+        self.run("REPLACE INTO saved(rowid, head, note, row_sum) VALUES (1, ?, ?, ?)", *stored)
+        self.run(f"PRAGMA user_version={row_checks.stamp(self._db, row_sum)}")
         self.changes.record(self.run, head, self.size)
         self.run("COMMIT")
         self.scrub.run(self._db)
@@ -252,6 +312,7 @@ class RowFile:
 
     def _begin(self) -> None:
         self.run("BEGIN")
+        self._committed_sum = self.row_sum
         self.changes = Changes()
         self._total_at_commit = self._db.total_changes
 
@@ -271,23 +332,26 @@ class RowFile:
     def undo(self) -> bytes:
         """Return to the last commit, and return its head."""
         self.run("ROLLBACK")
+        self.row_sum = self._committed_sum
         self._begin()
-        head, _ = _head_and_note(self._db)
-        return head or b""
+        with self.reading():
+            return read_saved(self._db).head or b""
 
     def note_of(self, head: bytes) -> bytes | None:
         """Return the note of the last commit, if that has this head."""
-        for (stored_note,) in self.run("SELECT note FROM saved WHERE head = ? AND note NOT NULL", _with_crc(head)):
-            return _without_crc(stored_note)
-        return None
+        self.open()
+        with self.reading():
+            saved = read_saved(self._db)
+        return saved.note if saved.head == head else None
 
     def open_reader(self) -> Connection:
         """Return a new connection that sees the last commit, and no later one.  The caller closes it."""
-        reader = self._connect()
-        if self.path is None:
-            self._db.backup(reader)  # Connections cannot share a database in memory.
-        reader.execute("BEGIN")
-        reader.execute("SELECT count(*) FROM saved").fetchall()  # A transaction takes its view at its first read.
+        with self.reading():
+            reader = self._connect()
+            if self.path is None:
+                self._db.backup(reader)  # Connections cannot share a database in memory.
+            reader.execute("BEGIN")
+            reader.execute("SELECT count(*) FROM saved").fetchall()  # A transaction takes its view at its first read.
         return reader
 
     def last_commit(self) -> LastCommit | None:
@@ -295,22 +359,57 @@ class RowFile:
         if self.path is None or not self.is_in_use:
             return None
         reader = self.open_reader()
-        head, note = _head_and_note(reader)
-        return LastCommit(reader, head, note) if head else None
+        with self.reading():
+            head, note, row_sum = read_saved(reader)
+        return LastCommit(reader, head, note, row_sum) if head else None
+
+    def verify(self) -> Iterator[int]:
+        """Return the steps that check the last commit on the disk.  Call it in the machine's thread; any runs them."""
+        if self.is_damaged():
+            self.check()
+        if self.path is None or not self.is_in_use:
+            return iter(())
+        row_sum = self._committed_sum
+        reader = self.open_reader()
+        with self.reading():
+            stored_sum = read_saved(reader).row_sum
+        # The sum in memory decides, since the whole file may be an older one.  But a batch may just have committed.
+        if stored_sum is not None and stored_sum == self.row_sum:
+            row_sum = stored_sum
+        return self._verify_steps(reader, row_sum)
+
+    def _verify_steps(self, reader: Connection, row_sum: int) -> Iterator[int]:
+        with closing(reader), self.reading():
+            if _size_of(reader) <= _STEP_BYTES:
+                row_checks.check_pages(reader)
+            yield from row_checks.check_contents(reader, row_sum)
+        if self.is_damaged():  # Another thread has found it meanwhile.
+            self.check()
 
     def saved(self) -> tuple[bytes | None, bytes | None]:
         """Return the head and the note that an earlier run has left in the file; None for both after the first use.
 
-        A file that cannot be read is deleted.
+        A file that is damaged or cannot be read is deleted.
         """
-        if self.path is not None and not self.is_open() and self.path.exists():
-            try:
-                with closing(self._connect()) as db:
-                    return _head_and_note(db)
-            except Exception as error:
-                _logger.warning("%s: %s; it is rebuilt from the snapshot and the log", self.path, error)
-                self._delete_files()
-        return None, None
+        if self.path is None or self.is_open() or not self.path.exists():
+            return None, None
+        try:
+            self._saved = self._saved or self._check_at_start()
+        except Exception as error:
+            self.discarded = f"{self.path}: {error}"
+            _logger.warning("%s; it is rebuilt from the snapshot and the log", self.discarded)
+            self._delete_files()
+            return None, None
+        return self._saved.head, self._saved.note
+
+    def _check_at_start(self) -> Saved:
+        with closing(self._connect()) as db:
+            saved = read_saved(db)
+            if _size_of(db) <= _CHECKED_AT_START_BYTES:
+                row_checks.check_file(db)
+            if saved.row_sum is None:
+                return saved._replace(row_sum=row_checks.sum_of_file(db))
+            return saved
 
 
 class BatchState(Enum):
@@ -332,6 +431,7 @@ class Batch:
         memtable: the rows, which nobody changes any more.
         follows_spill: whether the file's transaction had other rows already; see `Store`.
         reader: sees exactly this commit, once it is durable, if `keep_reader` was called.
+        row_sum: the running sum of that commit; None for tables in memory.
     """
 
     def __init__(self, file: RowFile, memtable: Memtable, head: bytes, note: bytes | None) -> None:
@@ -340,6 +440,7 @@ class Batch:
         self.state = BatchState.WAITING
         self.follows_spill = file.has_uncommitted()
         self.reader: Connection | None = None
+        self.row_sum: int | None = None
         self._file = file
         self._note = note
         self._keeps_reader = False
@@ -362,6 +463,8 @@ class Batch:
             self.state = BatchState.LOST
             self._file.check()  # It has failed already if the error is SQLite's.
             self._file.fail(error)
+        if self._file.path is not None:
+            self.row_sum = self._file.row_sum
         self.state = BatchState.DURABLE
 
     def has_ended(self) -> bool:
@@ -396,6 +499,18 @@ def _in_runs(items: list[Any], size_of: Callable[[Any], int]) -> Iterator[list[A
         first += count
 
 
+def _size_of(db: Connection) -> int:
+    ((page_count,),) = db.execute("PRAGMA page_count")
+    ((page_size,),) = db.execute("PRAGMA page_size")
+    return int(page_count * page_size)
+
+
+@cache
+def _numbers_statement(table: str, count: int) -> str:
+    """Return the statement that reads `count` rows by key, as far as `sum_of` needs them."""
+    return f"SELECT NULL, due, tag, size, crc, NULL FROM {table} WHERE key IN ({','.join('?' * count)})"
+
+
 @cache
 def _delete_statement(table: str, count: int) -> str:
     """Return the statement that deletes `count` rows by key."""
@@ -420,36 +535,7 @@ def damage_of(path: Path) -> str | None:
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as db:
             db.execute("PRAGMA locking_mode=EXCLUSIVE")  # Then the index of the WAL is kept in memory.
-            if db.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
-                return "a page is damaged"
-            _head_and_note(db)
-            for table in TABLES:
-                for _ in checked_rows(db, table):
-                    pass
-    except (sqlite3.Error, TypeError, ValueError) as error:
-        return str(error)
+            row_checks.check_file(db)
+    except Exception as error:  # A damaged value can have any type.
+        return str(error) or type(error).__name__
     return None
-
-
-def _head_and_note(db: Connection) -> tuple[bytes | None, bytes | None]:
-    """Return the head and the note of the last commit, and None for what it lacks.
-
-    Raises:
-        ValueError: one of them is damaged.
-    """
-    stored = db.execute("SELECT head, note FROM saved").fetchone() or (None, None)
-    intact = [value and _without_crc(value) for value in stored]
-    if intact.count(None) > stored.count(None):
-        raise ValueError("its head is damaged")
-    head, note = intact
-    return head, note
-
-
-def _with_crc(data: bytes) -> bytes:
-    return crc32(data).to_bytes(_CRC_BYTES) + data
-
-
-def _without_crc(stored: bytes) -> bytes | None:
-    """Return the data after a checksum, or None if they do not match it."""
-    data = stored[_CRC_BYTES:]
-    return data if _with_crc(data) == stored else None

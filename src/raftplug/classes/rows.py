@@ -1,7 +1,7 @@
 """The rows of a `Store`, and the stream in which they travel in snapshots and patches.
 
 Every table has the columns (key, due, tag, size, crc, body).  SQLite does not notice a damaged value, so `crc` covers
-the key and the body, and is checked whenever a row is read.
+the key and the body, and is checked whenever a row is read.  row_checks.py explains what covers the rest.
 
 A stream is `MAGIC` and then frames, each after its length in four bytes:
 
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 from zlib import compress, crc32, decompressobj
 
@@ -36,10 +37,14 @@ SELECT_ROW: Final = {table: f"SELECT * FROM {table} WHERE key = ?" for table in 
 # Positions in a whole row.
 KEY: Final = 0
 DUE: Final = 1
+TAG: Final = 2
 CRC: Final = 4
 BODY: Final = 5
 COLUMNS: Final = 6
 
+_pack_numbers: Final = Struct("<qqq").pack
+_NO_DUE: Final = -(1 << 63)
+_NUMBERS_BYTES: Final = 16  # About what the file needs for a row beside its key and its body.
 _LENGTH_BYTES: Final = 4
 _FRAME_BYTES: Final = 32 << 10
 _SAMPLE_BYTES: Final = 1 << 10
@@ -100,38 +105,64 @@ def opening(head: bytes) -> bytes:
     return MAGIC + _framed(head)
 
 
-def frames_of(db: Connection, only: Changes | None = None) -> Iterator[bytes]:
-    """Yield what follows a stream's `opening`: the frames of all rows, or of those in `only`, and the empty frame."""
-    for table_number, table in enumerate(TABLES):
-        keys = None if only is None else sorted(only.keys[table])
-        batch = []
-        batch_bytes = 0
-        for row in checked_rows(db, table, keys):
-            batch.append(row)
-            batch_bytes += len(row[KEY]) + len(row[BODY])
-            if batch_bytes >= _FRAME_BYTES:
-                yield _frame_of_rows(table_number, batch)
-                batch = []
-                batch_bytes = 0
-        yield _frame_of_rows(table_number, batch)
+def sum_of(rows: Iterable[Any]) -> int:
+    """Return the sum of a checksum of each whole row.  The key and the body count only through the column `crc`."""
+    return sum(
+        [crc32(_pack_numbers(_NO_DUE if due is None else due, tag, size), crc) for _, due, tag, size, crc, _ in rows]
+    )
+
+
+def bytes_of(rows: list[Any]) -> int:
+    """Return about how much of the file these rows take."""
+    return sum([_NUMBERS_BYTES + len(row[KEY]) + len(row[BODY]) for row in rows])
+
+
+def frames_of(db: Connection, row_sum: int | None, only: Changes | None = None) -> Iterator[bytes]:
+    """Yield what follows a stream's `opening`: a frame for each of `batches_of`, and the empty frame."""
+    for table, rows in batches_of(db, row_sum, only):
+        yield _frame_of_rows(TABLES.index(table), rows)
     yield _framed(b"")
 
 
-def checked_rows(db: Connection, table: str, keys: list[bytes] | None = None) -> Iterator[Any]:
-    """Yield the rows of a table in order, or those with these keys.
+def batches_of(db: Connection, row_sum: int | None, only: Changes | None = None) -> Iterator[tuple[str, list[Any]]]:
+    """Yield all rows, or those in `only`, in order, as a table's name and about a frame of its rows.
 
     Raises:
-        ValueError: a row is damaged.  It must not get into a snapshot, from which other replicas would copy it.
+        ValueError: a row is damaged, or `row_sum` is given and is not their sum.  They must not get into a snapshot,
+            from which other replicas would copy them.
     """
+    found_sum = 0
+    for table in TABLES:
+        keys = None if only is None else sorted(only.keys[table])
+        for batch in _checked_batches(db, table, keys):
+            if row_sum is not None:
+                found_sum += sum_of(batch)
+            yield table, batch
+    if row_sum is not None and found_sum != row_sum:
+        raise ValueError("a row is missing, outdated or damaged")
+
+
+def _checked_batches(db: Connection, table: str, keys: list[bytes] | None) -> Iterator[list[Any]]:
     rows: Iterable[Any]
     if keys is None:
         rows = db.execute(f"SELECT * FROM {table} ORDER BY key")
     else:
         rows = (row for key in keys for row in db.execute(SELECT_ROW[table], [key]))
+    batch = []
+    batch_bytes = 0
+    previous_key = b""
     for row in rows:
-        if crc32(row[BODY], crc32(row[KEY])) != row[CRC]:
+        key = row[KEY]
+        if crc32(row[BODY], crc32(key)) != row[CRC] or key < previous_key:
             raise ValueError("a row is damaged")
-        yield row
+        previous_key = key
+        batch.append(row)
+        batch_bytes += len(key) + len(row[BODY])
+        if batch_bytes >= _FRAME_BYTES:
+            yield batch
+            batch = []
+            batch_bytes = 0
+    yield batch
 
 
 def _frame_of_rows(table_number: int, rows: list[Any]) -> bytes:

@@ -10,6 +10,8 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftplug.classes.row_checks import is_damage
+
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
@@ -47,7 +49,7 @@ class Scrub:
         return self._requested > self._finished
 
     def run(self, db: Connection) -> None:
-        """Make an attempt, if one is requested.  No transaction may be open.  A failure leaves the rows as they are."""
+        """Make an attempt, if one is requested.  No transaction may be open.  It raises only if the file is damaged."""
         if not self.is_requested():
             return
         index = self._requested
@@ -63,6 +65,8 @@ class Scrub:
             else:
                 self.obstacle = "a snapshot or an export still reads the old pages"
         except (db.Error, OSError) as error:
+            if is_damage(error):
+                raise
             self.obstacle = str(error)
         self._requested = 0
 

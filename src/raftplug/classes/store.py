@@ -32,6 +32,7 @@ from raftplug._base.constants import NEVER
 from raftplug._util.overhead import Overhead
 from raftplug.classes.changes import Changes
 from raftplug.classes.memtable import TOMBSTONE, Memtable, Order, Position
+from raftplug.classes.row_checks import damaged_neighbors_statement, matches_its_row
 from raftplug.classes.row_file import FILE as FILE
 from raftplug.classes.row_file import Batch, RowFile
 from raftplug.classes.row_file import damage_of as damage_of
@@ -196,7 +197,7 @@ class Store:
             raise LocalFailure(f"{self.file.path} was closed")
         with closing(reader):
             try:
-                yield from frames_of(reader)
+                yield from frames_of(reader, batch.row_sum)
             except Exception as error:
                 self.fail(error)
 
@@ -218,12 +219,14 @@ class Store:
             if file.path is not None:
                 _logger.info("building %s from a snapshot", file.path)
             self.run("SAVEPOINT load")
+            row_sum = file.row_sum
             try:
                 self._replace(frames)
                 yield
             except BaseException:
                 self.run("ROLLBACK TO load")
                 self.run("RELEASE load")
+                file.row_sum = row_sum
                 raise
             file.changes = Changes()
             self.commit(frames.head or b"")
@@ -231,6 +234,7 @@ class Store:
     def _replace(self, frames: Frames) -> None:
         for table in (*TABLES, "changes"):
             self.run(f"DELETE FROM {table}")
+        self.file.row_sum = 0
         for table, rows in frames.rows():
             self.file.upsert(table, rows)
 
@@ -249,12 +253,22 @@ class Store:
         if row is _UNREAD:
             found = self._read(SELECT_ROW[table], bytearray(key))
             row = found[0] if found else None
-        if row is None:
-            return None
-        body = row[BODY]
-        if type(body) is not bytes or crc32(body, crc32(key)) != row[CRC]:
-            self.fail("a row is damaged")
+            if row is None:
+                self._check_neighbors(table, Order.BY_KEY, [bytearray(key)])
+        if row is not None:
+            body = row[BODY]
+            if type(body) is not bytes or crc32(body, crc32(key)) != row[CRC]:
+                self.fail("a row is damaged")
+        if self.file.path is not None:
+            self._memtable.keep_original(table, key, row)
         return row
+
+    def _check_neighbors(self, table: str, order: Order, values: list[Any]) -> None:
+        """Fail if a damaged entry of an index may hide a row at some positions, which are given as a flat list."""
+        if self.file.path is not None:
+            statement = damaged_neighbors_statement(table, order, len(values) // len(order.value))
+            if self._read(statement, *values):
+                self.fail("an index is damaged")
 
     def _check_readable(self) -> None:
         """Raise after a failure, since the memtable may have only a part of an entry's changes.
@@ -284,10 +298,10 @@ class Store:
         ]
         if len(wanted) <= 1:
             return  # `find` needs no more statements.
-        # Each number of keys needs a prepared statement of its own, so repeat a key up to a multiple of four.
-        padding = -len(wanted) % 4
-        wanted += wanted[:1] * padding
-        rows = self._read(_select_statement(table, len(wanted)), *map(bytearray, wanted))
+        values = _padded(wanted)
+        rows = self._read(_select_statement(table, len(values)), *values)
+        if missing := set(wanted).difference([row[KEY] for row in rows]):
+            self._check_neighbors(table, Order.BY_KEY, _padded(sorted(missing)))
         prefetched.update(dict.fromkeys(wanted))
         for row in rows:
             is_large = row[BODY] is None
@@ -357,18 +371,25 @@ class Store:
         self, table: str, order: Order, low: Position, high: Position, expected: int, backwards: bool
     ) -> Iterator[Position]:
         """Yield the file's positions in [low, high).  It reads `expected` ones at first, and more if they are used."""
-        statement = _scan_statement(table, order, backwards)
+        statement = _scan_statement(table, order, backwards, is_checked=self.file.path is not None)
         count = min(expected + 1, _MOST_SCANNED)  # Often the first has just been deleted.
         while low < high:
             positions = self._read(statement, *low, *high, count)
+            if any(type(position[-1]) is not bytes for position in positions):
+                self.fail("an index is damaged")
+            # A damaged entry may also have made the scan begin too late, or end too early.
+            ends = [*(high if backwards else low)]
+            if positions and backwards:
+                high = positions[-1]
+                ends += high
+            elif positions:
+                *values, key = positions[-1]
+                low = (*values, key + b"\0")
+                ends += low
+            self._check_neighbors(table, order, ends)
             yield from positions
             if len(positions) < count:
                 return
-            if backwards:
-                high = positions[-1]
-            else:
-                *values, key = positions[-1]
-                low = (*values, key + b"\0")
             count = min(4 * count, _MOST_SCANNED)
 
 
@@ -433,6 +454,11 @@ class Table:
         return tags
 
 
+def _padded(keys: list[bytes]) -> list[bytearray]:
+    """Return keys as values.  Each number of them needs a prepared statement, so repeat one to a multiple of four."""
+    return [*map(bytearray, keys + keys[:1] * (-len(keys) % 4))]
+
+
 @cache
 def _select_statement(table: str, count: int) -> str:
     """Return the statement that reads `count` rows by key, with NULL in place of a large body."""
@@ -441,12 +467,17 @@ def _select_statement(table: str, count: int) -> str:
 
 
 @cache
-def _scan_statement(table: str, order: Order, backwards: bool) -> str:
-    """Return the statement that reads positions.  Its values are the two bounds and a limit."""
+def _scan_statement(table: str, order: Order, backwards: bool, is_checked: bool) -> str:
+    """Return the statement that reads positions.  Its values are the two bounds and a limit.
+
+    If it `is_checked`, an entry of the index that differs from its row has NULL as its key.
+    """
+    key = f"CASE WHEN {matches_its_row(table, order)} THEN key END" if is_checked else "key"
+    results = ", ".join([*order.value[:-1], key])
     columns = ", ".join(order.value)
     bound = ", ".join("?" * len(order.value))
     direction = "DESC" if backwards else "ASC"
     sorting = ", ".join(f"{column} {direction}" for column in order.value)
     # SQLite uses the index of deadlines only if it is told that the rows without one are left out.
     condition = f"{order.value[0]} IS NOT NULL AND ({columns}) >= ({bound}) AND ({columns}) < ({bound})"
-    return f"SELECT {columns} FROM {table} WHERE {condition} ORDER BY {sorting} LIMIT ?"
+    return f"SELECT {results} FROM {table} AS entry WHERE {condition} ORDER BY {sorting} LIMIT ?"

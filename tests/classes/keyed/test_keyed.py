@@ -244,7 +244,7 @@ def test_a_damaged_row_stops_the_replica_and_a_restart_repairs_it(carts, tmp_pat
     carts.restart(pieces=(pieces := carts.snapshot()))
     with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
         db.execute("UPDATE objects SET body = ?", [b"damaged"])
-    with pytest.raises(errors.LocalFailure, match="restart this node"):
+    with pytest.raises(errors.StateDamaged, match="a row is damaged"):
         carts.outcome(*use)
     carts.restart(pieces=pieces)
     assert carts.read("a", "count", "tea") == 1

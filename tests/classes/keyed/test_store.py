@@ -63,6 +63,8 @@ def test_a_table_behaves_like_a_dict(tmp_path, monkeypatch, seed):
                 store.undo()
                 rows = dict(committed)
         check_reads(table, rows, chance)
+        if step % 10 == 0:
+            list(store.file.verify())
     for stream, captured in streams:
         found = [row for _, some in Frames(stream).rows() for row in some]
         assert {key.decode(): (due, tag, size, body) for key, due, tag, size, _, body in found} == captured
@@ -78,7 +80,7 @@ def test_a_queue_does_not_pass_its_deleted_rows_again_and_again(tmp_path):
         store.file._db.set_progress_handler(lambda: steps.append(1), 100)
         while first := table.due(9, 1):
             table.delete(*first)
-        assert len(steps) < 1_200
+        assert len(steps) < 2_400
 
 
 def test_small_rows_share_a_statement():

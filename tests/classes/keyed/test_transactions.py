@@ -235,7 +235,7 @@ def test_a_full_disk_is_no_result_and_leaves_no_part(tmp_path):
     wallets.fill_disk()
     with pytest.raises(errors.OutOfSpace):
         wallets.apply(request)
-    assert wallets.machine._reset_after_full_disk()
+    assert wallets.machine._reset()
     wallets.machine.load_snapshot(1, 1, iter(pieces))
     assert (wallets.apply(request), wallets.machine.ledger.backlog.messages) == ([2, None], 2)
 

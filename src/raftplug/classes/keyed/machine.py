@@ -85,7 +85,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._begin_empty()
 
     def _begin_empty(self) -> None:
-        self.store = Store(self._open_file(self._directory / FILE, self._reset_after_full_disk))
+        self.store = Store(self._open_file(self._directory / FILE, self._reset))
         self.patches = Patches(self.store)
         self.ledger = legacy.new_ledger(self.store, self._count)
         self._table = Table(self.store, "objects")
@@ -96,9 +96,10 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._cache.clear()
         self._last_failure = None
 
-    def _reset_after_full_disk(self) -> bool:
+    def _reset(self) -> bool:
         """Drop the state, so that the replica can rebuild it.  Return False if the disk would only fill up again."""
-        if shutil.disk_usage(self._directory).free < _FREE_BYTES_TO_REBUILD + self._group.size:
+        needed = _FREE_BYTES_TO_REBUILD + self._group.size
+        if not self.store.file.is_damaged() and shutil.disk_usage(self._directory).free < needed:
             return False
         self.close()
         self._begin_empty()
@@ -380,6 +381,10 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
+
+    def verify_state_files(self) -> Iterator[int]:
+        """Return the steps that check the file of the objects and the ledger; see `StateMachine`."""
+        return self.store.file.verify()
 
     def needs_preparation(self) -> bool:
         """Return whether so many objects have changed that a checkpoint or a snapshot would stall calls."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.changes import Changes
+from raftplug.classes.row_checks import check_contents
 from raftplug.classes.rows import Frames, frames_of, opening
 from raftplug.classes.store import Store
 
@@ -40,7 +41,7 @@ class Patches:
         commit = self._store.file.last_commit()
         if commit is None:
             return None
-        with closing(commit.reader):
+        with closing(commit.reader), self._store.file.reading():
             return Changes.since(commit.reader, base)
 
     def make(self, since: int) -> tuple[bytes, Iterator[bytes]] | None:
@@ -54,13 +55,18 @@ class Patches:
 
         def stream() -> Iterator[bytes]:
             with closing(commit.reader):
-                changes = Changes.since(commit.reader, since)
+                with self._store.file.reading():
+                    changes = Changes.since(commit.reader, since)
                 if changes is None:
                     raise LookupError(f"the changes since entry {since} are not known")
                 head = codec.decode(commit.head)
                 head[PATCH] = [changes.low, changes.packed()]
                 yield opening(codec.encode(head))
-                yield from frames_of(commit.reader, changes)
+                with self._store.file.reading():
+                    # Only the sum of all rows shows that none of these is missing or outdated.
+                    for _ in check_contents(commit.reader, commit.row_sum):
+                        yield b""
+                    yield from frames_of(commit.reader, None, changes)
 
         return commit.note, stream()
 
