@@ -214,6 +214,16 @@ CODES: Final = {
         "Remove the cause and restart the node. If every replica stops at one entry, correct the state machine or use "
         "`raftplug skip`.",
     ),
+    "state_damaged": _Code(
+        "A file of this replica is damaged. The node rebuilds it from memory, from its log or from another member.",
+        "Stop no other node until the repair has ended. Check the disk, and replace it if the damage returns.",
+    ),
+    "answers_in_doubt": _Code(
+        "A replica executed the named entries on a damaged file, so their callers may have got wrong answers. The "
+        "group has kept the state of its healthy members.",
+        "Show the entries with `raftplug log`, and check what their callers did with the answers. The report ends "
+        "after a day.",
+    ),
     "diverged": _Code(
         "A replica's state differs from that of the others, although its code is equal. It shows it to no caller.",
         "It copies another member's state by itself. Make the state machine deterministic (`raftplug plugins check`).",

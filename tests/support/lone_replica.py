@@ -20,6 +20,7 @@ from raftplug.replica.agreement.reports import Report, Reports
 from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.damage import Damage
 from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
@@ -60,10 +61,12 @@ class Replica:
         context.raft, context.core, context.replica_status, context.group = raft, core, self.replica_status, "g"
         context.settings, context.environment = Settings(**settings), Fake(clock=lambda: raft.now)
         context.node = Fake(protocol_of=lambda _: 3, is_lost=lambda id: id in self.lost)
+        context.damage = Damage("g", context.environment.clock)
         context.send = lambda id, _, body: self.sent.append((id, body))
         applier = self.applier = answering(set_sealed=None, load=None, pass_over=None)
         applier.on_disk, applier.changed, applier.applied = on_disk, 0, 0
         applier.abilities = Fake(on_disk=bool(on_disk), tracks=False, snapshots=True, is_keyed=False)
+        applier.abilities.verifies_files = False
         replay = self.replay = answering(forget_outcomes=None, first_difference=0)
         replay.record, replay.until = Outcomes(OutcomeFile(), None).of("g"), 0
         replay.record.is_complete = True

@@ -16,6 +16,7 @@ class Status(Enum):
 
     CLOSED = "its node has stopped"
     FAILED = "its state machine has failed; only a restart mends that"
+    DAMAGED = "a file of its state machine is damaged, and is about to be rebuilt"
     OUT_OF_SPACE = "the disk of its state machine is full"
     WITNESS = "it keeps no state machine"
     JOINING = "no committed configuration says yet whether it is a witness"
@@ -56,6 +57,7 @@ _ALL: Final = ~May(0)
 PERMISSIONS: Final = {
     Status.CLOSED: May.VOTE,
     Status.FAILED: May(0),
+    Status.DAMAGED: May.WRITE | May.READ,
     Status.OUT_OF_SPACE: May.ANSWER,
     Status.WITNESS: May.VOTE | May.WRITE | May.SAVE,
     Status.JOINING: _ALL ^ May.APPLY,

@@ -16,14 +16,15 @@ from __future__ import annotations
 import dis
 import logging
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from raftplug._machine.legacy import is_own_in_050, roots_of
 from raftplug._util.foreign import MOST, is_a, log_raised, text_of, type_name
 from raftplug._util.libraries import is_application, package_of
-from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed
+from raftplug.errors import LocalFailure, QueryFailed, StateDamaged, TransitionFailed
 
 E = TypeVar("E", TransitionFailed, QueryFailed)
 
@@ -91,6 +92,20 @@ def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
         raised: the exception.
         outside: the exception that the caller was handling.  Python chains it to `raised`, but it is not the machine's.
     """
+    for error in _chain(raised, outside):
+        # Interrupts, exits and the depth of the stack are not the same on all replicas.
+        if not is_a(error, Exception) or is_a(error, RecursionError) or is_exhausted(error):
+            return True
+    return False
+
+
+def damage_in(raised: BaseException) -> StateDamaged | None:
+    """Return the machine's report of damage, if `raised` is one or has one behind it."""
+    return next((cast(StateDamaged, error) for error in _chain(raised) if is_a(error, StateDamaged)), None)
+
+
+def _chain(raised: BaseException, outside: BaseException | None = None) -> Iterator[BaseException]:
+    """Yield an exception and those behind it: causes, contexts and the members of groups, except for `outside`."""
     pending: list[BaseException | None] = [raised]
     seen: set[int] = set()
     while pending and len(seen) < _MOST_CHAINED:
@@ -98,13 +113,10 @@ def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
         if error is None or error is outside or id(error) in seen:
             continue
         seen.add(id(error))
-        # Interrupts, exits and the depth of the stack are not the same on all replicas.
-        if not is_a(error, Exception) or is_a(error, RecursionError) or is_exhausted(error):
-            return True
+        yield error
         pending += [_CAUSE.__get__(error), _CONTEXT.__get__(error)]
         if is_a(error, BaseExceptionGroup):
             pending += BaseExceptionGroup.exceptions.__get__(error)
-    return False
 
 
 def describe(error: E, raised: BaseException) -> E:

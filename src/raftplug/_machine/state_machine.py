@@ -152,8 +152,8 @@ class StateMachine:
     A machine that keeps files of its own may define `verify_state_files()`, which checks all of them against the disk.
     It is called like `stream_snapshot`: the call is quick, and returns an iterator that another thread runs while
     transitions are applied.  Each step checks about a megabyte at most, and yields the bytes that it has read.  Damage
-    is reported by raising `StateDamaged`, there and in any other method; `stream_snapshot` must raise it rather than
-    finish a damaged copy.
+    is reported by raising `StateDamaged`, there and in any other method.  The node runs the check for each
+    snapshot and each scrub, and when replicas with equal code differ.
 
     A machine may declare its typical load for `raftplug bench`: the static method `__raftplug_load__(number)` returns
     the transition with that number.  A new machine receives the transitions 0, 1, 2, … in order, and must accept all.
@@ -430,6 +430,8 @@ class Abilities:
     """take_effects, of the adapter of a `Replicated` class: a 32-bit checksum of its changes since the last call."""
     is_keyed: bool = False
     """checkpoint and last_checkpoint, of the adapter of keyed objects."""
+    verifies_files: bool = False
+    """verify_state_files."""
 
     def shown_version(self, version: int) -> int:
         """A group's version as people count it: a `Replicated` class announces its own plus one."""
@@ -475,6 +477,7 @@ def abilities(machine: object) -> Abilities:
         hears_of=tuple(each for each in ("upgraded", "restored") if has_time and _has(machine, each)),
         tracks=issubclass(type(machine), Adapter) and hasattr(type(machine), "take_effects"),
         is_keyed=issubclass(type(machine), Adapter) and hasattr(type(machine), "last_checkpoint"),
+        verifies_files=callable(getattr(type(machine), "verify_state_files", None)),
     )
 
 

@@ -82,6 +82,7 @@ class Executors:
         own_thread: gives the executor for a slow state machine of a group, or raises Unavailable.  None: all stay in
             `apply`.
         write_rows: runs the jobs that write the rows of checkpoints, or raises Unavailable.  None: the loop does.
+        check_files: likewise for the steps in which state machines verify their files.
         used: measures what a job costs its thread: see `pace`.
     """
 
@@ -90,6 +91,7 @@ class Executors:
     apply: Executor = run_here
     own_thread: Callable[[str], Executor] | None = None
     write_rows: Executor | None = None
+    check_files: Executor | None = None
     used: Used | None = None
 
 
@@ -385,6 +387,7 @@ class Parts:
             own_thread=own_thread,
             snapshot_thread=snapshot_thread,
             row_writer=loop.beside(group, executors.write_rows or run_here),
+            file_checker=loop.beside(group, executors.check_files or run_here),
             used=executors.used,
             is_watched=is_watched,
             wall_us=functools.partial(self.timekeeper.wall_us, group),

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 
 _ROWS: Final = "row writer"  # No group has a space in its name.
+_CHECKS: Final = "file check"
 
 
 @dataclass(kw_only=True, slots=True, eq=False)
@@ -39,8 +40,8 @@ class Runtime:
         cluster: the transport; None until the start, unless the program gave an open one.
         loop: None until the start.  It is replaced if a node without data moves to a cluster that it has found.
         thread: runs the loop; None until the start, and again after a start that failed.
-        machine_workers: the threads of state machines that are too slow to run in the loop, by group; and the one
-            that writes their rows.
+        machine_workers: the threads of state machines that are too slow to run in the loop, by group; and those
+            that write their rows and check their files.
         is_stopping: whether the loop has been told to end.
         has_failed: whether an error has ended the loop.
     """
@@ -76,6 +77,10 @@ class Runtime:
     def write_rows(self, job: Job, done: Done) -> None:
         """Run a job in the one thread that writes the checkpoints of all groups.  Raises Unavailable."""
         self.machine_executor(_ROWS)(job, done)
+
+    def check_files(self, job: Job, done: Done) -> None:
+        """Run a job in the one thread that verifies the files of all groups.  Raises Unavailable."""
+        self.machine_executor(_CHECKS)(job, done)
 
     def stop_services(self, timeout_s: float = 0.0) -> None:
         """Cancel the services, if there are any, and wait at most `timeout_s` seconds for their end."""

@@ -27,9 +27,11 @@ from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.apply.results import Results
+from raftplug.replica.damage import Damage
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
 from raftplug.replica.failure import Failure
+from raftplug.replica.file_check import FileCheck
 from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.replica.members.directory_ids import DirectoryIds
 from raftplug.replica.members.membership import Membership
@@ -88,6 +90,7 @@ def make_driver(
     results = Results()
     identity = identity_of(machine)
     driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
+    driver.damage = Damage(group, environment.clock)
     half_heartbeat_us = 1000 * settings.heartbeat_ms // 2
     driver.applier = core.Applier(
         group=group,
@@ -111,6 +114,7 @@ def make_driver(
         results=results,
         raft=driver.raft,
         replica_status=driver.replica_status,
+        damage=driver.damage,
         settings=settings,
         send=driver.send_item,
         on_event=driver.report,
@@ -248,6 +252,7 @@ def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpo
 
 def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> None:
     """Add the parts that call most of the others."""
+    driver.file_check = FileCheck(context, driver.applier, driver.job, driver.installer)
     driver.execution = context.core.Execution(
         context,
         applier=driver.applier,
@@ -260,6 +265,7 @@ def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> Non
         installer=driver.installer,
         compaction=driver.compaction,
         waits=driver.waits,
+        file_check=driver.file_check,
     )
     driver.failure = Failure(
         context,
@@ -274,7 +280,11 @@ def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> Non
         reads=driver.reads,
         waits=driver.waits,
         requester=driver.requester,
+        verifier=driver.agreement.verifier,
+        reports=driver.agreement.reports,
+        file_check=driver.file_check,
     )
+    context.results.on_damage = driver.failure.stop
     driver.requests = context.core.Requests(
         context,
         leadership=driver.leadership,

@@ -97,6 +97,7 @@ class Requests:
     _held_bytes: cython.longlong
     _raft: Raft
     _replica_status: ReplicaStatus
+    _damage: Any
     _settings: Settings
     _session_limits: Any
     _meters: dict[str, Any]
@@ -131,6 +132,7 @@ class Requests:
         self._held_bytes = 0
         self._raft = context.raft
         self._replica_status = context.replica_status
+        self._damage = context.damage
         self._settings = context.settings
         self._session_limits = context.settings.max_sessions, context.settings.max_session_bytes
         self._meters = context.meters
@@ -316,4 +318,6 @@ class Requests:
             return False
         if not self._replica_status.takes_read(consistency):
             raise NotLeader
+        if not self._replica_status.may_answer and self._damage.is_rebuilding():
+            raise NotLeader  # The rebuild may take long.
         return True

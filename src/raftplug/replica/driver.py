@@ -64,10 +64,12 @@ if not cython.compiled:
     from raftplug.replica.apply.job import MachineJob
     from raftplug.replica.apply.replay import Replay
     from raftplug.replica.apply.transition_states import TransitionStates
+    from raftplug.replica.damage import Damage
     from raftplug.replica.dispatch import Requests
     from raftplug.replica.environment import Environment, NodeView, Send
     from raftplug.replica.execution import Execution
     from raftplug.replica.failure import Failure
+    from raftplug.replica.file_check import FileCheck
     from raftplug.replica.leader.leadership import Leadership
     from raftplug.replica.leader.quiescence import Quiescence
     from raftplug.replica.leader.stuck import Stuck
@@ -164,6 +166,8 @@ class Driver:
     replay: Replay = cython.declare(object, visibility="public")
     skips: Skips = cython.declare(object, visibility="public")
     failure: Failure = cython.declare(object, visibility="public")
+    damage: Damage = cython.declare(object, visibility="public")
+    file_check: FileCheck = cython.declare(object, visibility="public")
     status: Callable[[], dict[str, Any]] = cython.declare(object, visibility="public")
     inspect: Callable[[], DriverView] = cython.declare(object, visibility="public")
     _may_have_pieces: cython.bint  # Of snapshots, to write or to delete.  Fast turns check only while it is set.
@@ -467,7 +471,9 @@ class Driver:
         self.quiet_until = 0
         if now >= self.replay.deadline():
             self.replay.resume()
+        self.file_check.turn(now)
         self.agreement.turn(now)
+        self.failure.watch_rebuild()
         self.upgrades.begin_epoch()
         self.requester.tick(now)
         if now >= min(self.proposals.expires_at, self.reads.expires_at):
@@ -611,6 +617,7 @@ class Driver:
                 self.skips.deadline(),
                 self.replay.deadline(),
                 self.failure.deadline(),
+                self.file_check.deadline(),
             )
         reads_due: cython.longlong = self.reads.expires_at
         waits_due: cython.longlong = self.waits.expires_at

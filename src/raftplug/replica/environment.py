@@ -20,6 +20,7 @@ from raftplug._base.settings import Settings
 from raftplug._util.threads import Executor, run_here
 from raftplug.replica.apply.pace import Used
 from raftplug.replica.apply.results import Results
+from raftplug.replica.damage import Damage
 from raftplug.replica.members.cluster_identity import ClusterIdentity
 from raftplug.storage.outcomes import Outcomes
 from raftplug.wire.description import Description, description_of
@@ -48,6 +49,7 @@ class Environment:
             Unavailable.  None if there are no threads.
         snapshot_thread: returns an executor that writes out a snapshot while the state machine goes on; or None.
         row_writer: writes the rows of a checkpoint while the state machine goes on; by default at once.
+        file_checker: runs the steps of a check of the state machine's files, or raises Unavailable.
         used: measures the CPU time of a job; None counts all elapsed time.
         is_watched: returns whether a hook wants to know the state of every transition.
         wall_us: returns the wall clock, µs since 1970.
@@ -67,6 +69,7 @@ class Environment:
     own_thread: Callable[[str], Executor] | None = None
     snapshot_thread: Callable[[str], Executor] | None = None
     row_writer: Executor = run_here
+    file_checker: Executor = run_here
     used: Used | None = None
     is_watched: Callable[[], bool] = lambda: False
     wall_us: Callable[[], int] = lambda: 0
@@ -148,6 +151,7 @@ class Context:
         results: converts what the state machine returns or raises to an answer for a caller.
         raft: the consensus rules.
         replica_status: the replica's status and permissions.
+        damage: takes the reports of damage and repairs.
         settings: timeouts and limits.
         send: queues an item for another process.
         on_event: calls a hook, given its name and arguments, and adds the group and the node.
@@ -163,6 +167,7 @@ class Context:
     results: Results
     raft: Raft
     replica_status: ReplicaStatus
+    damage: Damage
     settings: Settings
     send: Send
     on_event: Callable[..., None]

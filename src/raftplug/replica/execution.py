@@ -46,6 +46,7 @@ if not cython.compiled:
     from raftplug.replica.apply.transition_states import TransitionStates
     from raftplug.replica.environment import Context
     from raftplug.replica.failure import Failure
+    from raftplug.replica.file_check import FileCheck
     from raftplug.replica.members.membership import Membership
     from raftplug.replica.replica_status import ReplicaStatus
     from raftplug.replica.requests.proposals import Proposals
@@ -76,6 +77,7 @@ class Execution:
         states: has notifications for a machine that follows the progress of its transitions.
         proposals, reads, waits: have the callers that wait for results.
         installer, compaction: have snapshots to load and to make.
+        file_check: has checks of the machine's files to begin.
 
     Attributes:
         applied: index of the last entry that was applied.
@@ -125,6 +127,7 @@ class Execution:
     _installer: Installer
     _compaction: Compaction
     _waits: Waits
+    _file_check: FileCheck
     _replica_status: ReplicaStatus
 
     def __init__(
@@ -141,6 +144,7 @@ class Execution:
         installer: Installer,
         compaction: Compaction,
         waits: Waits,
+        file_check: FileCheck,
     ) -> None:
         self.applied = 0
         self.put_off_at = 0
@@ -180,6 +184,7 @@ class Execution:
         self._installer = installer
         self._compaction = compaction
         self._waits = waits
+        self._file_check = file_check
         self._replica_status = context.replica_status
 
     def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure, resync: Resync) -> None:
@@ -285,7 +290,7 @@ class Execution:
             return False  # The pieces of that snapshot are being deleted: wait for the newer one.
         if not self._replica_status.may_vote:  # The replica has failed.
             return self._failure.is_retry_due() or self._has_reads()
-        if self._states.notes or self._has_reads():
+        if self._states.notes or self._has_reads() or self._file_check.needs_job:
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
             return True
@@ -406,7 +411,7 @@ class Execution:
         if install is not None and self._installer.is_overtaken():
             return False
         if not self._replica_status.may_vote:
-            # A failed replica has work only after a full disk: to try again, or to answer stale reads.
+            # A failed replica has work only after a full disk or damage: to try again, or to answer stale reads.
             if self._failure.is_retry_due():
                 self._failure.retry()
             else:
@@ -415,6 +420,8 @@ class Execution:
             # A received snapshot comes first: the entries that follow it need its state.
             reader = install.reader
             job.run(lambda: self._resync.load(reader), lambda is_taken: self._end_load(install, is_taken))
+        elif self._file_check.needs_job:
+            self._file_check.begin()
         elif self._states.notes:
             notes = self._states.take_notes()
             job.run(lambda: applier.tell_all(notes), lambda _: None)
@@ -603,8 +610,7 @@ class Execution:
                 # In a group with seals, a replay that differs is cured by copying a state.  In others, `take` raises.
                 differs_at = self._replay.first_difference(first, checksums)
                 if differs_at:
-                    verifier = self._agreement.verifier
-                    verifier.differ(differs_at, differs_at, verifier.code)
+                    self._agreement.verifier.differ_from_record(differs_at)
                     return False
             if first <= self._applier.on_disk:
                 checksums = checksums[:0]  # The machine had these entries on its own disk: their outcomes are unknown.

@@ -5,7 +5,9 @@ A failed leader first hands over.  From then on the replica ignores the other me
 does not vote, acknowledge or campaign.  It applies nothing, makes no snapshot, and refuses every caller but `status`.
 
 After `OutOfSpace` the state is still intact, so stale reads go on.  Once there is space the machine is emptied, and the
-replica loads its snapshot and replays its log as after a restart.  Every other failure lasts until a restart.
+replica loads its snapshot and replays its log as after a restart.  After `StateDamaged` that happens as soon as the
+replica has handed over.  Its clients turn to other members, and the callers in its own process wait.  Every other
+failure lasts until a restart.
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftplug._base.constants import LEADER, NEVER
 from raftplug._base.statuses import Status
-from raftplug._util.foreign import is_a, is_interrupt, notes_of, text_of, type_name
+from raftplug._machine.failures import damage_in
+from raftplug._util.foreign import described, is_a, is_interrupt, notes_of, text_of, type_name
 from raftplug.errors import (
     ChangeRefused,
     InvariantViolated,
@@ -28,12 +32,17 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.problems import Problem
+from raftplug.replica.apply.results import ask_again
+from raftplug.replica.damage import STATE
 from raftplug.replica.environment import Context
 
 if TYPE_CHECKING:
     from raftplug.core import Execution, Requester
+    from raftplug.replica.agreement.reports import Reports
+    from raftplug.replica.agreement.verifier import Verifier
     from raftplug.replica.apply.job import MachineJob
     from raftplug.replica.apply.replay import Replay
+    from raftplug.replica.file_check import FileCheck
     from raftplug.replica.leader.quiescence import Quiescence
     from raftplug.replica.requests.proposals import Proposals
     from raftplug.replica.requests.reads import Reads
@@ -46,15 +55,19 @@ _logger = logging.getLogger("raftplug")
 _RETRY_US: Final = 1_000_000
 _MOST_DOUBLINGS: Final = 6  # Of the pause before a retry: see `_schedule_retry`.
 _FREE_SPACE: Final = "Free space on the disk of the node's data directory; the replica resumes automatically."
+_REBUILDS: Final = "The replica rebuilds its state automatically. If that keeps failing, replace the node's disk."
+_RELAPSE_US: Final = 10_000_000  # Damage that is found within this time after a repair counts as repeated.
 
 
 class Failure:
-    """Halts one replica after a failure, and resumes it after a full disk.  Only the loop's thread uses it.
+    """Halts one replica after a failure, and resumes it after a full disk or damage.  Only the loop's thread uses it.
 
     Args:
         context: what the parts of a replica share.
         job, execution, compaction, installer, snapshots, replay, quiescence: the parts that it stops and restarts.
         proposals, reads, waits, requester: the parts that have waiting callers.
+        verifier, reports: retract the outcomes of a damaged state, and tell the other members.
+        file_check: may be reading the files that a reset removes.
 
     Attributes:
         problem: why the replica has stopped; None while it works.
@@ -75,6 +88,9 @@ class Failure:
         reads: Reads,
         waits: Waits,
         requester: Requester,
+        verifier: Verifier,
+        reports: Reports,
+        file_check: FileCheck,
     ) -> None:
         self.problem: Problem | None = None
         self._replica_status = context.replica_status
@@ -91,12 +107,19 @@ class Failure:
         self._reads = reads
         self._waits = waits
         self._requester = requester
-        # `OutOfSpace.reset`, which empties the machine and returns True if there is space.  None also while it runs.
+        self._verifier = verifier
+        self._reports = reports
+        self._file_check = file_check
+        # The error's `reset`, which empties the machine and returns True if it can.  None also while it runs.
         self._reset: Callable[[], bool] | None = None
         self._retry_at = NEVER
         self._needs_turn = False  # The driver has had no turn since the failure.
         self._furthest = 0  # The highest applied index at which space ran out.
         self._repeats = 0  # How often it has run out since, without getting further.
+        self._relapse_until = 0
+        self._retract_at = NEVER
+        self._damage_pause_us = 0
+        self._log_end_at_reset = 0
 
     def stop(self, error: BaseException) -> None:
         """Stop the replica because of `error`.
@@ -105,6 +128,14 @@ class Failure:
             BaseException: that error, if it concerns the whole node, or the node has no other group that works.
         """
         context = self._context
+        if self._job.since is None:
+            self._compaction.is_capturing = False  # The job that failed may have been a capture.
+        if self._replica_status.has(Status.DAMAGED) and not _concerns_whole_node(error):
+            return  # Other work on the damaged state has failed too.  A fault of its own would return in the replay.
+        damage = damage_in(error)
+        if damage is not None and damage.reset is not None and not self._replica_status.has(Status.FAILED):
+            self._stop_for_damage(text_of(damage), damage.reset)
+            return
         out_of_space = self._lack_of_space(error)
         is_final = out_of_space is None
         if _concerns_whole_node(error) or not context.environment.survives(context.group, is_final):
@@ -133,6 +164,33 @@ class Failure:
         self._halt()
         _logger.error("group %s: %s. %s", context.group, text, self.problem.remedy)
         context.on_event("raftplug_group_failed", error=cause, resumes=not is_final)
+
+    def _stop_for_damage(self, cause: str, reset: Callable[[], bool]) -> None:
+        """Stand aside, and rebuild the state at once.  If the damage keeps returning, pause longer each time."""
+        now = self._raft.now
+        if self._context.damage.is_rebuilding() or now < self._relapse_until:
+            doubled_us = max(2 * self._damage_pause_us, _RETRY_US // 8)
+            self._damage_pause_us = min(doubled_us, _RETRY_US << _MOST_DOUBLINGS)
+        else:
+            self._damage_pause_us = 0
+        self._retry_at = now + self._damage_pause_us
+        self._reset = partial(self._try_reset, reset)
+        self._retract_at = now
+        self._context.damage.found(cause, STATE)
+        self.problem = Problem("group_failed", f"this replica has paused: {cause}", _REBUILDS)
+        self._replica_status.change(Status.DAMAGED, True, ask_again)
+        self._halt()
+        self._reads.refuse(ask_again)
+        self._waits.touch_all()
+        self._context.on_event("raftplug_group_failed", error=cause, resumes=True)
+
+    def _try_reset(self, reset: Callable[[], bool]) -> bool:
+        """Empty a damaged machine.  Its disk may fail for a while longer, which is no reason to stop the node."""
+        try:
+            return reset()
+        except Exception as error:
+            _logger.error("group %s: cannot discard the damaged files: %s", self._context.group, described(error))
+            return False
 
     def _lack_of_space(self, error: BaseException) -> OutOfSpace | None:
         """Return the machine's report of a full disk; None for other errors, or if the replica could not resume."""
@@ -173,6 +231,8 @@ class Failure:
         """End a failed leader's term unless it is handing over, and answer the callers that wait."""
         if self._raft.transferee is None:
             self._raft.resign()
+        if self._replica_status.has(Status.DAMAGED):
+            return  # The callers of this process wait for the new state.
         self._requester.abort("this replica has stopped", self.refusal())
         self._reads.refuse(self.refusal, keeps_ready=self._replica_status.may_answer)
         self._waits.refuse(self.refusal)
@@ -186,17 +246,28 @@ class Failure:
         """Resign once the hand-over has ended, and refuse new callers.  Call it after `Raft.tick` while failed."""
         self._needs_turn = False
         self._refuse()
+        if self._raft.now >= self._retract_at:
+            # The others may be stuck at this replica's seal, and must not wait until its disk works again.
+            self._retract_at = self._raft.now + 1000 * self._context.settings.heartbeat_ms
+            self._verifier.retract()
+            self._reports.ask(self._reports.others())
 
     def deadline(self) -> int:
         """Return when the driver needs a turn, µs."""
         if self._needs_turn:
             return 0
+        if self.problem is None and self._context.damage.is_rebuilding():
+            return int(self._raft.now + 1000 * self._context.settings.heartbeat_ms)  # For `watch_rebuild`.
         if self._may_retry():
-            return self._retry_at
-        return NEVER
+            return min(self._retry_at, self._retract_at)
+        return self._retract_at
 
     def _may_retry(self) -> bool:
         """Whether the machine is idle, and no write may replace the snapshot that it would load."""
+        if self._file_check.is_running or self._compaction.is_saving():
+            return False  # Another thread reads the machine's files.
+        if self._raft.role == LEADER:
+            return False  # The rebuild would delay the hand-over.
         return self._job.since is None and not self._compaction.is_writing() and self._installer.coming is None
 
     def is_retry_due(self) -> bool:
@@ -204,7 +275,7 @@ class Failure:
         return self._retry_at <= self._raft.now and self._may_retry()
 
     def retry(self) -> None:
-        """Have the state machine empty itself if there is space again; then resume."""
+        """Have the state machine empty itself if it can; then resume."""
         reset = self._reset
         assert reset is not None
         self._reset = None
@@ -219,16 +290,32 @@ class Failure:
                 self._reset = reset
                 self._retry_at = self._context.environment.clock() + _RETRY_US
 
+        self._file_check.cancel()
         self._job.run(reset, end)
 
     def _resume(self) -> None:
-        self._reads.refuse(self.refusal)  # They were taken for the state that has just been emptied.
+        if self._replica_status.has(Status.DAMAGED):
+            self._verifier.retract()  # A job may have ended since the last turn.
+            self._retract_at = NEVER
+            self._log_end_at_reset = self._raft.log.last_index
+        else:
+            self._reads.refuse(self.refusal)  # They were taken for the state that has just been emptied.
+            _logger.warning("group %s: there is space again: this replica rebuilds its state", self._context.group)
         self.problem = None
+        self._replica_status.change(Status.DAMAGED, False)
         self._replica_status.change(Status.OUT_OF_SPACE, False)
         self._execution.rewind()
         self._raft.draw_election_timer()
         self._context.touch()
-        _logger.warning("group %s: there is space again: this replica rebuilds its state", self._context.group)
+
+    def watch_rebuild(self) -> None:
+        """End the repair of a damaged state once the new one is proven, and has passed every seal of the old one."""
+        if not self._context.damage.is_rebuilding() or not self._replica_status.may_answer:
+            return
+        if self._execution.applied >= min(self._log_end_at_reset, self._raft.log.last_index):
+            self._verifier.retracted = 0
+            self._relapse_until = self._raft.now + _RELAPSE_US
+            self._context.damage.repaired(STATE)
 
 
 def _concerns_whole_node(error: BaseException) -> bool:

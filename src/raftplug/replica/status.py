@@ -111,6 +111,7 @@ def _problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     """Yield the problems of the replica itself."""
     if driver.failure.problem is not None:
         yield driver.failure.problem
+    yield from driver.damage.problems()
     yield from _quota_problems(driver, sizes)
     with suppress(Exception):  # The method is optional, and status must work whatever it does.
         reported = islice(driver.applier.machine.state_problems(), _MOST_MACHINE_PROBLEMS)
@@ -377,6 +378,7 @@ def status(driver: Driver) -> dict[str, Any]:
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
         "sizes": sizes,
+        "damage": driver.damage.plain(),
         "backup_ms": driver.membership.backups.last_ms() or None,
         **columns(fitted(problems, node_fields)),
         "notes": notes + node_fields.get("notes", []),

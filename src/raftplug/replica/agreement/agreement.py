@@ -27,6 +27,7 @@ from raftplug.replica.agreement.departure import Departure
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.resync import Resync
+from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
@@ -196,6 +197,7 @@ class Agreement:
             verifier.is_unordered,
             self.problem,
             verifier.code,
+            verifier.retracted,
         )
         if self._told_leadership != leadership or self._told_facts != facts:
             self._told_leadership = leadership
@@ -237,7 +239,8 @@ class Agreement:
 
         if self.problem is None:
             return
-        if self._context.settings.accept_changed_outcomes and not self.reports.others():
+        is_retracted = divergence is not None and is_explained(divergence, verifier.retracted)
+        if (self._context.settings.accept_changed_outcomes or is_retracted) and not self.reports.others():
             return  # The only member is about to waive the outcomes.
         if self._is_beyond_help(divergence):
             if not self._compaction.is_at_work():  # A snapshot that is under way becomes durable first.
@@ -277,7 +280,7 @@ class Agreement:
         """
         raft = self._raft
         verifier = self.verifier
-        if not self._replica_status.may_write:
+        if not self._replica_status.may_write or self._context.damage.is_rebuilding():
             return False
         if self._replica_status.is_witness:
             return True

@@ -81,6 +81,7 @@ class Report(NamedTuple):
         since: with `wanted`, asks for only the rows that have changed since this index (a *patch*); 0 does not.
         patch: answers such a request: `since` and the fields of the patch; `since` alone if there will be no patch;
             empty while that is undecided.
+        retracted: the last entry that it executed on a state which proved to be damaged; else 0.
     """
 
     number: int
@@ -104,12 +105,15 @@ class Report(NamedTuple):
     label: str = ""
     since: int = 0
     patch: Sequence[Any] = ()
+    retracted: int = 0
 
     def encode(self) -> bytes:
-        """Return the body.  The last two fields are left out unless a patch is asked for or offered."""
+        """Return the body.  The last fields are left out unless there is a retraction, or a patch is concerned."""
         fields = list(self)
-        if not self.since and not self.patch:
-            del fields[-2:]
+        if not self.retracted:
+            del fields[-1]
+            if not self.since and not self.patch:
+                del fields[-2:]
         return codec.encode(fields)
 
     @classmethod
@@ -125,6 +129,8 @@ class Report(NamedTuple):
         report = cls(*known)
         if further and type(further[0]) is str:
             report = report._replace(label=further[0])
+        elif types is _ALL_TYPES and _has_types(further[:1], (int,)):
+            report = report._replace(retracted=further[0])
         report._check_lists()
         return report
 
@@ -256,6 +262,10 @@ class Reports:
             self._divergences.known.pop(source, None)
         elif raft.role == LEADER:
             self._divergences.add(Divergence(source, *report.divergence))
+        self._verifier.notice_retraction(report.retracted)
+        is_new_difference = report.divergence and (before is None or before.report.divergence != report.divergence)
+        if is_new_difference and not Divergence(source, *report.divergence).is_edit:
+            self._verifier.suspect_damage()
 
         patch = self._prepare_copy(source, report)
         if not report.answers:
@@ -271,6 +281,8 @@ class Reports:
 
     def _prepare_copy(self, asker: Id, report: Report) -> Sequence[Any]:
         """Have the snapshot or the patch made that a report asks for, if any.  Return the answer's field `patch`."""
+        if self._context.damage.is_suspected:
+            return []  # The asker repeats its request.
         proven = self._verifier.proven()
         if report.since > 0:
             return self._donor.ask(asker, report.since, report.wanted, proven, self._can_save(proven))
@@ -313,6 +325,10 @@ class Reports:
             offer = [*snapshot_transfer.fields_of(snapshot)]
         if self._can_save(proven):
             available = proven
+        if replica_status.has(Status.DAMAGED):
+            available = 0  # It answers no request for a copy.
+        if self._context.damage.is_suspected or not available:
+            offer = []
 
         divergence: list[Any] = []
         own = self._divergences.own
@@ -345,5 +361,6 @@ class Reports:
             label=label,
             since=since,
             patch=[*patch],
+            retracted=verifier.retracted,
         )
         self._context.send(target, REPORT, report.encode())

@@ -334,6 +334,8 @@ class Resync:
 
     def _fetch(self, source: Id) -> bool:
         """Start to fetch what the source has offered, if that is what was asked for.  Return whether it was."""
+        if self._context.damage.is_suspected:
+            return False  # The copy would replace the files before the check has told why this replica differs.
         received = self._reports.heard[source]
         report = received.report
         if self._patch_base:

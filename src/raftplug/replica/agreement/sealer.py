@@ -27,9 +27,11 @@ from raftplug._base.ids import Id
 from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES, KEEPS_VALUES
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
+from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.entries import Act, Seal, Sums
 from raftplug.replica.agreement.reports import Report, Reports
 from raftplug.replica.agreement.resync import PATIENCE_TIMEOUTS, Resync
+from raftplug.replica.agreement.retraction import is_explained, is_overruled
 from raftplug.replica.agreement.seals import Grant
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
@@ -243,6 +245,10 @@ class Sealer:
         if seals.scanned < self._appended or not (trail.verified or verifier.needed_code):
             # Decisions rest on the committed SEAL entries: wait until the last one is, and the state has the first.
             self.due = self._heartbeat_after(now)
+        elif self._is_seal_overruled(now):
+            text = "group %s: the outcomes after entry %d came from a damaged file; the healthy majority's replace them"
+            _logger.warning(text, self._context.group, trail.verified)
+            self._append(Act.WAIVE)
         elif verifier.needed_code is not None:
             # Rule Match: this leader's state differs from a seal, so it must not seal anything on top of it.
             self._get_help(now, self._resync.is_stranded, lambda report: report.proven > verifier.proven())
@@ -459,6 +465,19 @@ class Sealer:
         self.due = min(self.due, self._ask_at)
 
     # -- when this leader cannot go on -------------------------------------------------------------------------------
+
+    def _is_seal_overruled(self, now: int) -> bool:
+        """Rule Retract: return whether this leader and most voters differ from a seal that a damaged state has made."""
+        own = self._verifier.divergence
+        if own is None or self._context.damage.is_suspected:
+            return False  # Its own state would become the group's, so that must be known to be intact.
+        configuration = self._raft.configuration
+        voters = [id for id in configuration.voters if id not in configuration.witnesses]
+        reports = self._reports.current(since=now - 2 * self._election_us)
+        retracted = max([self._verifier.retracted, *(report.retracted for report in reports.values())])
+        differing = [id for id in voters if id in reports and reports[id].divergence]
+        others = [Divergence(id, *reports[id].divergence) for id in differing]
+        return is_explained(own, retracted) and is_overruled([own, *others], len(voters), retracted)
 
     def _has_yielded_in_vain(self, now: int) -> bool:
         """Return whether writes have waited so long for a successor that this leader had better execute them."""

@@ -29,6 +29,7 @@ from raftplug._machine.identity import Identity
 from raftplug.errors import Diverged, MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
+from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.seals import NO_CODE, Seals
 from raftplug.replica.apply.replay import Replay, entries_named
 from raftplug.replica.environment import Context
@@ -70,6 +71,8 @@ class Verifier:
         is_unordered: whether equal code has given it the items of a result in another order.
         variation: a text that says where equal code has given it other results, but the same state.
         is_leaving: whether it is stopping cleanly, and asks the leader to grant nothing until it returns.
+        retracted: the last entry that it executed on a state which proved to be damaged, until the new state has
+            caught up; else 0.  See retraction.py.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class Verifier:
         self.distrust_until = 0
         self.is_unordered = False
         self.is_leaving = False
+        self.retracted = 0
         self.variation: str | None = None
         self._context = context
         self._raft = context.raft
@@ -125,6 +129,11 @@ class Verifier:
     def code(self) -> Code:
         """The code of this replica's state machine."""
         return self.identity.code
+
+    @property
+    def divergence(self) -> Divergence | None:
+        """How this replica's state differs from a seal, if it does."""
+        return self._divergences.own if self.needed_code is not None else None
 
     # -- snapshots and checkpoints -----------------------------------------------------------------------------------
 
@@ -304,6 +313,35 @@ class Verifier:
         if not self.identity.is_covered(self.seals.grant.code):
             self.trail.is_granted = False
 
+    def suspect_damage(self) -> None:
+        """Rule Check: have the machine verify its files, since replicas with equal code differ."""
+        self._context.damage.is_suspected = self._applier.abilities.verifies_files
+
+    def retract(self) -> None:
+        """Rule Retract: stop vouching for the outcomes so far, because the state's files are damaged."""
+        self.distrust_until = 0  # The damage explains a difference, so the code may well be deterministic.
+        divergence = self._divergences.own
+        if divergence is None:
+            self.retracted = max(self.retracted, self.trail.last)
+        elif not divergence.is_edit:
+            # It vouches for nothing as it is.  But under a grant, it may have answered reads from the wrong state.
+            self._context.damage.doubt(min(self.trail.verified + 1, divergence.index), self.trail.last)
+
+    def notice_retraction(self, retracted: int) -> None:
+        """Blame a member's damage instead of the code, if this replica differs from outcomes that were retracted."""
+        divergence = self._divergences.own
+        if divergence is not None and is_explained(divergence, retracted):
+            self.distrust_until = 0
+            self._context.damage.doubt(min(self.trail.verified + 1, divergence.index), retracted)
+
+    def differ_from_record(self, index: int) -> None:
+        """Handle a replayed entry whose outcome is not the recorded one.  The record counts unless it is retracted."""
+        if index <= self.retracted:
+            self._context.damage.doubt(index, self.retracted)
+            self._replay.forget_outcomes()
+        else:
+            self.differ(index, index, self.code)
+
     def drain(self) -> None:
         """Rule Drain: before a stop, execute all that this code has sealed in the log, committed or not.
 
@@ -357,7 +395,8 @@ class Verifier:
         if seals.waived > max(self._waived, trail.verified):
             # An operator has given up the earlier outcomes.  No difference from them counts; the next seal decides.
             self._waived = seals.waived
-            self._replay.forget_outcomes(seals.waived)
+            if not self.retracted:  # Else the record will tell which of this replica's answers were wrong.
+                self._replay.forget_outcomes(seals.waived)
             self._clear_difference()
             self.mark_unproven(trail.verified + 1)
         while seals.pending and seals.pending[0].sums.index <= trail.last and self.needed_code is None:
@@ -439,6 +478,7 @@ class Verifier:
         if not is_edit:
             election_us = 1000 * self._context.settings.election_timeout_ms
             self.distrust_until = self._raft.now + _DISTRUST_TIMEOUTS * election_us
+            self.suspect_damage()
         self._compaction.abandon_after(self.proven())
         if self._applier.abilities.on_disk:  # Its state is not replayed, so a restart would not find this again.
             self._replay.record.set_diverged(max(trail.last, self._applier.on_disk))
@@ -449,6 +489,7 @@ class Verifier:
         entry = f"entry {last}" if first == last else f"an entry from {first} to {last}"
         cause = f"{entry} has another outcome with {author.label} {other}"
         self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edit))
+        self.notice_retraction(self.retracted)
         self._replica_status.change(
             Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state")
         )

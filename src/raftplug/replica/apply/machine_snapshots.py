@@ -11,6 +11,7 @@ All of it is rare, so unlike `Applier`, its only user, it is not compiled.
 """
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftplug import codec
@@ -53,6 +54,14 @@ class MachineSnapshots:
         Raises:
             Exception: whatever the machine raises.
         """
+        kind, parts = self._capture_unchecked(index, term)
+        # A damaged state must never replace a good snapshot.  A class's adapter checks each row as it copies it.
+        if self._abilities.verifies_files and not self._abilities.tracks:
+            pauses = (b"" for _ in self._machine.verify_state_files())
+            parts = chain(pauses, parts)
+        return kind, parts
+
+    def _capture_unchecked(self, index: int, term: int) -> tuple[int, Iterator[bytes]]:
         if self._abilities.streams:
             stream = self._machine.stream_snapshot(index, term)
             if stream is not None:

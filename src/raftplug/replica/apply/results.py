@@ -21,7 +21,7 @@ import msgpack
 
 from raftplug._base.constants import FAILED, LARGEST_RESULT, OK, UNDELIVERABLE
 from raftplug._machine.adapters import StoreOutOfSpace
-from raftplug._machine.failures import describe, result_of
+from raftplug._machine.failures import damage_in, describe, result_of
 from raftplug._machine.failures import is_exhausted as is_exhausted
 from raftplug._machine.failures import reply_of as reply_of
 from raftplug._machine.failures import stops as stops
@@ -34,6 +34,7 @@ from raftplug.errors import (
     LocalFailure,
     MachineFailed,
     MissingDependency,
+    NotLeader,
     QueryFailed,
     RaftplugError,
     TransitionFailed,
@@ -72,6 +73,11 @@ def query_failure(raised: BaseException) -> QueryFailed | Unavailable:
     if is_a(raised, StoreOutOfSpace):  # That is no fault of the query, and another replica can answer it.
         return Unavailable(f"this replica's disk is full: {text_of(raised)}")
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
+
+
+def ask_again() -> NotLeader:
+    """Return the error that repeats a read of a damaged state: a client's at another member, a local one later."""
+    return NotLeader("this replica rebuilds its state, because a file was damaged")
 
 
 def stopping(group: str, machine: object, error: BaseException) -> BaseException:
@@ -209,13 +215,21 @@ class Results:
     handled = staticmethod(handled)
     is_exhausted = staticmethod(is_exhausted)
     local = staticmethod(local)
-    query_failure = staticmethod(query_failure)
     reply_of = staticmethod(reply_of)
     stopping = staticmethod(stopping)
     stops = staticmethod(stops)
     undeliverable = staticmethod(undeliverable)
     failures = 0
     """How many transitions of this replica have failed."""
+    on_damage: Callable[[BaseException], None] | None = None
+    """Begins the repair of a state in which a read has met damage."""
+
+    def query_failure(self, raised: BaseException) -> RaftplugError:
+        """Return the answer to a read on which the machine raised.  Call it in the loop's thread."""
+        if self.on_damage is None or damage_in(raised) is None:
+            return query_failure(raised)
+        self.on_damage(raised)
+        return ask_again()
 
     def failure(self, raised: BaseException, outside: BaseException | None = None) -> TransitionFailed:
         """Count a failed transition, and return its result, or raise the exception if the replica must stop."""

@@ -373,6 +373,8 @@ class Reads:
         for read, (value, raised) in zip(running, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
+            elif not self._replica_status.may_answer:  # An earlier read of this batch has met damage.
+                read.answer(self._replica_status.refusal())
             else:
                 self._take_result(read, value, raised)
 

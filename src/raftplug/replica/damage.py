@@ -1,0 +1,87 @@
+"""What one replica knows about damage to its files, for its other parts and for the operator.
+
+All damage takes one path: whoever meets it reports it here, the content is rebuilt from memory, the log or a peer, and
+the repair is reported here too.  `file_check.py` looks for damage to a state machine's files, and `failure.py` rebuilds
+them.  `agreement/retraction.py` deals with outcomes that a damaged state has already given.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from raftplug.problems import Problem
+
+_logger = logging.getLogger("raftplug")
+STATE: Final = "state"
+"""The part that consists of the state machine's own files."""
+_DOUBT_LASTS_US: Final = 24 * 3600 * 1_000_000  # Long enough for an operator to see it; the node's log keeps it.
+
+
+class Damage:
+    """Logs and counts the findings and repairs of one replica.  Only the loop's thread uses it.
+
+    Attributes:
+        findings, repairs: how many there were since the process started.
+        is_suspected: whether the state machine's files await a check, because replicas with equal code differ.
+            Meanwhile the state is neither passed on nor replaced.
+    """
+
+    def __init__(self, group: str, clock: Callable[[], int]) -> None:
+        self.findings = 0
+        self.repairs = 0
+        self.is_suspected = False
+        self._group = group
+        self._clock = clock
+        self._unrepaired: dict[str, str] = {}  # What was found, by the damaged part.
+        self._doubted: tuple[int, int] | None = None
+        self._doubt_ends_at = 0
+
+    def found(self, text: str, part: str = "storage") -> None:
+        """Report damage to a part of the files.  Until that is repaired, further reports on it only update the text."""
+        if part not in self._unrepaired:
+            self.findings += 1
+            _logger.error("group %s: found damage, and repairs it: %s", self._group, text)
+        self._unrepaired[part] = text
+
+    def repaired(self, part: str = "storage") -> None:
+        """Report that a part is whole again, if it was damaged."""
+        if self._unrepaired.pop(part, None) is not None:
+            self.repairs += 1
+            _logger.warning("group %s: the damaged %s is repaired", self._group, part)
+
+    def is_rebuilding(self) -> bool:
+        """Return whether the state machine's files were damaged, and the new ones have not caught up yet."""
+        return STATE in self._unrepaired
+
+    def doubt(self, first: int, last: int) -> None:
+        """Report that the callers of these entries may have got an answer from a damaged state."""
+        known = self._doubted_entries()
+        if known is not None:
+            first = min(first, known[0])
+            last = max(last, known[1])
+        if (first, last) != known:
+            self._doubted = (first, last)
+            self._doubt_ends_at = self._clock() + _DOUBT_LASTS_US
+            _logger.error("group %s: %s", self._group, _doubt_text(first, last))
+
+    def _doubted_entries(self) -> tuple[int, int] | None:
+        return self._doubted if self._clock() < self._doubt_ends_at else None
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield the problems for `status`."""
+        for text in self._unrepaired.values():
+            yield Problem("state_damaged", f"repairs damage: {text}")
+        if (doubted := self._doubted_entries()) is not None:
+            yield Problem("answers_in_doubt", _doubt_text(*doubted))
+
+    def plain(self) -> dict[str, Any]:
+        """Return the field `damage` of the status."""
+        doubted = self._doubted_entries()
+        return {"findings": self.findings, "repairs": self.repairs, "entries_in_doubt": doubted and [*doubted]}
+
+
+def _doubt_text(first: int, last: int) -> str:
+    entries = f"entry {first}" if first == last else f"entries {first} to {last}"
+    return f"{entries} may have had a wrong answer, which came from a damaged file; the stored state is right"

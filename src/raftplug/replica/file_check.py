@@ -1,0 +1,169 @@
+"""Has a state machine verify its own files, with its optional method `verify_state_files`.
+
+That happens for a scrub, at a bounded rate, and at full speed whenever replicas with equal code differ: one of them may
+have a damaged file, and must not be copied.  The machine begins the check in one of its jobs.  The steps run in another
+thread, beside transitions and heartbeats.  What they find goes to `Failure`, like damage that a call has met.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftplug._base.constants import NEVER
+from raftplug._base.statuses import Status
+from raftplug._machine.failures import damage_in
+from raftplug._util.foreign import described
+from raftplug._util.threads import run_here
+from raftplug.errors import Unavailable
+from raftplug.replica.environment import Context
+from raftplug.replica.snapshots.install import Installer
+
+if TYPE_CHECKING:
+    from raftplug.core import Applier, MachineJob
+
+_logger = logging.getLogger("raftplug")
+
+
+@dataclass(slots=True)
+class _Pass:
+    """One pass over the files.
+
+    Attributes:
+        is_urgent: whether it began because damage was suspected.
+        loaded: the index of the snapshot from which the checked state descends.
+        steps: the machine's iterator; None before it is made, and after its end.
+        due: when the next step may begin, µs.
+    """
+
+    is_urgent: bool
+    loaded: int
+    steps: Iterator[int] | None = None
+    due: int = 0
+
+
+class FileCheck:
+    """Runs one pass at a time over the files of a replica's state machine.  Only the loop's thread calls it.
+
+    Attributes:
+        needs_job: whether `Execution` should call `begin` as soon as the machine is idle.
+        is_running: whether the machine's code for the check runs now, so that its files must stay.
+    """
+
+    def __init__(self, context: Context, applier: Applier, job: MachineJob, installer: Installer) -> None:
+        self.needs_job = False
+        self.is_running = False
+        self._context = context
+        self._damage = context.damage
+        self._applier = applier
+        self._job = job
+        self._installer = installer
+        self._pass: _Pass | None = None
+        self._bytes_per_s = 1
+        self._on_scrubbed: Callable[[bool], None] | None = None
+
+    def scrub(self, bytes_per_s: int, done: Callable[[bool], None]) -> None:
+        """Check the files at this rate.  `done` learns whether there was a verdict: intact, or damaged and reported."""
+        self._bytes_per_s = bytes_per_s
+        self._on_scrubbed = done
+        self._context.touch()
+
+    def deadline(self) -> int:
+        """Return when `turn` is due, µs."""
+        if self.is_running or self.needs_job:
+            return NEVER
+        if self._pass is None:
+            return 0 if self._is_wanted() else NEVER
+        return 0 if self._is_outdated(self._pass) else self._pass.due
+
+    def turn(self, now: int) -> None:
+        """Ask for the job that begins a pass, or run the next step."""
+        if self.is_running or not self._is_wanted():
+            return
+        replica_status = self._context.replica_status
+        if replica_status.is_witness is not False or not self._applier.abilities.verifies_files:
+            self._end(has_verdict=True)
+        elif not replica_status.may_vote or replica_status.has(Status.UNLOADED):
+            self._end(has_verdict=self._damage.is_rebuilding())
+        elif self._pass is None or self._is_outdated(self._pass):
+            self._pass = None
+            self.needs_job = True
+        elif now >= self._pass.due:
+            self._run_step(self._pass)
+
+    def begin(self) -> None:
+        """Begin a pass, as a job of the state machine."""
+        current = self._pass = _Pass(self._damage.is_suspected, self._applier.loaded)
+
+        def capture() -> Exception | None:
+            try:
+                current.steps = iter(self._applier.machine.verify_state_files())
+            except Exception as error:  # A fault of the check alone must not stop the replica.
+                return error
+            return None
+
+        self.needs_job = False
+        self.is_running = True
+        self._job.run(capture, partial(self._end_step, current))
+
+    def cancel(self) -> None:
+        """Drop the present pass, because the machine is about to be emptied."""
+        self._pass = None
+
+    def _is_wanted(self) -> bool:
+        return self._damage.is_suspected or self._on_scrubbed is not None
+
+    def _is_outdated(self, current: _Pass) -> bool:
+        """Whether a pass must begin again.  A scrub clears no suspicion: it may be past the damaged place."""
+        return self._is_of_replaced_files(current) or (self._damage.is_suspected and not current.is_urgent)
+
+    def _is_of_replaced_files(self, current: _Pass) -> bool:
+        return self._installer.loading is not None or self._applier.loaded != current.loaded
+
+    def _run_step(self, current: _Pass) -> None:
+        environment = self._context.environment
+
+        def step() -> None:
+            assert current.steps is not None
+            try:
+                size = next(current.steps)
+            except StopIteration:
+                current.steps = None
+                return
+            if not current.is_urgent:
+                current.due = environment.clock() + 1_000_000 * size // self._bytes_per_s
+
+        self.is_running = True
+        done = partial(self._end_step, current)
+        try:
+            environment.file_checker(step, done)
+        except Unavailable:  # No thread can be started.
+            run_here(step, done)
+
+    def _end_step(self, current: _Pass, error: BaseException | None) -> None:
+        self.is_running = False
+        self._context.touch()
+        if self._context.replica_status.has(Status.CLOSED):
+            return
+        if self._is_of_replaced_files(current):
+            self._pass = None  # An error would say nothing about the present files.
+        elif error is not None and damage_in(error) is not None:
+            self._job.stop(error)
+            self._end(has_verdict=True)
+        elif error is not None:
+            _logger.error("group %s: verify_state_files failed: %s", self._context.group, described(error))
+            self._end(has_verdict=False)
+        elif current.steps is None and not self._is_outdated(current):
+            self._end(has_verdict=True)
+
+    def _end(self, has_verdict: bool) -> None:
+        done = self._on_scrubbed
+        self._on_scrubbed = None
+        self._pass = None
+        self.needs_job = False
+        self._damage.is_suspected = False
+        if done is not None:
+            done(has_verdict)

@@ -1,0 +1,202 @@
+"""A replica whose state machine has a damaged file rebuilds it, and harms neither callers nor other replicas."""
+
+import zlib
+
+import pytest
+
+from raftplug import Settings, Snapshot
+from raftplug.errors import RaftplugError, StateDamaged
+from raftplug.replica.agreement.divergences import Divergence
+from raftplug.replica.agreement.retraction import is_overruled
+from raftplug.testing import VirtualCluster
+
+cases = pytest.mark.parametrize
+
+
+class Total:
+    """A number in a pretended file.  `is_unreadable` shows at each use, `is_stale` only in a check."""
+
+    def __init__(self):
+        self.resets = -1
+        self.can_reset = True
+        self.noise = 0
+        self.reset()
+
+    def reset(self):
+        if not self.can_reset:
+            raise OSError(5, "Input/output error")
+        self.resets += 1
+        self.total = 0
+        self.is_unreadable = self.is_stale = False
+        return True
+
+    def lose_a_write(self):
+        self.total -= 100
+        self.is_stale = True
+
+    def query(self, _):
+        if self.is_unreadable:
+            raise StateDamaged("total.db: a bad checksum", self.reset)
+        return self.total
+
+    def apply_transition(self, amount):
+        self.total = self.query(None) + amount + self.noise * (amount == 1)
+        return self.total
+
+    def digest(self):
+        return zlib.crc32(b"%d" % self.total).to_bytes(4)
+
+    def verify_state_files(self):
+        yield 1 << 20
+        if self.is_stale or self.is_unreadable:
+            raise StateDamaged("total.db: an old page", self.reset)
+
+    def create_snapshot(self, index, term):
+        return Snapshot(index, term, self.total)
+
+    def set_snapshot(self, snapshot):
+        self.total = snapshot.data
+        self.is_stale = False
+
+
+class Group:
+    def __init__(self, cluster, machines):
+        self.cluster, self.client, self.machines = cluster, cluster.client, machines
+        assert self.client.propose(1000) == 1000
+        cluster.sleep(3)
+        self.leader = cluster.leader()
+        self.follower = min(cluster.nodes.keys() - {self.leader})
+
+    def row(self, id):
+        return self.cluster.nodes[id].status()
+
+    def codes(self):
+        return {problem["code"] for id in self.cluster.nodes for problem in self.row(id)["problem_details"]}
+
+    def assert_whole(self, total, repaired):
+        self.cluster.sleep(3)
+        assert [machine.total for machine in self.machines.values()] == [total] * 3
+        assert self.client.propose(0) == total
+        for id in self.cluster.nodes:
+            row = self.row(id)
+            assert row["damage"]["findings"] == row["damage"]["repairs"] == (id == repaired)
+            assert not [note for note in row["notes"] if "deterministic" in note]
+
+
+@pytest.fixture(params=[False, True], ids=["granted", "strict"])
+def group(request):
+    machines = {}
+
+    def factory(node_id):
+        machines[node_id] = Total()
+        return machines[node_id]
+
+    with VirtualCluster(factory, Settings(strict_outcomes=request.param, digest_entries=1)) as cluster:
+        yield Group(cluster, machines)
+
+
+@cases("role", ["leader", "follower"])
+def test_a_write_that_meets_damage_is_executed_once(group, role):
+    victim = getattr(group, role)
+    group.machines[victim].is_unreadable = True
+    assert group.client.propose(1) == 1001
+    group.assert_whole(1001, repaired=victim)
+    assert not group.codes() and group.cluster.leader() != victim
+
+
+def test_a_read_that_meets_damage_is_answered_by_another_member_while_the_disk_keeps_failing(group):
+    machine = group.machines[group.leader]
+    machine.is_unreadable, machine.can_reset = True, False
+    assert group.client.read(None) == 1000 and group.client.propose(1) == 1001
+    assert "state_damaged" in group.codes()
+    machine.can_reset = True
+    group.assert_whole(1001, repaired=group.leader)
+
+
+def test_a_read_in_the_nodes_own_process_waits_for_the_rebuilt_state(group):
+    group.machines[group.leader].is_unreadable = True
+    assert group.cluster.nodes[group.leader].read(lambda machine: machine.query(None)) == 1000
+
+
+def test_the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry(group):
+    group.machines[group.leader].lose_a_write()
+    entry = group.row(group.leader)["last"] + 1
+    assert group.client.propose(1) == 901
+    group.assert_whole(1001, repaired=group.leader)
+    assert group.codes() == {"answers_in_doubt"}
+    first, last = group.row(group.cluster.leader())["damage"]["entries_in_doubt"]
+    assert first <= entry <= last
+    for id in [*group.cluster.nodes]:
+        group.cluster.kill(id)
+        group.cluster.restart(id)
+    group.assert_whole(1001, repaired=None)
+
+
+def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
+    group.machines[group.leader].lose_a_write()
+    group.machines[group.leader].can_reset = False
+    group.client.propose(1)
+    group.cluster.sleep(3)
+    assert group.client.propose(0) == 1001
+
+
+def test_the_rebuilt_replica_counts_for_the_majority(group):
+    group.cluster.kill(group.follower)
+    group.machines[group.leader].lose_a_write()
+    group.client.propose(1)
+    group.cluster.sleep(3)
+    assert group.client.propose(0) == 1001
+
+
+def test_a_follower_that_differs_finds_its_damage_instead_of_blaming_the_code(group):
+    group.machines[group.follower].lose_a_write()
+    assert group.client.propose(1) == 1001
+    group.assert_whole(1001, repaired=group.follower)
+
+
+def test_an_intact_leaders_seal_stands_against_the_majority(group):
+    group.machines[group.leader].noise = 7
+    assert group.client.propose(1) == 1008
+    group.cluster.sleep(5)
+    assert [machine.total for machine in group.machines.values()] == [1008] * 3
+    assert "answers_in_doubt" not in group.codes()
+
+
+def test_replicas_that_contradict_each_other_overrule_nothing(group):
+    for noise, machine in enumerate(group.machines.values()):
+        machine.noise = noise
+    group.machines[group.leader].lose_a_write()
+    group.client.propose(1)
+    group.cluster.wait_until(lambda: "code_needed" in group.codes())
+    with pytest.raises(RaftplugError):
+        group.client.propose(0, timeout=5)
+
+
+def test_a_damaged_state_becomes_no_snapshot(group):
+    group.machines[group.leader].lose_a_write()
+    group.client.snapshot()
+    group.assert_whole(1000, repaired=group.leader)
+    group.cluster.kill(group.leader)
+    group.cluster.restart(group.leader)
+    group.assert_whole(1000, repaired=None)
+
+
+def test_damage_that_keeps_returning_is_repaired_ever_more_rarely(group):
+    machine = group.machines[group.follower]
+
+    def fail(_):
+        raise StateDamaged("total.db: a bad sector", machine.reset)
+
+    machine.query = fail
+    group.client.propose(1)
+    group.cluster.sleep(30)
+    assert 3 <= machine.resets <= 10 and group.client.propose(1) == 1002
+
+
+@cases(
+    ("index", "is_edit", "count", "overruled"),
+    [(5, False, 2, True), (6, False, 2, False), (5, True, 2, False), (5, False, 1, False)],
+)
+def test_only_a_majority_with_equal_code_overrules_only_retracted_outcomes(index, is_edit, count, overruled):
+    divergences = [Divergence(id, index, bytes(12), b"", "", is_edit) for id in range(count)]
+    assert is_overruled(divergences, voters=3, retracted=5) == overruled
