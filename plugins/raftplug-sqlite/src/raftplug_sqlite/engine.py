@@ -97,7 +97,7 @@ class Engine:
     def __init__(
         self, path: Path, revision: int = REVISION, *, writes: bool = True, installed: Sequence[Function] = ()
     ) -> None:
-        self.path, self.revision, self.host = path, revision, Host()
+        self.path, self.revision, self.host = path, revision, Host(path.parent)
         self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
         self.altered = self.has_long_patterns = self.starved = self._exhausted = False
         self.used_parts: set[str] = set()
@@ -108,9 +108,8 @@ class Engine:
         self._created = ""  # The table that the running statement makes.
         self._schema = None
         self._pack = msgpack.Packer().pack
-        flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE if writes else apsw.SQLITE_OPEN_READONLY
         try:
-            db = self.db = apsw.Connection(str(path), flags, self.host.name)
+            db = self.db = self.host.connect(path, writes)
         except BaseException:
             self.host.unregister()
             raise
@@ -410,7 +409,11 @@ class Engine:
         return result
 
     def close(self) -> None:
-        self.db.close(True)
+        try:
+            self.db.close(True)
+        except apsw.IOError:
+            if not self.host.ledger.damage:  # Else its rollback has met damage, and it is closed all the same.
+                raise
         self.functions.close()
         self.host.unregister()
         memory.reserve(-self._cache_bytes)

@@ -9,6 +9,7 @@ from typing import Final
 import apsw
 
 from raftplug_sqlite import stacks
+from raftplug_sqlite.files import connect
 from raftplug_sqlite.results import Result, failure
 
 OUT_OF_MEMORY: Final = (apsw.NoMemError, MemoryError)
@@ -44,7 +45,7 @@ def is_local(error: BaseException, path: Path) -> bool:
 
 def _is_damaged(path: Path) -> bool:
     try:
-        with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
+        with closing(connect(path)) as db:
             db.drop_modules(None)
             db.pragma("ignore_check_constraints", True)
             return bool(

@@ -6,8 +6,9 @@ import tempfile
 import threading
 import uuid
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -15,6 +16,7 @@ import apsw
 
 from raftplug.space import NO_SPACE, ROOM_BYTES, has_room, sqlite_lacks_space
 from raftplug.system import read_at
+from raftplug_sqlite.checksums import MIN_PAGE_BYTES, Checksums, Ledger, TemporaryChecksums
 
 T = TypeVar("T")
 PIECE_BYTES = 60_000
@@ -30,30 +32,108 @@ _TEMPORARY = apsw.SQLITE_OPEN_TRANSIENT_DB | apsw.SQLITE_OPEN_TEMP_JOURNAL | aps
 
 
 class Host(apsw.VFS):
-    """The default file system with a clock that is set by hand.
+    """The default file system with a clock that is set by hand, and checksums for the databases in a directory.
 
     A full disk is reported as an I/O error, so SQLITE_FULL always means a limit that all replicas share.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path) -> None:
         self.name, self.wall_us = uuid.uuid4().hex, 0
+        self.ledger = Ledger.of(directory)
         super().__init__(self.name, "")
+
+    def connect(self, path: Path, writes: bool) -> apsw.Connection:
+        flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE if writes else apsw.SQLITE_OPEN_READONLY
+        db = apsw.Connection(str(path), flags, self.name)
+        db.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(not writes))  # A reader would fail to lock for one.
+        return db
 
     def xCurrentTimeInt64(self) -> int:
         return _UNIX_EPOCH_MS + self.wall_us // 1000
 
     def xOpen(self, name: Any, flags: Any) -> apsw.VFSFile:
-        return _File(name, flags)
+        path = name.filename() if isinstance(name, apsw.URIFilename) else name
+        if not path:
+            return _TemporaryFile(flags, TemporaryChecksums(self.ledger, Path()))
+        if checksums := self.ledger.files.get(os.path.basename(path)):
+            return _CheckedFile(name, flags, checksums)
+        return _File("", name, flags)
+
+    def xDelete(self, filename: str, syncdir: bool) -> None:
+        if checksums := self.ledger.files.get(os.path.basename(filename)):
+            checksums.truncate(lambda _: None, 0)
+        super().xDelete(filename, syncdir)
+
+
+def connect(path: Path, *, writes: bool = False) -> apsw.Connection:
+    """A connection for our own statements.  One that bypassed `Host` would neither check nor update the checksums."""
+    host = Host(path.parent)
+    try:
+        return host.connect(path, writes)
+    finally:
+        host.unregister()  # The connection keeps it alive.
+
+
+class _CheckedFile(apsw.VFSFile):
+    """A database or its write-ahead log."""
+
+    def __init__(self, name: Any, flags: Any, checksums: Checksums) -> None:
+        self._checksums = checksums
+        # "unix-excl" keeps the log's index in memory, instead of a mapped file whose reads nobody could check.
+        # It also locks out other processes, whose checkpoints would look like damage.
+        super().__init__("unix-excl" if apsw.vfs_names()[0] == "unix" else "", name, flags)
+
+    def xRead(self, amount: int, offset: int) -> bytes:
+        return self._checksums.read(super().xRead, amount, offset)
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        try:
+            if len(data) < MIN_PAGE_BYTES:  # A header in the log.
+                apsw.VFSFile.xWrite(self, data, offset)
+            else:
+                self._checksums.write(super().xWrite, data, offset)
+        except apsw.FullError:
+            raise apsw.IOError(_FULL) from None
+
+    def xTruncate(self, newsize: int) -> None:
+        self._checksums.truncate(super().xTruncate, newsize)
+
+    def xFileSize(self) -> int:
+        return self._checksums.size  # SQLite would take a truncated file for a smaller database.
+
+
+class _TemporaryFile(apsw.VFSFile):
+    """What SQLite spills during a statement: sorted rows, a table, or the pages with which it could undo it."""
+
+    def __init__(self, flags: Any, checksums: TemporaryChecksums) -> None:
+        self._checksums = checksums
+        self._is_limited = flags[0] & _TEMPORARY
+        self._is_stack = flags[0] & apsw.SQLITE_OPEN_SUBJOURNAL  # Nothing beyond its last write is read again.
+        super().__init__("", None, flags)
+
+    def xRead(self, amount: int, offset: int) -> bytes:
+        return self._checksums.read(super().xRead, amount, offset)
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        if self._is_limited and offset > MAX_TEMPORARY_BYTES:
+            raise apsw.FullError("the statement needs too much temporary space")
+        read = super().xRead
+        if self._is_stack:
+            self._checksums.discard_from(read, offset)
+        try:
+            self._checksums.write_range(read, super().xWrite, data, offset)
+        except apsw.FullError:
+            raise apsw.IOError(_FULL) from None
+
+    def xTruncate(self, newsize: int) -> None:
+        self._checksums.discard_from(super().xRead, newsize)
+        super().xTruncate(newsize)
 
 
 class _File(apsw.VFSFile):
-    def __init__(self, name: Any, flags: Any) -> None:
-        self._temporary = flags[0] & _TEMPORARY
-        super().__init__("", name, flags)
+    """Any other file, such as the rollback journal with which a new database changes its mode."""
 
     def xWrite(self, data: Any, offset: int) -> None:
-        if self._temporary and offset > MAX_TEMPORARY_BYTES:
-            raise apsw.FullError("the statement needs too much temporary space")
         try:
             super().xWrite(data, offset)
         except apsw.FullError:
@@ -71,7 +151,9 @@ class Spool:
 
     def __init__(self, directory: Path, existing: Path | None = None) -> None:
         self._file = existing.open("rb") if existing else tempfile.TemporaryFile(dir=directory)  # noqa: SIM115
-        self.size = os.fstat(self._file.fileno()).st_size
+        ledger = Ledger.of(directory)
+        self._checksums = ledger.files[existing.name] if existing else TemporaryChecksums(ledger, directory)
+        self.size = self._checksums.size
         self._lock = threading.Lock()  # On Windows, a read moves the file's position.
         weakref.finalize(self, _close_unneeded, self._file)
 
@@ -79,11 +161,12 @@ class Spool:
         with self._lock:
             self._file.write(data)
             self._file.flush()
+            self._checksums.note_appended(data)
         self.size += len(data)
 
     def read(self, offset: int, count: int) -> bytes:
         with self._lock:
-            return read_at(self._file.fileno(), count, offset)
+            return self._checksums.read(partial(read_at, self._file.fileno()), count, offset)
 
     def pieces(self) -> Iterator[bytes]:
         """The content at the time of the call."""
@@ -93,10 +176,24 @@ class Spool:
 
 def new_path(directory: Path) -> Path:
     """Names are never reused: connections to a replaced database may still be open."""
-    return directory / f"state-{uuid.uuid4().hex}.db"
+    path = directory / f"state-{uuid.uuid4().hex}.db"
+    Ledger.of(directory).add(path)
+    return path
+
+
+def noted(path: Path, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Pass on the content of a database that SQLite has not written, and take its checksums."""
+    checksums = Ledger.of(path.parent).add(path)
+    for piece in pieces:
+        if not checksums.size:
+            stated = int.from_bytes(piece[16:18])  # The header's page size.  SQLite refuses an invalid one.
+            checksums.page_bytes = 65536 if stated == 1 else max(stated, MIN_PAGE_BYTES)
+        checksums.note_appended(piece)
+        yield piece
 
 
 def remove(path: Path) -> None:
+    Ledger.of(path.parent).forget(path)
     for suffix in ("", "-wal", "-shm", "-journal"):
         with suppress(PermissionError):  # Windows keeps a file that a reader has open.
             Path(f"{path}{suffix}").unlink(missing_ok=True)
@@ -128,6 +225,15 @@ def is_lack_of_space(error: BaseException, directory: Path) -> bool:
     return sqlite_lacks_space(_RESULT_CODES.get(type(error), apsw.SQLITE_ERROR), directory)
 
 
+def _mark_without_wal(path: Path) -> None:
+    """Change the header of a closed database, so that it opens without a write-ahead log."""
+    with path.open("r+b") as file:
+        checksums = Ledger.of(path.parent).files[path.name]
+        page = checksums.read(partial(read_at, file.fileno()), checksums.page_bytes, 0)
+        file.seek(0)
+        checksums.write(lambda data, _: file.write(data), page[:18] + b"\1\1" + page[20:], 0)
+
+
 class Copy:
     """A page-by-page copy of what is committed now.  After `steps`, it is in `spool`."""
 
@@ -135,7 +241,7 @@ class Copy:
 
     def __init__(self, path: Path) -> None:
         self._directory = path.parent
-        self._source = apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)
+        self._source = connect(path)
         self._source.set_busy_timeout(10_000)
         self._source.execute("BEGIN; PRAGMA schema_version").fetchall()
 
@@ -144,7 +250,7 @@ class Copy:
 
     def write(self, path: Path) -> Iterator[bytes]:
         """Copy into a new file, in steps."""
-        with closing(self), closing(apsw.Connection(str(path))) as target:
+        with closing(self), closing(connect(path, writes=True)) as target:
             target.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF").fetchall()
             with target.backup("main", self._source, "main") as backup:
                 while not backup.step(256):
@@ -158,9 +264,7 @@ class Copy:
             if not has_room(self._directory, size + ROOM_BYTES):
                 raise OSError(errno.ENOSPC, f"copying the database needs {size:,} bytes")
             yield from self.write(path)
-            with path.open("r+b") as file:
-                file.seek(18)
-                file.write(b"\1\1")  # The header's mark of a database without WAL.
+            _mark_without_wal(path)
             self.spool = Spool(self._directory, path)
         finally:
             self.close()

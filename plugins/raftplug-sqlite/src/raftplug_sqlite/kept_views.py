@@ -1,6 +1,6 @@
 """Carries the snapshots of open transactions over a clean restart, as copies of the database.
 
-Whatever cannot be written or read is left out: its reader is told that the snapshot is lost.
+Whatever cannot be written or read, or is damaged, is left out: its reader is told that the snapshot is lost.
 """
 
 from __future__ import annotations
@@ -11,17 +11,35 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 import apsw
 
 from raftplug.errors import LocalFailure
 from raftplug.space import ROOM_BYTES, has_room
 from raftplug_sqlite import libraries
+from raftplug_sqlite.checksums import Ledger
+from raftplug_sqlite.files import PIECE_BYTES, connect, noted
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.views import Snapshot
 
 MAX_BYTES = 1 << 30
 _INDEX: Final = "view-tickets.json"
+
+
+def _checksum(path: Path, tickets: list[int], versions: dict[str, int]) -> bytes:
+    """Covers a copy and what is stored about it."""
+    pages = Ledger.of(path.parent).files[path.name].total()
+    return crc32(json.dumps([tickets, versions]).encode(), pages).to_bytes(4)
+
+
+def _is_intact(path: Path, tickets: list[int], versions: dict[str, int]) -> bool:
+    """Also takes the checksums for later reads of the copy."""
+    with path.open("rb") as file:
+        for _ in noted(path, iter(partial(file.read, PIECE_BYTES), b"")):
+            pass
+    stored = path.with_suffix(".crc")  # Releases up to 0.6.0 wrote none.
+    return not stored.exists() or stored.read_bytes() == _checksum(path, tickets, versions)
 
 
 def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
@@ -36,12 +54,15 @@ def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
                 size = engine.control("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
                 if (left := left - size) < 0 or not has_room(directory, size + ROOM_BYTES):
                     break
-                with closing(apsw.Connection(str(directory / f"view-{len(saved)}.db"))) as copy:
+                path = directory / f"view-{len(saved)}.db"
+                Ledger.of(directory).add(path)
+                with closing(connect(path, writes=True)) as copy:
                     with copy.backup("main", engine.db, "main") as backup:
                         backup.step()
                     copy.pragma("journal_mode", "DELETE")
             if snapshot.versions:
                 (directory / f"view-{len(saved)}.json").write_text(json.dumps(snapshot.versions))
+            path.with_suffix(".crc").write_bytes(_checksum(path, tickets, snapshot.versions))
             saved.append(tickets)
     if saved:
         with suppress(OSError):
@@ -56,6 +77,9 @@ def load(directory: Path) -> Iterator[tuple[Snapshot, list[int]]]:
             with suppress(FileNotFoundError):
                 pool.versions = dict(json.loads((directory / f"view-{number}.json").read_bytes()))
             pool.installed = libraries.load(pool.versions)
-            yield Snapshot(pool, partial(Path, directory, f"view-{number}.db"), 1), list(map(int, tickets))
+            path = directory / f"view-{number}.db"
+            if _is_intact(path, tickets, pool.versions):
+                yield Snapshot(pool, partial(Path, path), 1), list(map(int, tickets))
     for file in directory.glob("view-*"):
+        Ledger.of(directory).forget(file)
         file.unlink()

@@ -10,7 +10,7 @@ import apsw
 from raftplug.errors import LocalFailure
 from raftplug_sqlite import failures, memory, stacks
 from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
-from raftplug_sqlite.files import new_path, remove
+from raftplug_sqlite.files import connect, new_path, noted, remove
 from raftplug_sqlite.functions import MAX_ROWID
 from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode
@@ -21,7 +21,7 @@ def written(directory: Path, pieces: Iterable[bytes]) -> Path:
     path = new_path(directory)
     try:
         with path.open("wb") as file:
-            for piece in pieces:
+            for piece in noted(path, pieces):
                 file.write(piece)
     except BaseException:
         remove(path)
@@ -76,7 +76,7 @@ def _fault_in(engine: Engine) -> str | None:
 
 def _beyond_limits(path: Path) -> str | None:
     """What could be loaded, but not read, changed or dumped afterwards."""
-    with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
+    with closing(connect(path)) as db:
         try:
             db.execute("SELECT name, sql FROM sqlite_schema").fetchall()
         except UnicodeDecodeError:

@@ -12,7 +12,7 @@ from dataclasses import astuple
 from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 from zlib import crc32
 
 import apsw
@@ -23,6 +23,7 @@ from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
 from raftplug.space import ROOM_BYTES, has_room
 from raftplug_sqlite import kept_views, libraries, operations, parts, wal
+from raftplug_sqlite.checksums import Ledger
 from raftplug_sqlite.engine import MAX_STEPS, REVISION
 from raftplug_sqlite.files import Copy, Spool, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
@@ -31,6 +32,7 @@ from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure
 from raftplug_sqlite.turns import FIRST_LOCAL, LEASE_US, MAX_TICKETS, Ticket, Turns
 from raftplug_sqlite.writer import Call, Writer
 
+T = TypeVar("T")
 _BLOCKS_S = 2.0
 _NOT_REPRODUCED = "the transaction was rolled back: it writes other rows with this node's Python or tzdata"
 
@@ -41,6 +43,11 @@ def _seed(at: ApplyContext, position: int | None) -> bytes:
 
 def _sqlite_of(version: int) -> str:
     return f"{version // 10**8}.{version // 10**5 % 1000}.{version // 100 % 1000}"
+
+
+def _checked(ledger: Ledger, steps: Iterable[T]) -> Iterator[T]:
+    with ledger:
+        yield from steps
 
 
 class Machine:
@@ -74,6 +81,7 @@ class Machine:
         self._directory, self._node_id = directory, node_id
         for file in directory.glob("state-*"):
             file.unlink()
+        self._ledger = Ledger(directory, partial(self._reset, ROOM_BYTES))
         self._revision = 1
         self._libraries: dict[str, int] = {}  # The versions that the log has installed.
         self._installed: list[libraries.Function] = []
@@ -91,13 +99,15 @@ class Machine:
         self._running = self._changed = 0  # The last entry that was begun, and the last whose change may be visible.
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
-        (result,) = self._apply_all([(None, transition)], at)
+        with self._ledger:
+            (result,) = self._apply_all([(None, transition)], at)
         if isinstance(result, Exception):
             raise result
         return result
 
     def apply_batch_at(self, transitions: list[Any], at: ApplyContext) -> list[Any]:
-        return self._apply_all(enumerate(transitions), at)
+        with self._ledger:
+            return self._apply_all(enumerate(transitions), at)
 
     def _apply_all(self, transitions: Iterable[tuple[int | None, Any]], at: ApplyContext) -> list[Any]:
         if at.version not in (1, self.version) and (theirs := _sqlite_of(at.version)) not in self._accepted:
@@ -173,6 +183,8 @@ class Machine:
             return False
         self._readers.close()  # Their connections would keep the space of the old file.
         self._use({}, [])
+        self._ledger.files.clear()  # What a thread still finds in the old files does not concern the new ones.
+        self._ledger = Ledger(self._directory, partial(self._reset, ROOM_BYTES))
         try:
             self._switch(new_path(self._directory), 0)
         except apsw.Error as error:
@@ -334,19 +346,25 @@ class Machine:
             holder = self._turns.holder
             if self._turns.tickets[holder].deadline > at.time_us:  # It has only read, and gives way.
                 self._readers.views.add(holder, at.time_us)
-            try:
-                self._end(holder, at)
-            except apsw.Error as error:
-                self._require_space(error)
-                raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
+            with self._ledger:
+                try:
+                    self._end(holder, at)
+                except apsw.Error as error:
+                    self._require_space(error)
+                    raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
 
     def restored(self, at: ApplyContext) -> None:
         """A transaction from a backup may lack statements that its client has seen succeed."""
         self._readers.views.clear()
-        for ticket in list(self._turns.tickets):
-            self._end(ticket, at)
+        with self._ledger:
+            for ticket in list(self._turns.tickets):
+                self._end(ticket, at)
 
     def query(self, request: Any) -> Any:
+        with self._ledger:
+            return self._query(request)
+
+    def _query(self, request: Any) -> Any:
         fields, op = operations.QUERIES.parse(request), request["op"]
         self._readers.discard(fields["cursor"] if op == "discard" else None)
         if op == "discard":
@@ -431,7 +449,8 @@ class Machine:
         records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets, *newer]]
         for spool in (self._lost or self._writer.journal, self._staged):
             records = chain(records, spool.pieces() if spool else (), [None])
-        copy, layout = Copy(self._writer.path), self._revision
+        with self._ledger:
+            copy, layout = Copy(self._writer.path), self._revision
 
         def pieces() -> Iterator[bytes]:
             try:
@@ -441,15 +460,26 @@ class Machine:
                 raise OSError(errno.EIO, f"cannot copy the database: {error}") from error
             yield from write_stream(layout, chain(records, copy.spool.pieces()))
 
-        return pieces()
+        return _checked(self._ledger, pieces())
+
+    def verify_state_files(self) -> Iterator[int]:
+        """Check the database, its write-ahead log and the open transaction.  Other files are checked when read."""
+        name = self._writer.path.name
+        self._ledger.look_for_missing_files()
+        with self._ledger:
+            checks = [self._ledger.files[each].verify() for each in (name, f"{name}-wal")]
+        spools = (self._lost or self._writer.journal, self._staged)
+        checks += [map(len, spool.pieces()) for spool in spools if spool]
+        return _checked(self._ledger, chain(*checks))
 
     def load_snapshot(self, index: int, term: int, pieces: Iterable[bytes]) -> None:
         self._running = index
-        try:
-            self._load(pieces)
-        except (apsw.Error, LocalFailure, OSError) as error:
-            self._require_space(error)
-            raise
+        with self._ledger:
+            try:
+                self._load(pieces)
+            except (apsw.Error, LocalFailure, OSError) as error:
+                self._require_space(error)
+                raise
 
     def _load(self, pieces: Iterable[bytes]) -> None:
         self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
@@ -476,6 +506,7 @@ class Machine:
 
     def close(self) -> None:
         self._readers.stop()
-        kept_views.save(self._directory, self._readers.views.snapshots(self._writer.path))
+        if not self._ledger.damage:
+            kept_views.save(self._directory, self._readers.views.snapshots(self._writer.path))
         self._readers.close()
         self._writer.close()

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+import apsw
+
 from raftplug import Client, Consistency, Node
 from raftplug.errors import QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import Steps
@@ -108,7 +110,10 @@ class Pages:
             raise sqlite3.OperationalError("the query belongs to the process that this one was forked from: repeat it")
         if "kept" in result:
             spool, start, ends, rest = result["kept"]
-            page = {"data": spool.read(start, ends[0] - start)}
+            try:
+                page = {"data": spool.read(start, ends[0] - start)}
+            except apsw.IOError as error:
+                raise sqlite3.OperationalError(f"{error}: run the query again") from None
             page |= {"cursor": result["cursor"], "kept": (spool, ends[0], ends[1:], rest)} if ends[1:] else rest
         elif "next_page" in result:
             page = dict(result["next_page"])  # A copy, since the fetch is repeated if a signal interrupts it.

@@ -75,5 +75,4 @@ class Pool:
         with self._mutex:
             self._path, self._fresh, idle, self._idle = path, WeakSet(), self._idle, []
         for engine in idle:
-            engine.db.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # Under Wine, trying to lock for one fails.
             engine.close()

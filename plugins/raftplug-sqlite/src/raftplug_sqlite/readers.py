@@ -16,6 +16,7 @@ from zlib import crc32
 import apsw
 import msgpack
 
+from raftplug_sqlite.checksums import Ledger
 from raftplug_sqlite.engine import MAX_RESULT_BYTES, Engine
 from raftplug_sqlite.files import Copy, Spool, opened
 from raftplug_sqlite.permissions import Mode
@@ -34,6 +35,7 @@ _STABLE_PLANS = apsw.SQLITE_DBCONFIG_ENABLE_QPSG
 class Readers:
     def __init__(self, directory: Path, node_id: Any) -> None:
         self._directory, self._node_id = directory, node_id
+        self._ledger = Ledger.of(directory)
         self._threads = futures.ThreadPoolExecutor(8, "raftplug-sqlite")
         self.pool = Pool()
         self.views = Views(self.pool)
@@ -49,7 +51,8 @@ class Readers:
             with suppress(InvalidStateError):
                 try:
                     if not future.cancelled():
-                        result = work(lambda: self._closed or future.cancelled())
+                        with self._ledger:
+                            result = work(lambda: self._closed or future.cancelled())
                         if not self._closed:  # Else it was interrupted, and the replica refuses the read.
                             future.set_result(result)
                 except Exception as error:

@@ -13,7 +13,7 @@ from pathlib import Path
 import apsw
 
 from raftplug.space import ROOM_BYTES, has_room
-from raftplug_sqlite.files import Copy, new_path, remove
+from raftplug_sqlite.files import Copy, connect, new_path, remove
 
 MAX_BYTES = 256 << 20
 
@@ -23,7 +23,7 @@ def is_stuck(path: Path) -> bool:
     size = os.stat(f"{path}-wal").st_size
     if size <= MAX_BYTES or size <= path.stat().st_size:
         return False
-    with suppress(apsw.Error), closing(apsw.Connection(str(path))) as db:
+    with suppress(apsw.Error), closing(connect(path, writes=True)) as db:
         return bool(db.execute("PRAGMA synchronous=OFF; PRAGMA wal_checkpoint(TRUNCATE)").get[0])
     return True
 
