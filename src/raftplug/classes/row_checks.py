@@ -20,7 +20,7 @@ from zlib import crc32
 
 from raftplug.classes import changes
 from raftplug.classes.memtable import Order
-from raftplug.classes.rows import DUE, KEY, TABLES, TAG, batches_of, bytes_of, sum_of
+from raftplug.classes.rows import TABLES, batches_of, bytes_of, sum_of
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -124,35 +124,42 @@ def check_pages(db: Connection) -> None:
         raise ValueError("a page is damaged")
 
 
-def check_contents(db: Connection, row_sum: int | None) -> Iterator[int]:
-    """Check all rows against their checksums, the indexes and the running sum.  Yield the bytes of each step."""
-    saved = read_saved(db)
-    due_sums = dict.fromkeys(TABLES, 0)
-    tag_sum = 0
-    for table, rows in batches_of(db, row_sum):
-        due_sums[table] += sum(hash((row[DUE], row[KEY])) for row in rows if row[DUE] is not None)
-        if table == "objects":
-            tag_sum += sum(hash((row[TAG],)) for row in rows)
+def check_rows(db: Connection, row_sum: int | None) -> Iterator[int]:
+    """Check all rows, their sum, and the list of changed rows.  Yield the bytes of each step."""
+    for _, rows in batches_of(db, row_sum):
         yield bytes_of(rows)
-    for table, due_sum in due_sums.items():
-        yield from _check_index(db, table, "due", "due, key", due_sum)
-    if saved.head is not None and saved.row_sum is not None:  # The files of earlier releases may lack these two.
-        yield from _check_index(db, "objects", "tag", "tag", tag_sum)
+    saved = read_saved(db)
+    if saved.head is not None and saved.row_sum is not None:  # The files of earlier releases may lack that list.
         yield from changes.check(db, saved.head)
 
 
-def _check_index(db: Connection, table: str, name: str, columns: str, hash_sum: int) -> Iterator[int]:
+def check_contents(db: Connection, row_sum: int | None) -> Iterator[int]:
+    """Do `check_rows`, and compare each index with its table."""
+    yield from check_rows(db, row_sum)
+    for table in TABLES:
+        for order in Order:
+            yield from _check_index(db, table, order.value)
+    yield from _check_index(db, "objects", ("tag",))
+
+
+def _check_index(db: Connection, table: str, names: tuple[str, ...]) -> Iterator[int]:
     """Check that the entries of an index are in order, and that their hashes have the same sum as the rows' values."""
-    cursor = db.execute(f"SELECT {columns} FROM {table} WHERE {name} IS NOT NULL ORDER BY {columns}")
+    columns = ", ".join(names)
+    hash_sum = 0
+    cursor = db.execute(f"SELECT {columns}, rowid FROM {table} NOT INDEXED WHERE {names[0]} IS NOT NULL")
+    while entries := cursor.fetchmany(_ENTRIES_PER_STEP):
+        hash_sum += sum(map(hash, entries))
+        yield _ENTRY_BYTES * len(entries)
+    cursor = db.execute(f"SELECT {columns}, rowid FROM {table} WHERE {names[0]} IS NOT NULL ORDER BY {columns}, rowid")
     previous: list[tuple[object, ...]] = []
     while entries := cursor.fetchmany(_ENTRIES_PER_STEP):
         if previous + entries != sorted(previous + entries):
-            raise ValueError(f"the index {table}_{name} is out of order")
+            raise ValueError(f"the index of {table} by {names[0]} is out of order")
         hash_sum -= sum(map(hash, entries))
         previous = entries[-1:]
         yield _ENTRY_BYTES * len(entries)
     if hash_sum:
-        raise ValueError(f"the index {table}_{name} does not match its table")
+        raise ValueError(f"the index of {table} by {names[0]} does not match its table")
 
 
 def check_file(db: Connection) -> None:

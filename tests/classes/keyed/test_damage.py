@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftplug.classes import row_file
+from raftplug.classes.row_checks import with_crc
 from raftplug.classes.row_file import FILE, RowFile, damage_of
 from raftplug.classes.rows import Frames, opening
 from raftplug.classes.store import Row, Store, Table
@@ -153,7 +154,7 @@ def test_an_older_copy_of_the_whole_file_is_found_while_it_is_in_use(rows):
         rows.verify()
 
 
-@pytest.mark.parametrize(("text", "checked_bytes"), [(b"note", 0), (b"value 1", 1 << 20)])
+@pytest.mark.parametrize(("text", "checked_bytes"), [(with_crc(b"note"), 0), (b"value 1", 1 << 20)])
 def test_a_start_discards_a_file_with_an_older_page(rows, monkeypatch, caplog, text, checked_bytes):
     monkeypatch.setattr(row_file, "_CHECKED_AT_START_BYTES", checked_bytes)
     rows.stop()

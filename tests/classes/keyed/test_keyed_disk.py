@@ -71,7 +71,8 @@ def test_a_file_of_an_earlier_release_shrinks_and_keeps_its_rows(blobs, tmp_path
     pieces = blobs.snapshot()
     blobs.machine.close()
     with closing(sqlite3.connect(tmp_path / FILE)) as db:
-        db.executescript("DROP TABLE changes; DROP INDEX objects_tag; PRAGMA auto_vacuum=NONE; ALTER TABLE saved DROP COLUMN row_sum; VACUUM;")
+        db.executescript("DROP TABLE changes; DROP INDEX objects_tag; PRAGMA auto_vacuum=NONE; VACUUM;")
+        db.execute("ALTER TABLE saved DROP COLUMN row_sum")
     monkeypatch.delattr(store.Store, "_replace")
     blobs.restart(pieces=pieces)
     empty_out(blobs)

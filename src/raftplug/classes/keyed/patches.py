@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes.changes import Changes
-from raftplug.classes.row_checks import check_contents
+from raftplug.classes.row_checks import check_rows
 from raftplug.classes.rows import Frames, frames_of, opening
 from raftplug.classes.store import Store
 
@@ -64,7 +64,7 @@ class Patches:
                 yield opening(codec.encode(head))
                 with self._store.file.reading():
                     # Only the sum of all rows shows that none of these is missing or outdated.
-                    for _ in check_contents(commit.reader, commit.row_sum):
+                    for _ in check_rows(commit.reader, commit.row_sum):
                         yield b""
                     yield from frames_of(commit.reader, None, changes)
 
