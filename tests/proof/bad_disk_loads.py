@@ -6,10 +6,11 @@ import contextlib
 import re
 from unittest import mock
 
+from raftplug_sqlite.engine import Engine
+
 import raftplug
 from raftplug._machine.machine_factory import for_node
 from raftplug.classes import row_file
-from raftplug_sqlite.engine import Engine
 
 STEPS = 10**6
 

@@ -213,8 +213,9 @@ class Operator:
             self.d.start(id)
         except RaftplugError as error:
             # A node that may have forgotten a vote could vote twice in one term, so it must come back as a new member.
-            assert id == self.victim and self.is_log_damaged, f"a start is refused: {id}: {error!r}"
-            assert LOST_VOTE in str(error) and "empty directory" in str(error), f"a start is refused: {id}: {error!r}"
+            has_remedy = LOST_VOTE in str(error) and "empty directory" in str(error)
+            if not (id == self.victim and self.is_log_damaged and has_remedy):
+                raise AssertionError(f"a start is refused: {id}: {error!r}") from error
             self.note("(refused)")
             self.verdicts["a start asks for an empty directory"] += 1
             self.start_empty(id)
