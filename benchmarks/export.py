@@ -38,12 +38,12 @@ ALONE_S = 5.0
 COPY = "select json_build_object('key', key, 'state', json_build_object('items', items)) from carts"
 
 
-def build_backup(directory: Path, count: int) -> Path:
+def build_backup(directory: Path, count: int, item: str = ITEMS[0]) -> Path:
     """Write a backup of `count` carts.  Only the first is made by a call; the others are copies of its row."""
     with closing(opened(Cart, directory)) as machine:
         at = entry(1, machine)
         machine.apply_schema(machine.own_schema(), at)
-        machine.apply_at({"key": "0", "call": ["add", ITEMS[0]]}, at)
+        machine.apply_at({"key": "0", "call": ["add", item]}, at)
         table = Table(machine.store, "objects")
         row = table.get("0")
         assert row is not None
@@ -71,14 +71,16 @@ def children_cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def restored_cluster(stack: ExitStack, directory: Path, backup: Path) -> NodeProcesses:
+def restored_cluster(
+    stack: ExitStack, directory: Path, backup: Path, variables: Callable[[str], dict[str, str]] = lambda id: {}
+) -> NodeProcesses:
     server = stack.enter_context(EmbeddedServer(real=True))
     cluster = stack.enter_context(NodeProcesses("carts", (), url=server.url, directory=directory))
     path = plugin_path(directory, "cart")
     for id in IDS:
         finish(command("restore", backup, "--id", id, "--peers", ",".join(IDS), "--data-dir", directory / id))
     for id in IDS:
-        cluster.start(id, PYTHONPATH=path)
+        cluster.start(id, PYTHONPATH=path, **variables(id))
     for id in IDS:  # Until each has loaded its rows, which must not count for the export.
         cluster.client.read({"key": "0", "call": ["count", ITEMS[0]]}, PATIENCE_S, at=id)
     return cluster

@@ -71,6 +71,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last backup of {{ $value }} groups is older than max_backup_age_ms"
+      - alert: RaftplugDamageFound # The second line covers damage that was found before a process's first scrape.
+        expr: >-
+          increase(raftplug_damage_found_total[6h]) > 0
+          or (raftplug_damage_found_total > 0 unless raftplug_damage_found_total offset 6h)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}, group {{ $labels.group }}: stored data was damaged; check the disk"
+      - alert: RaftplugScrubOverdue
+        expr: time() - raftplug_scrub_timestamp_seconds > 2 * (raftplug_scrub_interval_seconds > 0)
+        for: 3h # A new node, or one that was down, needs time to catch up.
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has completed no scrub in twice scrub_interval_ms; see its log"
       - alert: RaftplugGroupWaiting
         expr: max by (job, group) (raftplug_problem{code="group_waiting"}) == 1
         for: 20m # A rolling restart that adds a group takes a while.

@@ -409,7 +409,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     wait_until(healthy, "three nodes in status")
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
     assert list(status) == [*STATUS, "cluster", "waiting", "backup_ms", "groups", "group_count"]
-    host = {"address", "urls", "disk", "certificates", "machine_version", "code", "replica", "ready"}
+    host = {"address", "urls", "disk", "scrub", "damage", "certificates", "machine_version", "code", "replica", "ready"}
     keys = {*NODE, *host, "problem_details", "metrics", "sizes", "peer_states"}
     assert all(set(node) == keys for node in status["nodes"])
     assert [node["id"] for node in status["nodes"]] == list(PEERS)

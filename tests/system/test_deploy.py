@@ -310,6 +310,7 @@ def test_the_scheduled_backup_is_recorded_and_deletes_only_after_success(engine,
         assert done.returncode and set(os.listdir(directory)) == before, done
         return done.stdout + done.stderr
 
+    assert re.search(r"raftplug_scrub_interval_seconds\{.*\} 86400", metrics())
     wait_until(lambda: 'code="backup_old"' in metrics(), "the alert's problem")
     with open(directory / ".lock") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -494,6 +495,9 @@ def test_every_alert_fires_on_its_fault_and_none_without(tmp_path):
         'raftplug_problem{code="group_waiting",group="new"}': ("_", "1"),
         'raftplug_has_leader{group="new"}': ("_", "0"),
         "raftplug_leader_changes_total": ("9", "0+1"),
+        "raftplug_damage_found_total": ("0", "1"),
+        "raftplug_scrub_timestamp_seconds": ("0+60", "0"),
+        "raftplug_scrub_interval_seconds": ("60", "60"),
         "raftplug_lag": ("5", "20000"),
         "raftplug_proposals_failed_total": ("9", "0+600"),
         "raftplug_state_bytes": ("9", "9"),
@@ -507,8 +511,8 @@ def test_every_alert_fires_on_its_fault_and_none_without(tmp_path):
     tests = [
         {
             "interval": "1m",
-            "input_series": [{"series": name, "values": f"{values[case]}x30"} for name, values in series.items()],
-            "promql_expr_test": [{"expr": firing, "eval_time": "25m", "exp_samples": [{"value": count}]}],
+            "input_series": [{"series": name, "values": f"{values[case]}x200"} for name, values in series.items()],
+            "promql_expr_test": [{"expr": firing, "eval_time": "195m", "exp_samples": [{"value": count}]}],
         }
         for case, count in enumerate((0, rules))
     ]

@@ -21,6 +21,7 @@ _OPTIONAL: Final = ("contact_ms", "commit", "core", "applied", "term")  # Left o
 _OF_SERVICES: Final = ("url", "state", "restarts", "error")
 _SIZES: Final = ("state", "quota", "history", "log", "snapshot", "sessions")
 _OF_HOSTS: Final = ("node", "addresses", "disk_free", "certificate_expires", "machine_version", "code")
+_OF_SCRUBS: Final = ("node", "last_scrub", "damage_found", "repairs")
 _OF_GROUPS: Final = ("group", "state", "leader", "term", "up", "machine", "machine_version", "problems")
 _OBSTACLES: Final = {"no_leader": "no leader: an election is under way", "code_needed": "stopped: it needs other code"}
 _MOST_GROUPS: Final = 20
@@ -148,6 +149,10 @@ def _show_details(status: dict[str, Any]) -> None:
     if any(cell for host in hosts for cell in host[1:]):
         _gap()
         output.table(_OF_HOSTS, hosts)
+    scrubs = [_scrub(node) for node in status["nodes"]]
+    if any(cell for scrub in scrubs for cell in scrub[1:]):
+        _gap()
+        output.table(_OF_SCRUBS, scrubs)
     _gap()
     _show_groups(status)
     if status.get("backup_ms"):
@@ -203,6 +208,12 @@ def _host(node: dict[str, Any]) -> list[Any]:
         node.get("machine_version"),
         node.get("code"),
     ]
+
+
+def _scrub(node: dict[str, Any]) -> list[Any]:
+    last_ms = (node.get("scrub") or {}).get("last_ms")
+    damage = node.get("damage") or {}
+    return [node["id"], last_ms and _date(last_ms // 1000), damage.get("findings"), damage.get("repairs")]
 
 
 def _show_groups(status: dict[str, Any], optional: Sequence[str] = ()) -> None:

@@ -234,10 +234,10 @@ def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any], gr
 
 
 def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[str, Any]:
-    """The addresses, disk and certificates of a node.  The cluster remembers the URLs of one that is silent."""
+    """The addresses, disk, scrubs and certificates of a node.  The cluster remembers the URLs of a silent one."""
     if "addresses" not in row and "addresses" not in reference:  # Before release 0.3.0.
         return {}
-    found: dict[str, Any] = {"address": None, "urls": [], "disk": None, "certificates": []}
+    found: dict[str, Any] = {"address": None, "urls": [], "disk": None, "certificates": [], "scrub": None, "damage": None}
     for urls in (each.get("addresses") for each in (reference, row)):
         if isinstance(urls, dict) and str(id) in urls:
             found["urls"] = _texts(urls, str(id))
@@ -247,6 +247,12 @@ def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[
     match row:
         case {"disk": {"free": int(free), "total": int(total)}}:
             found["disk"] = {"free": free, "total": total}
+    match row:
+        case {"scrub": {"last_ms": int() | None as last_ms, "interval_ms": int(interval_ms), "running": bool(running)}}:
+            found["scrub"] = {"last_ms": last_ms, "interval_ms": interval_ms, "running": running}
+    match row:
+        case {"damage": {"findings": int(findings), "repairs": int(repairs)}}:
+            found["damage"] = {"findings": findings, "repairs": repairs}
     for each in row["certificates"] if isinstance(row.get("certificates"), list) else ():
         match each:
             case {"file": str(file), "expires": int(expires)}:

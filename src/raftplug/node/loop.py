@@ -56,6 +56,7 @@ from raftplug.node.peers.balance import Balance
 from raftplug.node.peers.slow_leader import SlowLeader
 from raftplug.node.registry.announcements import interval_us
 from raftplug.node.registry.registry import Declared
+from raftplug.node.scrubber import Scrubber
 from raftplug.node.start.lookout import Lookout
 from raftplug.node.trust.incarnations import incarnations_item
 from raftplug.replica.agreement.departure import Phase
@@ -149,6 +150,8 @@ class NodeLoop:
         self.core = core or chosen_core
         self.services: Callable[[str], list[dict[str, Any]]] = lambda group: []
         """The rows of a group's services, for `status`."""
+        self.scrubber: Scrubber | None = None
+        """Set by `Startup` if the storage is a data directory."""
         self.machine_names = {
             group: declared.plugins.get(group) or type_name(machine) for group, machine in machines.items()
         }
@@ -512,6 +515,8 @@ class NodeLoop:
         if self.should_lead() and not self._disk_speed.may_be_slow():
             self._balance.tick(now)  # Asks busier nodes for some of their leaderships.
         self._slow_leader.tick(now, self._peers.heard)
+        if self.scrubber is not None:
+            self.scrubber.tick(self._peers.heard)
         if self.after_heartbeat:
             self._run_after_heartbeat()
         self.joining.tick(now, self._commit.state == IDLE)
@@ -631,7 +636,8 @@ class NodeLoop:
         self._peers.unwatched = {}
         if unwatched and all(driver.raft.configuration.voters for driver in self.drivers.values()):
             unwatched.clear()  # This node waits to join no group.
-        if not self._rest.tick(self.now, self._turn.visited_at):
+        is_scrubbing = self.scrubber is not None and self.scrubber.is_running()
+        if not self._rest.tick(self.now, self._turn.visited_at, is_scrubbing):
             return  # All nodes are idle, and have agreed on fewer heartbeats.
         self.releases.ask(id for id in self._peers.heard if id not in self._peers.lost)
         self._probes.tick(self.now)
@@ -752,6 +758,7 @@ class NodeLoop:
             "address": self.cluster.own_address(),
             **self.health.fields(),
             **self.health.joining(now),
+            "scrub": self.scrubber and self.scrubber.plain(),
             "unheard": self._probes.unheard,
             "key_refused_by": self._refused_keys.refusing(now),
         }

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 
 _ROWS: Final = "row writer"  # No group has a space in its name.
+_SCRUBBER: Final = "file scrubber"
 _CHECKS: Final = "file check"
 
 
@@ -81,6 +82,10 @@ class Runtime:
     def check_files(self, job: Job, done: Done) -> None:
         """Run a job in the one thread that verifies the files of all groups.  Raises Unavailable."""
         self.machine_executor(_CHECKS)(job, done)
+
+    def scrub(self, job: Job, done: Done) -> None:
+        """Run a job in the scrubber's thread, where it may take minutes.  Raises Unavailable."""
+        self.machine_executor(_SCRUBBER)(job, done)
 
     def stop_services(self, timeout_s: float = 0.0) -> None:
         """Cancel the services, if there are any, and wait at most `timeout_s` seconds for their end."""

@@ -55,6 +55,8 @@ METRICS: Final = {
     "gauges_failed": "1 if some of the state machine's own gauges are missing; /status has the reason.",
     "leader_changes_total": "Number of leader changes that the node has seen.",
     "proposals_failed_total": "Proposals that the node refused for overload, or that ended without a result.",
+    "damage_found_total": "How often this process has found the replica's stored data damaged.",
+    "repairs_total": "How often it has repaired such damage.",
     "commit_seconds": "Time from the leader's append of an entry to its commit; sampled one entry at a time.",
     "requests_total": "Reads and writes, by `kind`, that have ended on this node.",
     "request_errors_total": "Those that ended with an `error`, by `kind`.",
@@ -63,6 +65,8 @@ METRICS: Final = {
     "build_info": "1, with the labels `version` and `core`.",
     "disk_free_bytes": "Free space on the disk of the data directory.",
     "disk_total_bytes": "Size of the disk of the data directory.",
+    "scrub_timestamp_seconds": "Unix time at which the node last completed a scrub of its files; 0 if it never has.",
+    "scrub_interval_seconds": "The node's scrub_interval_ms, in seconds; 0 if it does not scrub.",
     "certificate_expiry_timestamp_seconds": "Unix time at which the certificate in a `file` expires.",
     "peers": "Other nodes that share a group with the node.",
     "reachable_peers": "Peers that the node hears directly.",
@@ -131,6 +135,8 @@ class _Scrape(Collector):
             "survivable_failures": row["survives"],
             "snapshot_timestamp_seconds": measured["snapshot_ms"] and measured["snapshot_ms"] / 1000,
             "backup_timestamp_seconds": row["backup_ms"] and row["backup_ms"] / 1000,
+            "damage_found_total": row["damage"]["findings"],
+            "repairs_total": row["damage"]["repairs"],
             "gauges_failed": reading.error is not None,
             **reading.store,
         }
@@ -153,6 +159,9 @@ class _Scrape(Collector):
         self.add(group, "build_info", 1, version=row["version"], core=row["core"])
         for name, size in (row["disk"] or {}).items():
             self.add(group, f"disk_{name}_bytes", size)
+        if scrub := row["scrub"]:
+            self.add(group, "scrub_timestamp_seconds", (scrub["last_ms"] or 0) / 1000)
+            self.add(group, "scrub_interval_seconds", scrub["interval_ms"] / 1000)
         for file, expires in {each["file"]: each["expires"] for each in reversed(row["certificates"])}.items():
             self.add(group, "certificate_expiry_timestamp_seconds", expires, file=file)
         self.add(group, "peers", len(peers))

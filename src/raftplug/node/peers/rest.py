@@ -89,16 +89,17 @@ class Rest:
         """Return whether this node and all its peers are idle."""
         return self._phase is Phase.RESTING
 
-    def tick(self, now: int, visited_at: int) -> bool:
+    def tick(self, now: int, visited_at: int, is_scrubbing: bool = False) -> bool:
         """Update the phase, and return whether to send heartbeats.  Call it once a heartbeat.
 
-        `visited_at` is the time of the last work of any group.
+        `visited_at` is the time of the last work of any group.  That includes the steps of a scrub, which need no peer.
         """
         if not self._is_wanted:
             return True
         self._vouch(now)
         self._forget_overdue(now)
-        if visited_at <= self._ticked_at:
+        only_scrubs = is_scrubbing and all(driver.raft.quiesced for driver in self._drivers.values())
+        if visited_at <= self._ticked_at or only_scrubs:
             self._paused_at = now
         if self._is_busy(now, visited_at):
             self._busy_at = now

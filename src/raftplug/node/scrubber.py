@@ -1,0 +1,206 @@
+"""Reads all of a node's stored data once in an interval, to find damage before the data is needed.
+
+A *scrub* checks the journal, and then each group's snapshot and the files of its state machine, one thing at a time.
+Other threads read; the loop only begins each check, and passes damage on to the part that repairs it.  A scrub that
+finds nothing sends no message and makes no commit, so an idle cluster stays at rest.
+
+The nodes take turns without talking to each other: each has its *slot* in the interval, by the wall clock and its rank
+among its peers.  The time of the last scrub is kept in the data directory, so a restart neither postpones nor repeats
+one.  A node that has missed its slot catches up some minutes after its start.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final
+
+from raftplug._base.ids import Id
+from raftplug._util.foreign import described
+from raftplug._util.threads import Clock, Done, Executor, Job
+from raftplug.errors import MalformedMessage, StorageError, Unavailable
+from raftplug.replica.driver import Driver
+from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.scrub import check_journal, check_snapshot, read_scrub_time, write_scrub_time
+
+_logger = logging.getLogger("raftplug")
+BYTES_PER_S: Final = 16 << 20
+"""A scrub reads no faster."""
+_STAGGER_MS: Final = 300_000  # Between nodes that catch up after a common start.
+_ATTEMPTS: Final = 24  # In one interval at most, while scrubs remain incomplete.
+# The reading thread pauses after so many bytes or so much time, since the loop may be waiting for the interpreter lock.
+_BURST_BYTES: Final = 64 << 10
+_BURST_S: Final = 0.0002
+_PAUSE_FACTOR: Final = 9  # So it works a tenth of the time, which also slows it down on a busy disk.
+_LONGEST_PAUSE_S: Final = 0.05  # For that factor; a stopping node waits for the pause.
+
+
+def next_slot_ms(last_ms: int, interval_ms: int, phase_ms: int) -> int:
+    """Return the first slot that is at least half an interval after the last scrub, which may have been a late one."""
+    earliest_ms = last_ms + interval_ms // 2
+    return earliest_ms + (phase_ms - earliest_ms) % interval_ms
+
+
+class Scrubber:
+    """Decides when a node scrubs, and runs the checks.  Only the thread that has the loop calls it.
+
+    Args:
+        storage: the node's.
+        drivers: those of the loop.
+        interval_ms: between two scrubs; 0 disables them.
+        clock: the source of time and pauses.
+        executor: runs a job in the scrubber's thread, or raises Unavailable.
+        call: as `NodeLoop.call`.
+        is_stopping: whether the node stops.  Any thread.
+    """
+
+    def __init__(
+        self,
+        storage: DirectoryStorage,
+        drivers: Mapping[str, Driver],
+        *,
+        interval_ms: int,
+        clock: Clock,
+        executor: Executor,
+        call: Callable[..., None],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        self._storage = storage
+        self._drivers = drivers
+        self._interval_ms = interval_ms
+        self._clock = clock
+        self._executor = executor
+        self._call = call
+        self._is_stopping = is_stopping
+        self._last_ms = read_scrub_time(storage.path)
+        self._idle_since_s = clock.monotonic()
+        # What is left of the present scrub.  The first is under way, and each ends with a call of `_on_done`.
+        self._steps: deque[Callable[[], None]] = deque()
+        self._is_complete = True  # Whether no step of the present or last scrub has failed.
+        self._awaited_group: str | None = None  # The one whose state machine is checking its files.
+
+    def is_running(self) -> bool:
+        """Return whether a scrub is under way."""
+        return bool(self._steps)
+
+    def plain(self) -> dict[str, Any]:
+        """Return the field "scrub" of a status."""
+        return {"last_ms": self._last_ms, "interval_ms": self._interval_ms, "running": self.is_running()}
+
+    def tick(self, peers: Iterable[Id]) -> None:
+        """Begin a scrub if one is due.  Call it once a heartbeat."""
+        if self._awaited_group is not None and self._awaited_group not in self._drivers:
+            self._on_machine_checked(self._awaited_group, has_verdict=True)  # A removed group does not answer.
+        if not self._interval_ms or self._steps or not self._is_due(peers):
+            return
+        self._is_complete = True
+        self._steps.append(self._check_journal)
+        for group in self._drivers:
+            self._steps.append(partial(self._check_snapshot, group))
+            self._steps.append(partial(self._check_machine, group))
+        self._steps.append(self._record_time)
+        self._steps[0]()
+
+    def _is_due(self, peers: Iterable[Id]) -> bool:
+        identity = self._storage.identity
+        nodes = sorted({identity.node, *peers}, key=repr)
+        rank = nodes.index(identity.node)
+        share_ms = self._interval_ms // len(nodes)
+        idle_ms = 1000 * (self._clock.monotonic() - self._idle_since_s)
+        if not self._is_complete and idle_ms < self._interval_ms // _ATTEMPTS:
+            return False
+        if idle_ms < (rank + 1) * min(_STAGGER_MS, share_ms // 2):
+            return False
+        now_ms = self._clock.wall_ms()
+        if self._last_ms is None or self._last_ms > now_ms:  # A time in the future is from a wrong clock.
+            return True
+        # The digest keeps different clusters, which may share their disks, from all beginning at midnight.
+        phase_ms = int.from_bytes(identity.names_digest) + rank * share_ms
+        return now_ms >= next_slot_ms(self._last_ms, self._interval_ms, phase_ms)
+
+    def _on_done(self, error: BaseException | None = None) -> None:
+        """End a step.  An error is no damage, but has kept the step from looking for it, so the scrub is repeated."""
+        if error is not None and not self._is_stopping():
+            _logger.error("the scrub of %s is incomplete: %s", self._storage.path, described(error))
+            self._is_complete = False
+        self._call(None, self._next_step)  # Not directly: with thousands of groups that would nest too deeply.
+
+    def _next_step(self) -> None:
+        if self._is_stopping():
+            return
+        self._steps.popleft()
+        if self._steps:
+            self._steps[0]()
+        else:
+            self._idle_since_s = self._clock.monotonic()
+
+    # ------------------------------------------------------------------ steps
+
+    def _check_journal(self) -> None:
+        check = check_journal(self._storage, self._storage.repair_file)
+        self._submit(partial(self._run_slowly, check), self._on_done)
+
+    def _check_snapshot(self, group: str) -> None:
+        driver = self._drivers.get(group)
+        if driver is None or driver.snapshots.current is None:
+            self._on_done()
+            return
+        snapshot = driver.snapshots.current
+        check = check_snapshot(self._storage, group, snapshot)
+        self._submit(partial(self._run_slowly, check), partial(self._on_snapshot_checked, group, snapshot))
+
+    def _on_snapshot_checked(self, group: str, snapshot: StoredSnapshot, error: BaseException | None) -> None:
+        if not isinstance(error, StorageError | MalformedMessage):
+            self._on_done(error)
+            return
+        driver = self._drivers.get(group)
+        if driver is not None and not self._is_stopping():
+            # This is ignored if the pieces are gone because a newer snapshot has replaced this one.
+            self._call(driver, driver.snapshots.report_damage, snapshot, str(error))
+        self._on_done()
+
+    def _check_machine(self, group: str) -> None:
+        driver = self._drivers.get(group)
+        if driver is None or not driver.applier.abilities.verifies_files:
+            self._on_done()
+            return
+        self._awaited_group = group
+        self._call(driver, driver.file_check.scrub, BYTES_PER_S, partial(self._on_machine_checked, group))
+
+    def _on_machine_checked(self, group: str, has_verdict: bool) -> None:
+        if group == self._awaited_group:
+            self._awaited_group = None
+            self._on_done(None if has_verdict else Unavailable(f"group {group} could not check the files of its state"))
+
+    def _record_time(self) -> None:
+        if not self._is_complete:
+            self._on_done()
+            return
+        self._last_ms = self._clock.wall_ms()
+        self._submit(partial(write_scrub_time, self._storage.path, self._last_ms), self._on_done)
+
+    def _submit(self, job: Job, done: Done) -> None:
+        """Run `job` in the scrubber's thread, and then `done` in the loop."""
+        try:
+            self._executor(job, partial(self._call, None, done))
+        except Unavailable as error:
+            done(error)
+
+    def _run_slowly(self, check: Iterator[int]) -> None:
+        """Run a check with pauses, in the scrubber's thread, until it ends or the node stops."""
+        burst_bytes = 0
+        began_s = self._clock.monotonic()
+        for size in check:
+            burst_bytes += size
+            burst_s = self._clock.monotonic() - began_s
+            if burst_bytes < _BURST_BYTES and burst_s < _BURST_S:
+                continue
+            self._clock.sleep(max(burst_bytes / BYTES_PER_S, min(_PAUSE_FACTOR * burst_s, _LONGEST_PAUSE_S)))
+            if self._is_stopping():
+                return
+            burst_bytes = 0
+            began_s = self._clock.monotonic()
+        self._clock.sleep(burst_bytes / BYTES_PER_S)

@@ -1,0 +1,106 @@
+"""The check of an open journal finds damage to any record, and nothing else."""
+
+import errno
+import os
+import random
+from contextlib import closing
+
+import pytest
+
+from raftplug import system
+from raftplug.storage import scrub
+from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.opening import FILE_NAME, name_of
+from raftplug.storage.rows import Put
+from raftplug.storage.segment import records
+
+
+@pytest.fixture
+def storage(tmp_path):
+    opened = DirectoryStorage(tmp_path / "n1", "n1", cluster=bytes(16), bootstrap=True)
+    with closing(opened):
+        for number in range(30):
+            opened.rows.apply([Put("log", "a", number, b"x" * 30_000)])
+        yield opened
+        opened.forked()  # Otherwise closing it would report the test's writes.
+
+
+def damaged(storage, between_steps=lambda: None):
+    names = []
+    for _ in scrub.check_journal(storage, lambda name, text: names.append(name)):
+        between_steps()
+    return names
+
+
+def test_a_flipped_bit_in_any_record_or_header_is_found(storage, tmp_path):
+    draw = random.Random(1)
+    spans = [(FILE_NAME, 0, 30)]
+    for header in storage.durable_records():
+        name = name_of(header.number, header.lane)
+        spans.append((name, 0, 48))
+        spans += [(name, each.start, each.end) for each in records((tmp_path / "n1" / name).read_bytes(), header.seed)]
+    assert len(spans) > 30
+    for name, start, end in spans:
+        with open(tmp_path / "n1" / name, "r+b") as file:
+            at = draw.randrange(start, end)
+            good = os.pread(file.fileno(), 1, at)
+            os.pwrite(file.fileno(), bytes([good[0] ^ 1 << draw.randrange(8)]), at)
+            assert damaged(storage) == [name]
+            os.pwrite(file.fileno(), good, at)
+    assert not damaged(storage)
+
+
+@pytest.mark.parametrize("harm", [os.unlink, lambda path: os.truncate(path, 5000), lambda path: os.truncate(path, 1 << 30)])
+def test_a_file_that_is_missing_or_has_another_size_is_found(storage, tmp_path, harm):
+    harm(tmp_path / "n1" / name_of(1, 0))
+    assert damaged(storage) == [name_of(1, 0)]
+
+
+def test_a_lost_write_of_the_newest_record_is_found(storage, tmp_path):
+    file = tmp_path / "n1" / storage.rows.written[1]
+    before = file.read_bytes()
+    for number in (30, 31):
+        storage.rows.apply([Put("log", "a", number, b"x")])
+    file.write_bytes(before)
+    assert damaged(storage) == [file.name]
+
+
+def test_commits_and_the_removal_of_files_are_no_damage(storage):
+    draw = random.Random(1)
+    before = storage.durable_records().keys()
+
+    def overwrite_rows():
+        storage.rows.apply([Put("log", "a", draw.randrange(30), b"y" * 30_000) for _ in range(3)])
+        storage.rows.purge(1)
+
+    assert not damaged(storage, overwrite_rows)
+    assert before - storage.durable_records().keys()
+    assert not damaged(storage)
+
+
+def test_a_failed_read_is_damage_but_a_lack_of_descriptors_is_not(storage, monkeypatch):
+    def fail(path):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(scrub, "read_uncached", fail)
+    code = errno.EIO
+    assert name_of(1, 0) in damaged(storage)
+    code = errno.EMFILE
+    with pytest.raises(OSError, match="open files"):
+        damaged(storage)
+
+
+@pytest.mark.parametrize("size", [0, 1, 4096, 256 << 10, 300_001])
+def test_an_uncached_read_returns_a_file_of_any_size(tmp_path, size):
+    data = random.Random(size).randbytes(size)
+    (tmp_path / "file").write_bytes(data)
+    assert b"".join(system.read_uncached(tmp_path / "file")) == data
+
+
+def test_an_unreadable_time_of_the_last_scrub_is_unknown(tmp_path):
+    draw = random.Random(1)
+    for size in range(40):
+        (tmp_path / "scrubbed").write_bytes(draw.randbytes(size))
+        assert scrub.read_scrub_time(str(tmp_path)) is None
+        scrub.write_scrub_time(str(tmp_path), size)
+        assert scrub.read_scrub_time(str(tmp_path)) == size
