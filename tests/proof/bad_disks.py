@@ -60,8 +60,9 @@ class Operator:
         self.model = dict.fromkeys(KEYS, "")
         self.acts: list[str] = []
         self.verdicts: Counter[str] = Counter()
-        self.unreported_reads: list[str] = []
-        self.unreported_writes: list[str] = []
+        self.unreported_reads: list[str] = []  # The keys that had a wrong answer.
+        self.unreported_writes: list[int] = []  # The entries that had one.
+        self.earlier_findings = Counter()  # Before the latest fault.
         self.is_log_damaged = False  # By the latest fault.
         self.count = 0
 
@@ -96,6 +97,7 @@ class Operator:
         self.d.sleep(self.random.choice((0, 0.3, 0.3)))  # Keyed objects reach their file in that time.
         role = "leader" if self.d.nodes[self.victim].leader == self.victim else "follower"
         end = self.random.choice((None, None, None, None, self.d.stop, self.d.kill))
+        self.earlier_findings = self.findings()
         if end:
             end(self.victim)
         self.wait_for_files()
@@ -114,12 +116,12 @@ class Operator:
         """Check that all nodes run, and tick off the wrong answers that they report."""
         for id, node in self.d.nodes.items():
             assert node.failure is None, f"a node exits: {id}: {node.failure}"
-        if self.unreported_reads or self.unreported_writes:
-            codes = set().union(*map(self.d.codes, self.d.nodes))
-            if "answers_in_doubt" in codes:
-                self.unreported_writes.clear()
-            if codes & {"answers_in_doubt", "state_damaged"} or self.d.nodes[self.victim].status().get("damage"):
-                self.unreported_reads.clear()
+        if self.unreported_reads and self.findings() - self.earlier_findings:
+            self.unreported_reads.clear()
+        for id in self.d.nodes:
+            if self.unreported_writes and "answers_in_doubt" in self.d.codes(id):
+                first, last = self.d.nodes[id].status()["damage"]["entries_in_doubt"]
+                self.unreported_writes = [index for index in self.unreported_writes if not first <= index <= last]
 
     def call(self, method, request):
         try:
@@ -196,6 +198,21 @@ class Operator:
     def problems(self):
         return {id: node.status()["problems"] for id, node in self.d.nodes.items()}
 
+    def findings(self):
+        """Return how often the victim has found damage, by its process, since each start counts from 0."""
+        node = self.d.nodes[self.victim]
+        return Counter({node: node.status().get("damage", {}).get("findings", 0)})
+
+    def entry_of(self, key):
+        """Return the index of the write to a key that was just answered."""
+        logs = [node._loop.drivers["a"].raft.log for node in self.d.nodes.values()]
+        return max(
+            index
+            for log in logs
+            for index in range(log.base_index + 1, log.last_index + 1)
+            if key.encode() in log.payload_at(index)
+        )
+
     def healthy(self):
         return sorted(self.d.nodes.keys() - {self.victim})
 
@@ -233,18 +250,19 @@ class Operator:
             text = f" {self.count}"
             self.model[key] += text
             answer = self.call(self.d.client().propose, self.load.append(key, text))
-            self.compare(key, answer, self.unreported_writes)
+            if self.is_wrong(key, answer):
+                self.unreported_writes.append(self.entry_of(key))
 
     def do_read(self):
         for key in self.random.sample(KEYS, 12):
-            self.compare(key, self.call(self.d.client().read, self.load.get(key)), self.unreported_reads)
+            if self.is_wrong(key, self.call(self.d.client().read, self.load.get(key))):
+                self.unreported_reads.append(key)
 
-    def compare(self, key, answer, unreported):
+    def is_wrong(self, key, answer):
         if answer != self.model[key]:
-            self.note(f"(wrong answer for {key})")
+            self.note(f"(wrong answer for {key}: {str(answer)[-20:]!r})")
             self.verdicts["a wrong answer, reported"] += 1
-            unreported.append(f"{key}: {str(answer)[-60:]!r}")
-        self.observe()
+        return answer != self.model[key]
 
     def do_snapshot(self):
         with contextlib.suppress(RaftplugError):
