@@ -45,6 +45,12 @@ def _is_inherited(result: Result) -> bool:
     return isinstance(result["cursor"], _Cursor) and result["cursor"].pid != os.getpid()
 
 
+def _keeps_answers(row: Result) -> bool:
+    """Whether the node with this status may still have its pages.  A repair discards them, and can take long."""
+    is_repairing = any(problem["code"] == "state_damaged" for problem in row.get("problem_details") or ())
+    return bool(row["role"] or row.get("liveness") == "alive") and not is_repairing
+
+
 class Pages:
     """The base of `Database`."""
 
@@ -100,7 +106,7 @@ class Pages:
             wait *= 2
             with suppress(Unavailable):
                 rows = (yield self._target.status_async(_STATUS_S))["nodes"]
-                if not any(row["id"] == node and (row["role"] or row.get("liveness") == "alive") for row in rows):
+                if not any(row["id"] == node and _keeps_answers(row) for row in rows):
                     return failure("CursorLost", f"the rest of the answer was lost with {node}: run the query again")
         return dict((yield self._read(query, "stale", node, max(_PAGE_S, until - time.monotonic()))))
 
