@@ -882,6 +882,19 @@ def test_a_session_id_from_before_a_recovery_is_never_sent_again() -> None:
     assert world.until(world.propose("after")) == "after"
 
 
+def test_a_client_that_saw_a_refused_recovery_first_writes_to_its_cluster_again() -> None:
+    world = World()
+    world.nodes = [world.node("n2", founded=UUID.hex())]
+    world.until(world.propose("before"))
+    world.nodes.pop().cluster.close()
+    recovered = world.node("n1", founded=OTHER.hex(), replaces=UUID.hex())  # It never answers.
+    with pytest.raises(OutcomeUnknown, match="recovered"):
+        world.until(world.propose("meanwhile"))
+    recovered.cluster.close()
+    world.nodes = [world.node("n2", founded=UUID.hex(), at=9_000, claim=[True, 0, False, 3, ""])]
+    assert world.until(world.propose("after")) == "after"
+
+
 def test_over_a_real_server() -> None:
     with EmbeddedServer() as server:
         cluster = default().open_cluster(server.url, own_id="n1", cluster=UUID, prefix="raftplug", settings=Settings())

@@ -4,6 +4,7 @@ import pytest
 
 from raftplug.client.discovery import Discovery
 from raftplug.identity.lineage import restored_mark
+from raftplug.wire.directory_record import RunHistory
 
 OLD, NEW, RESTORED_MS = b"o" * 16, b"n" * 16, 2_000
 
@@ -38,3 +39,38 @@ def test_a_client_that_waits_for_a_new_cluster_ignores_the_records_that_a_dead_o
     for directory in ([dead, new], [dead], [dead, new | {"founded": NEW.hex()}]):  # The new node restarts.
         discovery.update(directory, lambda: True)
     assert (discovery.cluster_id, discovery.gone) == (NEW, None)
+
+
+def record(id, cluster_id, at, **history):
+    replaces = OLD + restored_mark(OLD, RESTORED_MS) if cluster_id == NEW else b""
+    found = {"id": id, "cluster": "1" * 32, "founded": cluster_id.hex(), "groups": ["a"], "leader": {"a": id}, "at": at}
+    return found | {"replaces": replaces.hex(), "tenure": RunHistory(led_ms=at, **history).plain()}
+
+
+RECOVERED = record("n1", NEW, 3_000, since_ms=2_500, written_ms=3_000)
+LOST = {"paused_ms": 1_000, "resumed_ms": 3_500}
+
+
+@pytest.mark.parametrize(
+    ("then", "has_answered", "chosen"),
+    [
+        pytest.param([record("n2", OLD, 4_000)], False, OLD, id="refused"),
+        pytest.param([record("n2", OLD, 4_000)], True, OLD, id="refused after an answer"),
+        pytest.param([record("n2", OLD, 4_000), RECOVERED], True, OLD, id="killed before its refusal"),
+        pytest.param([record("n2", OLD, 4_000, **LOST)], False, OLD, id="gone without an answer"),
+        pytest.param([record("n2", OLD, 4_000, **LOST)], True, NEW, id="rightful and down"),
+        pytest.param([record("n2", OLD, 4_000, **LOST), RECOVERED], False, NEW, id="rightful"),
+        pytest.param([record("n2", OLD, 4_000, taken_ms=3_500, **LOST)], True, NEW, id="dropped by the operator"),
+        pytest.param([record("n2", OLD, 1_000)], False, NEW, id="stale record"),
+        pytest.param([record("n2", b"x" * 16, 4_000)], False, NEW, id="stranger"),
+    ],
+)
+def test_a_client_returns_from_a_recovery_only_to_an_original_that_goes_on(then, has_answered, chosen):
+    discovery = Discovery("a", ())
+    discovery.update([record("n2", OLD, 1_000)], lambda: True)
+    discovery.update([record("n2", OLD, 1_000), RECOVERED], lambda: True)
+    assert discovery.cluster_id == NEW
+    discovery.has_answered = has_answered
+    for _ in range(2):
+        discovery.update(then, lambda: True)
+        assert discovery.cluster_id == chosen

@@ -2,6 +2,7 @@
 
 A record may be old, and without a cluster key any process that reaches the transport can write one.  So a client stays
 with the founded cluster that it saw first, and chooses between two only if one has taken the place of the other.
+It follows a recovery, and returns to the original cluster if the recovered node is then refused.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any, Final
 
 from raftplug._base.ids import NO_CLUSTER, Id, listed
 from raftplug.identity.lineage import is_copy, restored_mark, split_ids
-from raftplug.identity.rivalry import REPLACEMENTS, prevails
+from raftplug.identity.rivalry import REPLACEMENTS, Ground, prevails
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
@@ -41,6 +42,7 @@ class Discovery:
         nodes: the last record of each node of the cluster.
         conflict: why requests must be refused, or None.
         gone: why the cluster may never answer, or None.
+        has_answered: whether the cluster has served a request of this client, whose loop sets it.
     """
 
     def __init__(self, group: str, keys: Sequence[Key], name: str = "") -> None:
@@ -49,6 +51,7 @@ class Discovery:
         self.nodes: dict[Id, NodeRecord] = {}
         self.conflict: str | None = None
         self.gone: str | None = None
+        self.has_answered = False
         self._group = group
         self._keys = keys
         self._name = name
@@ -90,8 +93,9 @@ class Discovery:
             else:
                 self.gone = text
             return False
-        if self.cluster_id in replaced:
-            self.names, self.cluster_id = replaced[self.cluster_id]
+        if successor := replaced.get(self.cluster_id) or self._serving_original(clusters, before):
+            self.names, self.cluster_id = successor
+            self.has_answered = False
         if not self.cluster_id:
             self._choose(clusters)
         found = clusters.get((self.names, self.cluster_id))
@@ -101,6 +105,28 @@ class Discovery:
         if is_outlived or (clusters and not self._has_found):
             self.gone = "the cluster that this client knew is gone, and another serves the group: open a new client"
         return self._has_found
+
+    def _serving_original(
+        self, clusters: Mapping[_Cluster, Mapping[Id, NodeRecord]], before: Sequence[_Judged]
+    ) -> _Cluster | None:
+        """Return the cluster from which this client's was recovered, if it goes on and the client may return to it.
+
+        After an outage of the transport, a recovered node may announce itself before the nodes that will refuse it.
+        `clusters` are those that no record replaces, and `before` is the directory at the last look.
+        """
+        copy = [*clusters.get((self.names, self.cluster_id), self.nodes).values()]
+        ancestors = {id for node in copy for id in split_ids(node.replaces)}
+        known = [node for _, node, _ in before]
+        for (names, cluster_id), nodes in clusters.items():
+            original = [*nodes.values()]
+            # A killed node's record goes on claiming a leader, so only a new record counts.
+            if cluster_id not in ancestors or not any(node.claim.is_led and node not in known for node in original):
+                continue
+            # The caller relies on the answers of a rightful copy, even if that is down, or an operator has dropped it.
+            is_rightful = prevails(copy, original) or prevails(original, copy) in (Ground.ORDER, Ground.NAME)
+            if not (self.has_answered and is_rightful):
+                return names, cluster_id
+        return None
 
     def _is_outlived(self, clusters: Mapping[_Cluster, Mapping[Id, NodeRecord]], is_renewed: bool) -> bool:
         """Whether only another cluster renews its records; old ones stay for long.  No two clocks are compared."""

@@ -628,6 +628,7 @@ class ClientLoop:
             elif code == OK:
                 self._served_until = self.now + self.patience_us // 4
                 self._gone_since = None
+                self._discovery.has_answered = True
             self.requester.on_reply(frame.source, counter, code, value)
 
     def queue(self, target: Id, body: bytes) -> bool:
