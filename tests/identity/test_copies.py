@@ -10,6 +10,7 @@ import pytest
 from raftplug import Node
 from raftplug.client.restore import restore
 from raftplug.errors import WrongDirectory
+from raftplug.identity.verdicts import Remedy
 from raftplug.node.start.last_location import LastLocation, place_of
 from raftplug.node.start.recovery import recover
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -328,3 +329,37 @@ def test_the_original_returns_to_a_recovered_copy_that_reads_its_inbox_in_redis(
         write(original, "new").stop()
         items(copy := start("copy"))
         assert items(start("n1")) == ["old", "new"] and copy.failure
+
+
+def test_a_replaced_node_is_told_to_join_at_each_start(site):
+    site.stop()
+    site.sleep(4)
+    recovered = write(copied(site, "recovered")(), "later")
+    site.sleep(4)
+    recovered.stop()
+    for _ in range(3):
+        with pytest.raises(WrongDirectory, match=Remedy.JOIN):
+            site.launch("n1")
+
+
+def test_a_late_write_of_the_run_history_keeps_a_refusal(tmp_path):
+    location = LastLocation(int, str(tmp_path), ["prefix", "servers"])
+    location.settle(bytes(16))
+    jobs = []
+    location.submit = jobs.append
+    location.save(bytes(16))
+    location.save(bytes(16))
+    location.bar(bytes(16), Remedy.JOIN)
+    (job,) = jobs
+    job()
+    restarted = LastLocation(int, str(tmp_path), ["prefix", "servers"])
+    restarted.load(bytes(16), "", take_over=False)
+    assert restarted.remedy is Remedy.JOIN
+
+
+def test_a_volume_that_blocks_the_run_history_is_reported(site, monkeypatch):
+    monkeypatch.setattr("raftplug.node.start.last_location.write_residence", lambda *_: site.sleep(40))
+    site.sleep(30)
+    assert "disk_stuck" in site.codes("n1")
+    monkeypatch.undo()
+    site.until(lambda: "disk_stuck" not in site.codes("n1"))

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from raftplug.identity.decision import decide
-from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage
+from raftplug.identity.facts import Arrival, Declared, Disk, Life, Observed, Place, Stage
 from raftplug.identity.lineage import restored_mark
 from raftplug.identity.rivalry import RULES, Facts, Ground, judge, prevails
-from raftplug.identity.verdicts import Refuse, Restart
+from raftplug.identity.verdicts import Refuse, Remedy, Restart
+from raftplug.node.start.last_location import LastLocation
 from raftplug.wire.directory_record import Claim, NodeRecord, RunHistory, read_run_history
 
 OLD, NEW = b"1" * 16, b"2" * 16
@@ -98,3 +99,19 @@ def test_a_tenure_is_read_as_written_and_as_the_last_release_wrote_it():
     assert read_run_history(run_history.plain()) == read_run_history([*run_history.plain(), "later"]) == run_history
     for more in ([], [7], [7, [[8]]], [7, "89"], [None, []]):
         assert read_run_history([*run_history.plain()[:8], *more]) == run_history._replace(arrived_ms=1, outages=None)
+
+
+@pytest.mark.parametrize("remedy", [remedy for remedy in Remedy if remedy is not Remedy.UNKNOWN], ids=lambda r: r.name)
+def test_a_repeated_refusal_repeats_its_remedy_whatever_runs_by_then(tmp_path, remedy):
+    def loaded(prefix):
+        location = LastLocation(int, str(tmp_path), [prefix, "servers"])
+        location.load(OLD, "", take_over=False)
+        return location
+
+    loaded("here").bar(OLD, remedy)
+    loaded("there").bar(OLD, Remedy.GO_BACK)
+    own = record("n2", OLD, RunHistory(1, 50, outages=()), is_led=False)
+    for arrival, running in product(Arrival, ([], ["n1"], ["n1", "n2"])):
+        nodes = {record(id, NEW, RunHistory(200, 300, 300, outages=())): Life.RUNNING for id in running}
+        disk = Disk(Stage.USED, own, Place.SAME, arrival=arrival, is_barred=True, remedy=loaded("here").remedy)
+        assert remedy in decide(disk, Declared(id="n2", groups=["a"]), Observed(nodes, Life.SILENT)).reason

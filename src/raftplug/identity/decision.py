@@ -36,32 +36,18 @@ from raftplug.identity.facts import Arrival, Declared, Disk, Life, Observed, Pla
 from raftplug.identity.lineage import Side, is_copy, is_outlived, is_replaced, is_sibling
 from raftplug.identity.observer import SKEW_MS
 from raftplug.identity.rivalry import REPLACEMENTS, Ground, prevails, seniority
-from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
+from raftplug.identity.verdicts import Found, Join, Refuse, Remedy, Restart, Verdict, Wait
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, RunHistory
 
 _WATCH: Final = Wait("it waits to see which nodes are running", is_brief=True)
 ID_IN_USE: Final = "node {} is running with another data directory: stop it, or give this node another id"
-_COPY: Final = (
-    "node {} is running, and this data directory is a copy of its own, or another one with its id: to run the node "
-    "from this directory, stop the other process, then start it once with take_over=True"
-)
+_COPY: Final = "node {} is running, and this data directory is a copy of its own, or another one with its id"
 _FORK: Final = "this data directory has worked under another prefix while its cluster went on here, so one is a copy"
 _BARRED: Final = "this data directory has given way to another cluster under this prefix, and stays refused"
 # If this node's cluster prevails on one of these grounds, a twin in the other cluster must give way.
 _DISPLACES_TWIN: Final = (Ground.ORDER, Ground.NAME, Ground.SUCCESSION, Ground.ORIGINAL)
 _RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped"
-
-# A node that gives way is told one of these remedies.
-_TAKE_OVER: Final = "If this is the cluster that must serve here, start its nodes once with take_over=True"
-_JOIN: Final = (
-    "To join that cluster, move this data directory away and start the node on an empty one, with auto_join=True"
-)
-_GO_BACK: Final = "Start the node with the prefix= and the URL that it had before"
-_RESTORE_ALIKE: Final = (
-    "Both are copies of one cluster, from different backups or with different peers: "
-    "move the wrong directories away, and restore the same backup with the same peers on every host"
-)
 _KEEP: Final = (
     "Keep this data directory: it may hold the only copy of writes, or of whole groups. Note that take_over=True "
     "stops the other cluster, and gives up that one's writes; see 'Rival clusters' in the manual"
@@ -75,7 +61,7 @@ def decide(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
     if disk.stage is Stage.NEW:
         return _decide_new(declared, observed, bootstrapped)
     if disk.is_starting and (verdict := _check_start(disk, declared, observed)):
-        return verdict
+        return _with_first_remedy(verdict, disk, declared)
     if disk.own.cluster_id:
         return _decide_member(disk, declared, observed)
     return _decide_without_cluster_id(disk, declared, observed, bootstrapped)
@@ -202,7 +188,8 @@ def _check_twins(disk: Disk, declared: Declared, observed: Observed) -> Verdict 
     is_in_place = disk.place is Place.SAME and disk.arrival is Arrival.HOME
     is_copy_of_twins = bool(twins) and is_copy([own], twins)
     is_original = is_in_place and not is_copy_of_twins
-    return _refuse_if_running(observed, twins, Refuse(_COPY.format(own.id), lasts=not is_original))
+    refusal = Refuse(f"{_COPY.format(own.id)}. {Remedy.STOP_TWIN}", lasts=not is_original, remedy=Remedy.STOP_TWIN)
+    return _refuse_if_running(observed, twins, refusal)
 
 
 def _check_fork(away: RunHistory, declared: Declared, observed: Observed, same_cluster: Side) -> Verdict | None:
@@ -227,7 +214,7 @@ def _check_fork(away: RunHistory, declared: Declared, observed: Observed, same_c
     if (led or went_on) and observed.missing is Life.UNKNOWN:
         return _WATCH
     if observed.having(Life.RUNNING, led) or (went_on and not declared.take_over):
-        return _give_way(_FORK, _GO_BACK)
+        return _give_way(_FORK, Remedy.GO_BACK)
     return None
 
 
@@ -237,11 +224,11 @@ def _check_arrival(disk: Disk, declared: Declared, observed: Observed, same_clus
     # This is most likely a wrong prefix, which must not displace the cluster here even while that is down.
     if disk.arrival is Arrival.MOVED and others and (disk.is_barred or not same_cluster):
         text = f"a running or killed cluster, with node {_ids_text(others)}, already serves {_groups_text(declared)}"
-        return _give_way(f"this data directory last ran under another prefix or Redis, and here {text}", _GO_BACK)
+        return _give_way(f"this data directory last ran under another prefix or Redis, and here {text}", Remedy.GO_BACK)
     # A lasting refusal ends only when the node's own cluster is seen to work here.
     led = [node for node in same_cluster if node.claim.is_led and node.id != disk.own.id]
     if disk.is_barred and not observed.having(Life.RUNNING, led):
-        return _WATCH if observed.having(Life.UNKNOWN, led) else _give_way(_BARRED, _TAKE_OVER)
+        return _WATCH if observed.having(Life.UNKNOWN, led) else _give_way(_BARRED, disk.remedy)
     return None
 
 
@@ -359,7 +346,7 @@ def _decide_member(disk: Disk, declared: Declared, observed: Observed) -> Verdic
             must_watch = True  # It is not known yet whether the rival runs, or which nodes of this cluster do.
 
     if is_replaced(cluster, observed.recovered, observed.wall_ms):
-        return _give_way(_RECOVERED, f"Start that node. {_JOIN}")
+        return _give_way(_RECOVERED, Remedy.REVIVE)
     return _WATCH if must_watch else Restart(has_rivals)
 
 
@@ -402,15 +389,26 @@ def _counts_without_renewal(disk: Disk, observed: Observed, theirs: Side, ground
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-def _remedy(own: NodeRecord, theirs: Side, ground: Ground | None = None) -> str:
+def _remedy(own: NodeRecord, theirs: Side, ground: Ground | None = None) -> Remedy:
     """Return the advice that the operator of a node that gives way most likely needs."""
     if any(is_sibling(own, node) for node in theirs):
-        return _RESTORE_ALIKE
-    return _JOIN if ground in REPLACEMENTS else _TAKE_OVER
+        return Remedy.RESTORE
+    return Remedy.JOIN if ground in REPLACEMENTS else Remedy.TAKE_OVER
 
 
-def _give_way(reason: str, remedy: str, lasts: bool = True) -> Refuse:
-    return Refuse(f"{reason}. {remedy}. {_KEEP}", lasts=lasts)
+def _give_way(reason: str, remedy: Remedy, lasts: bool = True) -> Refuse:
+    return Refuse(f"{reason}. {remedy}. {_KEEP}", lasts=lasts, remedy=remedy)
+
+
+def _with_first_remedy(verdict: Verdict, disk: Disk, declared: Declared) -> Verdict:
+    """Keep the advice to a barred directory the same, whichever check refuses it this time.
+
+    A supervisor restarts a refused node, so the operator reads a later refusal.  By then the node's successor may run,
+    for example, and the advice for twins would have the operator stop it.
+    """
+    if not isinstance(verdict, Refuse) or declared.take_over or disk.remedy in (Remedy.UNKNOWN, verdict.remedy):
+        return verdict
+    return _give_way(_BARRED, disk.remedy)
 
 
 def _refuse_if_running(observed: Observed, nodes: Side, refusal: Refuse | None) -> Verdict | None:
@@ -430,7 +428,7 @@ def _check_name(declared: Declared, members: Side) -> Refuse | None:
 
 
 def _already_served(
-    declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, remedy: str = _TAKE_OVER
+    declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, remedy: Remedy = Remedy.TAKE_OVER
 ) -> Refuse:
     text = f"a running cluster, with node {_ids_text(nodes)}, already serves {_groups_text(declared)}"
     if stage is Stage.USED:

@@ -8,6 +8,7 @@ from enum import Enum, auto
 
 from raftplug._base.ids import Id, names_digest
 from raftplug.errors import InvalidArgument
+from raftplug.identity.verdicts import Remedy
 from raftplug.wire.directory_record import NodeRecord, RunHistory
 
 
@@ -56,6 +57,7 @@ class Disk:
         arrival: whether it comes from another prefix or server.
         away: its run history under the prefix that it comes from, if it had been moved there and had a leader there.
         is_barred: whether its last verdict under this prefix was a lasting refusal.
+        remedy: what that refusal advised.
     """
 
     stage: Stage
@@ -67,6 +69,7 @@ class Disk:
     arrival: Arrival = Arrival.HOME
     away: RunHistory | None = None
     is_barred: bool = False
+    remedy: Remedy = Remedy.UNKNOWN
 
     @property
     def is_starting(self) -> bool:

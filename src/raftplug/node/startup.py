@@ -177,6 +177,7 @@ class Startup:
         if plan.data_dir is not None:
             note_place(plan.data_dir, self._storage.identity.nonce)
         plan.last_location.settle(self._storage.identity.cluster_id)
+        plan.last_location.submit = self._store_worker.submit
         if plan.startup_checks.declared.take_over:
             text = "%s displaces any other cluster under this prefix: remove take_over=True now"
             _logger.warning(text, self._runtime.id)

@@ -189,7 +189,7 @@ class Joining:
         self._decide()
         if isinstance(self._verdict, Refuse):
             if self._verdict.lasts:
-                self.last_location.bar(self.storage.identity.cluster_id)
+                self.last_location.bar(self.storage.identity.cluster_id, self._verdict.remedy)
             raise self._verdict.error(self._verdict.reason)
         return self._verdict
 

@@ -11,6 +11,7 @@ resumes its old history, as if it had only been stopped.
 
 The file is one JSON list: `[cluster id, place, run history, refusals, *earlier stays]`.  The place and the history are
 those of the last stay, the refusals are places, and each earlier stay is `[place, run history]`, the oldest first.
+If there are refusals, a last item follows: the names of their remedies, in one text.  Releases up to 0.6.0 skip it.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ import contextlib
 import hashlib
 import json
 import re
+import threading
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import NO_CLUSTER
+from raftplug._util.threads import Job
 from raftplug.identity.facts import Arrival
 from raftplug.identity.observer import LATE_US, SKEW_MS
+from raftplug.identity.verdicts import Remedy
 from raftplug.node.registry.announcements import interval_us
 from raftplug.replica.driver import Driver
 from raftplug.storage.place import read_residence, unrecorded_ms, write_residence
@@ -65,6 +69,13 @@ _NO_STAY: Final = Stay(place=[], run_history=RunHistory())
 """Fills the fields of the last stay if the file has only refusals.  `_read_stay` drops it, since it has no place."""
 
 
+class _Refusal(NamedTuple):
+    """A place at which a directory is refused, and what its operator was told to do."""
+
+    place: list[str]
+    remedy: Remedy
+
+
 class LastLocation:
     """Keeps one data directory's run history and refusals up to date.  Only the thread that has the loop uses it.
 
@@ -80,6 +91,7 @@ class LastLocation:
         run_history: the run history at this place.
         arrival: whether the directory comes from another place.
         away: its history under the prefix that it comes from, if it had been moved there and had a leader there.
+        submit: runs a job that writes the file.  A running node uses another thread, since a frozen volume blocks it.
     """
 
     def __init__(self, wall_ms: Callable[[], int], path: str | None = None, place: list[str] | None = None) -> None:
@@ -87,13 +99,17 @@ class LastLocation:
         self.run_history = RunHistory(since_ms=now, outages=())
         self.arrival = Arrival.HOME
         self.away: RunHistory | None = None
+        self.submit: Callable[[Job], object] = lambda job: job()
+        self._content = b""  # What the file should hold.
+        self._is_write_queued = False
+        self._writing = threading.Lock()
         self._wall_ms = wall_ms
         self._path = path
         self._place = place or []
         self._loaded: list[Stay] = []  # The stays that the file had before this start, the latest last.
         self._has_settled = False  # Whether the start has succeeded, so that the stay here belongs in the file.
         self._earlier: list[Stay] = []  # The stays that the directory can resume.
-        self._refusals: list[list[str]] = []  # The places at which it is refused.
+        self._refusals: list[_Refusal] = []
         # As of the last call of `note`:
         self._noted_ms = now
         self._was_led = False
@@ -103,7 +119,12 @@ class LastLocation:
     @property
     def is_barred(self) -> bool:
         """Whether the directory was refused at this place, and has not run here since."""
-        return self._place in self._refusals
+        return any(refusal.place == self._place for refusal in self._refusals)
+
+    @property
+    def remedy(self) -> Remedy:
+        """The remedy of the refusal at this place."""
+        return next((refusal.remedy for refusal in self._refusals if refusal.place == self._place), Remedy.UNKNOWN)
 
     def load(self, cluster_id: bytes, name: str, take_over: bool, is_copy: bool = False) -> None:
         """Read the file before a start, and derive the run history at this place.
@@ -158,7 +179,7 @@ class LastLocation:
         with contextlib.suppress(ValueError, RecursionError):
             match json.loads(read_residence(self._path) if self._path else b""):
                 case [id, place, fields, list(refusals), *earlier] if id in (cluster_id.hex(), NO_CLUSTER.hex()):
-                    self._refusals = refusals
+                    self._refusals = _read_refusals(refusals, earlier[-1] if earlier else None)
                     parsed = map(_read_stay, [*earlier, [place, fields]])
                     stays = [stay for stay in parsed if stay is not None]
         if stays and stays[-1].run_history.led_ms:
@@ -216,14 +237,16 @@ class LastLocation:
         has_moved = bool(self._loaded) and self._loaded[-1].place != self._place
         was_barred = self.is_barred
         self._has_settled = True
-        self._refusals = [place for place in self._refusals if place != self._place]
+        self._refusals = self._refusals_elsewhere()
         self.save(cluster_id, durably=has_moved or was_barred)  # A plain restart does not pay for a sync.
 
-    def bar(self, cluster_id: bytes) -> None:
+    def bar(self, cluster_id: bytes, remedy: Remedy) -> None:
         """Remember a refusal at this place."""
-        if not self.is_barred:
-            self._refusals.append(self._place)
+        self._refusals = [*self._refusals_elsewhere(), _Refusal(self._place, remedy)][-_MOST_REFUSALS:]
         self.save(cluster_id, durably=True)
+
+    def _refusals_elsewhere(self) -> list[_Refusal]:
+        return [refusal for refusal in self._refusals if refusal.place != self._place]
 
     def save(self, cluster_id: bytes, durably: bool = False) -> None:
         """Write the file.  Before `settle` only a refusal is written: a start that fails must not count as a move."""
@@ -239,8 +262,28 @@ class LastLocation:
             return
         last = stays[-1]
         earlier = [[stay.place, stay.run_history.plain()] for stay in stays[:-1]]
-        content = [cluster_id.hex(), last.place, last.run_history.plain(), self._refusals[-_MOST_REFUSALS:], *earlier]
-        write_residence(self._path, json.dumps(content, separators=(",", ":")).encode(), durably)
+        places = [refusal.place for refusal in self._refusals]
+        content = [cluster_id.hex(), last.place, last.run_history.plain(), places, *earlier]
+        if self._refusals:
+            content.append(" ".join(refusal.remedy.name for refusal in self._refusals))
+        self._content = json.dumps(content, separators=(",", ":")).encode()
+        if durably:  # The node is starting or ending, and must wait for it.
+            self._write(durably=True)
+        elif not self._is_write_queued:  # On a stuck disk the jobs would pile up.
+            self._is_write_queued = True
+            self.submit(self._write)
+
+    def _write(self, durably: bool = False) -> None:
+        """Write the latest content, so that a job that runs late cannot undo a refusal.  Any thread."""
+        with self._writing:
+            self._is_write_queued = False
+            write_residence(self._path or "", self._content, durably)
+
+
+def _read_refusals(places: list[list[str]], remedies: object) -> list[_Refusal]:
+    """Pair the file's refusals with its last item, which may name their remedies."""
+    names = iter(remedies.split() if isinstance(remedies, str) else ())
+    return [_Refusal(place, Remedy.__members__.get(next(names, ""), Remedy.UNKNOWN)) for place in places]
 
 
 def _read_stay(plain: object) -> Stay | None:

@@ -26,7 +26,7 @@ from raftplug.errors import InvalidArgument, TransportError, WrongDirectory
 from raftplug.identity.decision import decide
 from raftplug.identity.facts import Arrival, Declared, Disk, Place, Stage
 from raftplug.identity.observer import LATE_US, Observer
-from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait
+from raftplug.identity.verdicts import Found, Join, Refuse, Remedy, Restart, Wait
 from raftplug.node.registry.announcements import interval_us
 from raftplug.node.start.last_location import LastLocation
 from raftplug.storage.disk import DirectoryStorage, is_new
@@ -142,9 +142,10 @@ class StartupChecks:
             arrival=last_location.arrival,
             away=last_location.away,
             is_barred=last_location.is_barred,
+            remedy=last_location.remedy,
         )
         try:
-            self.verdict, nodes = self._decide(disk, store_refusal=lambda: last_location.bar(cluster_id))
+            self.verdict, nodes = self._decide(disk, store_refusal=lambda remedy: last_location.bar(cluster_id, remedy))
         except TransportError:
             # A plain restart goes on: opening the node's own transport will show whether the error matters.
             if disk.is_barred or disk.away or disk.arrival is not Arrival.HOME:
@@ -157,7 +158,7 @@ class StartupChecks:
             self.blind_s = (interval_us(len(self.declared.groups)) + LATE_US) / 1e6
 
     def _decide(
-        self, disk: Disk, store_refusal: Callable[[], None] = lambda: None
+        self, disk: Disk, store_refusal: Callable[[Remedy], None] = lambda remedy: None
     ) -> tuple[Restart | Found | Join, Collection[NodeRecord]]:
         """Watch the other nodes' records until the verdict is certain, and return it with those records.
 
@@ -180,7 +181,7 @@ class StartupChecks:
                     break
         if isinstance(verdict, Refuse):
             if verdict.lasts:
-                store_refusal()
+                store_refusal(verdict.remedy)
             raise verdict.error(verdict.reason)
         if isinstance(verdict, Wait):
             raise ClusterNotFound(verdict.reason)
