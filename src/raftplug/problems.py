@@ -142,6 +142,10 @@ CODES: Final = {
         "A certificate of a service or of the TCP transport has expired, so new connections fail.",
         "Replace the named file, and send the node SIGHUP.",
     ),
+    "log_lines_dropped": _Code(
+        "Standard error takes no output, so the node drops log lines.",
+        "Repair whatever reads or stores the node's log.",
+    ),
     "reload_failed": _Code(
         "The node could not reload its key, tokens or certificates. It uses the previous ones, but could not restart.",
         "Correct the named file, and send the node SIGHUP.",

@@ -434,15 +434,16 @@ def test_a_node_without_redis_is_alive_and_not_ready(run, manager, tmp_path):
 
 
 def test_a_stuck_loop_does_not_feed_the_watchdog(manager, monkeypatch):
-    def stuck():
-        raise Unavailable("too busy")
+    def stuck(timeout):
+        raise TimeoutError
 
     monkeypatch.setenv("NOTIFY_SOCKET", manager.address)
     monkeypatch.setenv("WATCHDOG_USEC", "1")
     notifier = Notifier()
-    for status in (stuck, dict):
-        notifier.report(SimpleNamespace(id=1, leaders=dict, status=status), "\nWATCHDOG=1")
-        assert ("WATCHDOG=1" in manager.received()) == (status is dict)
+    for result in (stuck, float):
+        ping = SimpleNamespace(result=result)
+        notifier.report(SimpleNamespace(id=1, leaders=dict, _ping=lambda ping=ping: ping), "\nWATCHDOG=1")
+        assert ("WATCHDOG=1" in manager.received()) == (result is float)
 
 
 def tool(name, *arguments):

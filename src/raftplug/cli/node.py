@@ -24,6 +24,7 @@ from raftplug._base.version import VERSION
 from raftplug._util import threads
 from raftplug._util.foreign import described, text_of
 from raftplug.cli import memory, options, output
+from raftplug.cli.log_writer import LogWriter
 from raftplug.cli.systemd import Notifier
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
 from raftplug.urls import REDIS_SCHEMES, scheme_of
@@ -189,7 +190,7 @@ def command(
     del more["core"]  # Its callback has chosen it.
     more["renamed"] = renames_of(more["renamed"])
     control = _Control(more.pop("key_file"))
-    _log_to_stderr(id, verbose, log_format == "json")
+    log = _log_to_stderr(id, verbose, log_format == "json")
     with _logged_end() if log_format == "json" else contextlib.nullcontext():
         config = options.configuration()
         config.id = id
@@ -206,7 +207,7 @@ def command(
         # A later node shares the configuration of the first members.
         if more["join"] and source("bootstrap") is ParameterSource.DEFAULT_MAP:
             more["bootstrap"] = False
-        _run_node(id, control, machines, key=control.read_key(), machine_options=machine_options, **more)
+        _run_node(id, control, machines, log=log, key=control.read_key(), machine_options=machine_options, **more)
 
 
 class _Control:
@@ -266,6 +267,7 @@ def _run_node(
     control: _Control,
     machines: dict[str, str],
     *,
+    log: LogWriter,
     no_repair: bool,
     accept_changed_outcomes: bool,
     **more: Any,
@@ -291,6 +293,7 @@ def _run_node(
     memory.tune()
     system.raise_soft_limit()
     node = Node(id, groups=machines, settings=settings, plugins=plugins, **more)
+    node._reporters.add(log)
     with node.subscribe(*_EventLog.KINDS, callback=_EventLog(len(machines))):
         schemes = map(scheme_of, [more["url"]] if isinstance(more["url"], str) else more["url"])
         if not _start(node, control, "Redis" if REDIS_SCHEMES.keys() >= set(schemes) else "the transport"):
@@ -383,14 +386,16 @@ def _logged_end() -> Iterator[None]:
         raise click.exceptions.Exit(2 if isinstance(error, InvalidArgument) else 1) from None
 
 
-def _log_to_stderr(id: Id, verbose: bool, as_json: bool) -> None:
+def _log_to_stderr(id: Id, verbose: bool, as_json: bool) -> LogWriter:
     """Log to stderr, one line per record.  Critical records are left out, since the command prints the error itself."""
-    handler = logging.StreamHandler(sys.stderr)
+    handler = LogWriter(sys.stderr)
+    click.get_current_context().call_on_close(handler.flush)  # The error that ends the command must be the last line.
     handler.setFormatter((_JsonLine if as_json else _OneLine)(id))
     handler.addFilter(lambda record: record.levelno < logging.CRITICAL or hasattr(record, "is_end"))
     logging.getLogger().addHandler(handler)  # Plugins have their own loggers.
     _logger.setLevel(logging.DEBUG if verbose else logging.INFO)
     warnings.showwarning = lambda message, *_, **__: _logger.warning("%s", text_of(message))
+    return handler
 
 
 class _OneLine(logging.Formatter):

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftplug.node.node import Node
 
 _SEND_S: Final = 1.0
+_LOOP_S: Final = 5.0
 _STATUS_CHARACTERS: Final = 500
 
 
@@ -65,8 +66,8 @@ class Notifier:
         led, without = leaders.count(node.id), leaders.count(None)
         self.status(f"groups: {led} leading, {len(leaders) - led - without} following, {without} without leader{note}")
         if self._ping_s and time.monotonic() >= self._ping_at:
-            with contextlib.suppress(RaftplugError):
-                node.status()
+            with contextlib.suppress(RaftplugError, TimeoutError):
+                node._ping().result(_LOOP_S)
                 self.alive()
 
     def alive(self) -> None:

@@ -1,4 +1,4 @@
-"""The check behind a service's readiness probe."""
+"""The checks behind a service's liveness and readiness probes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,36 @@ from raftplug.wire.overview import UNAVAILABLE
 if TYPE_CHECKING:
     from raftplug.node.node import Node
 
-__all__ = ["is_at_rest", "is_available", "unready"]
+__all__ = ["Liveness", "is_at_rest", "is_available", "unready"]
+
+
+class Liveness:
+    """Checks that a node's event loop runs, which needs no quorum or transport.  Concurrent checks share one call.
+
+    Args:
+        node: a running node.
+        timeout: seconds after which the loop counts as hanging.
+    """
+
+    def __init__(self, node: Node, timeout: float = 3.0) -> None:
+        self._node = node
+        self._timeout = timeout
+        self._checking: asyncio.Task[str] | None = None
+
+    async def failure(self) -> str:
+        """Return why the node is not alive; empty if it is."""
+        if self._checking is None or self._checking.done():
+            self._checking = asyncio.create_task(self._check())
+        return await asyncio.shield(self._checking)
+
+    async def _check(self) -> str:
+        try:
+            await asyncio.wait_for(self._node._ping(), self._timeout)
+        except RaftplugError as error:
+            return str(error)
+        except TimeoutError:
+            return f"this node's event loop has not answered for {self._timeout:g} s: check its disk, and restart it"
+        return ""
 
 
 def is_at_rest(row: dict[str, Any]) -> bool:
@@ -42,7 +71,8 @@ async def unready(node: Node, group: str, timeout: float, row: dict[str, Any] | 
         if row["obstacle"] and row["obstacle"]["code"] != "no_leader":  # An election may end during the read.
             return f"{row['obstacle']['text']}: see `raftplug status`"
         level: Any = "stale" if is_at_rest(row) and not row["obstacle"] else "linearizable"
-        await node.read_async(nothing, group=group, consistency=level, timeout=timeout)
+        # The loop ends the read at its timeout, with the precise reason.  The extra second is for a loop that hangs.
+        await asyncio.wait_for(node.read_async(nothing, group=group, consistency=level, timeout=timeout), timeout + 1)
     except (RaftplugError, TimeoutError) as error:
         return str(error) or "this node is too busy to answer"
     return ""

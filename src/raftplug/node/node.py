@@ -616,6 +616,12 @@ class Node(forks.OfOneProcess):
     def _cluster(self) -> Cluster | None:
         return self._runtime.cluster
 
+    def _ping(self) -> Future:
+        """Return a future that the loop ends in its next turn, whatever the state of the groups."""
+        future = Future()
+        self._running().call(None, future.set_result, None)
+        return future
+
     def _too_large(self, encoded: bytes) -> TooLarge:
         limit = self._settings.max_transition_bytes
         return TooLarge(f"the transition has {len(encoded)} bytes, the limit is {limit} (max_transition_bytes)")

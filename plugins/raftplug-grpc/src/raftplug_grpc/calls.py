@@ -30,13 +30,17 @@ from raftplug_kv.etcd import (
 
 from raftplug import Node, reading
 from raftplug.kit.listener import Listener, Right
+from raftplug.kit.probes import Liveness
 from raftplug_grpc.maintenance import Maintenance
 from raftplug_grpc.messages import TYPES
 from raftplug_grpc.rpc import Call, Method
 
 _FORM: Final = Responses(lambda value: value)
 _SCALARS: Final = frozenset((bytes, int, bool, str))
-_SERVING, _SERVICE_UNKNOWN = 1, 3
+_SERVING: Final = 1
+_NOT_SERVING: Final = 2
+_SERVICE_UNKNOWN: Final = 3
+_HEALTH_S: Final = 2.0  # Between two checks for a watcher of the health.
 
 
 class _UnknownService(KVError):
@@ -97,6 +101,7 @@ class Calls:
 
     def __init__(self, node: Node, group: str, listener: Listener, budget: Budget) -> None:
         self._node, self._group, self._listener = node, group, listener
+        self._liveness = Liveness(node)
         self._backend = backend = Backend(node, group, _FORM, budget, limits_of(listener.options))
         self._pages, self._joining = Pages(node, group, budget), asyncio.Semaphore(2)
         self._response_bytes = reading.size(listener.options["response_bytes"])
@@ -264,8 +269,18 @@ class Calls:
         """As in etcd, it does not depend on a quorum: a probe that restarts nodes would prolong an outage."""
         if message.service not in self._services:
             raise _UnknownService("unknown service")
-        call.answer({"status": _SERVING})
+        call.run(self._health(message.service))
+
+    async def _health(self, service: str) -> Json:
+        if service not in self._services:
+            return {"status": _SERVICE_UNKNOWN}
+        return {"status": _NOT_SERVING if await self._liveness.failure() else _SERVING}
 
     async def _watch_health(self, call: Call, message: Any) -> None:
-        call.put({"status": _SERVING if message.service in self._services else _SERVICE_UNKNOWN})
-        await asyncio.Event().wait()
+        sent = None
+        while True:
+            health = await self._health(message.service)
+            if health != sent:
+                call.put(health)
+                sent = health
+            await asyncio.sleep(_HEALTH_S)

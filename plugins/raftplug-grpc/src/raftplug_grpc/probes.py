@@ -51,13 +51,16 @@ class Probes:
     async def _obstacle(self, is_local: bool, needs_room: bool) -> str:
         try:
             if is_local:
-                await self._node.read_async(nothing, group=self._group, consistency="stale", timeout=_READ_S)
+                read = self._node.read_async(nothing, group=self._group, consistency="stale", timeout=_READ_S)
+                await asyncio.wait_for(read, _READ_S + 1)  # A loop that hangs enforces no timeout.
             elif reason := await unready(self._node, self._group, _READ_S):
                 return reason
-            problems = problems_in(await self._node.status_async(self._group)) if needs_room else ()
+            if not needs_room:
+                return ""
+            problems = problems_in(await asyncio.wait_for(self._node.status_async(self._group), _READ_S))
             return "ALARM NOSPACE" if any(each.code == "quota_reached" for each in problems) else ""
-        except RaftplugError as error:
-            return str(error)
+        except (RaftplugError, TimeoutError) as error:
+            return str(error) or "this node is too busy to answer"
 
 
 class Probe(Stream):

@@ -12,7 +12,7 @@ from starlette.responses import PlainTextResponse, Response
 from raftplug import Node
 from raftplug.errors import RaftplugError, Unavailable
 from raftplug.kit.listener import Right
-from raftplug.kit.probes import is_at_rest, unready
+from raftplug.kit.probes import Liveness, is_at_rest, unready
 from raftplug.problems import problems_in
 from raftplug_http.groups import statuses
 from raftplug_http.routes import Endpoint
@@ -28,6 +28,11 @@ async def _alive(request: Request) -> Response:
 def routes(node: Node, served: str) -> list[Endpoint]:
     """The routes of a running node."""
     checking: asyncio.Task[list[str]] | None = None
+    liveness = Liveness(node)
+
+    async def alive(request: Request) -> Response:
+        failure = await liveness.failure()
+        return PlainTextResponse(f"{failure or 'ok'}\n", 503 if failure else 200)
 
     async def ready(request: Request) -> Response:
         nonlocal checking
@@ -36,7 +41,7 @@ def routes(node: Node, served: str) -> list[Endpoint]:
         failures = await asyncio.shield(checking)
         return PlainTextResponse("\n".join(failures[:_NAMED] or ["ok"]) + "\n", 503 if failures else 200)
 
-    return [Endpoint("GET", "/healthz", _alive, Right.NONE), Endpoint("GET", "/readyz", ready, Right.NONE)]
+    return [Endpoint("GET", "/healthz", alive, Right.NONE), Endpoint("GET", "/readyz", ready, Right.NONE)]
 
 
 def standby_routes(reason: Callable[[], str]) -> list[Endpoint]:

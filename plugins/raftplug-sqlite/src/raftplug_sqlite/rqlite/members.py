@@ -13,7 +13,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from raftplug import Client, Node
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.kit.probes import unready
+from raftplug.kit.probes import Liveness, unready
 from raftplug_sqlite.rqlite.answers import Json, answer
 from raftplug_sqlite.rqlite.requests import Options, body_of, json_in
 
@@ -26,6 +26,7 @@ class Members:
     def __init__(self, node: Node, group: str, scheme: str) -> None:
         self._node, self._group, self._scheme = node, group, scheme
         self._cluster = Cluster(node, group)
+        self._liveness = Liveness(node)
         self._checking: asyncio.Task[str] | None = None
 
     async def status(self, request: Request, options: Options) -> Response:
@@ -90,7 +91,8 @@ class Members:
     async def ready(self, request: Request, options: Options) -> Response:
         """Whether writes and reads work.  The route needs no token, so concurrent requests share one check."""
         if "noleader" in options:
-            return PlainTextResponse("[+]node ok")
+            failure = await self._liveness.failure()
+            return PlainTextResponse(f"[-]node {failure}", 503) if failure else PlainTextResponse("[+]node ok")
         if self._checking is None or self._checking.done():
             self._checking = asyncio.create_task(unready(self._node, self._group, _READY_S))
         if problem := await asyncio.shield(self._checking):

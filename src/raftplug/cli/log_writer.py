@@ -1,0 +1,122 @@
+"""Writes the log of `raftplug node` in a thread, so that a full pipe or a frozen volume cannot stop the node's loop.
+
+`logging.handlers.QueueListener` has no bound in bytes, and its stop waits for ever for a blocked stream.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import select
+import threading
+from typing import Final, TextIO
+
+from raftplug._util import threads
+from raftplug._util.reporters import Certificate
+from raftplug.problems import Problem
+
+_MOST_BYTES: Final = 1 << 20
+_FLUSH_S: Final = 2.0
+_DROPPED: Final = "{} log lines were dropped, because standard error did not take them"
+
+
+class LogWriter(logging.Handler):
+    """A handler that never waits for its stream.
+
+    While `_MOST_BYTES` wait, further lines are dropped.  A warning counts them once the stream takes lines again.
+    Until then the node's status does, to which this is a `Reporter`.
+
+    Raises:
+        Unavailable: no thread could be started.
+    """
+
+    _expiries: tuple[Certificate, ...] = ()
+
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__()
+        self._stream = stream
+        self._encoding = getattr(stream, "encoding", None) or "utf-8"
+        self._pid = os.getpid()
+        self._changed = threading.Condition()
+        self._lines: list[bytes] = []
+        self._bytes = 0  # Of `_lines`.
+        self._dropped = 0  # Lines that came after `_lines`, and found no room.
+        self._unreported = 0  # Lines that are missing at the end of the stream.  Only the writer changes it.
+        self._is_writing = False
+        threads.start("raftplug-log", self._run)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Queue a record, or count it as dropped."""
+        try:
+            line = self._encode(record)
+        except Exception:
+            self.handleError(record)
+            return
+        if os.getpid() != self._pid:  # A forked child has neither the thread nor a loop to protect.
+            self._write(line)
+            return
+        with self._changed:
+            if self._bytes >= _MOST_BYTES:
+                self._dropped += 1
+                return
+            self._lines.append(line)
+            self._bytes += len(line)
+            self._changed.notify_all()
+
+    def flush(self) -> None:
+        """Wait a bounded time until all lines are written."""
+        if os.getpid() == self._pid:
+            with self._changed:
+                self._changed.wait_for(lambda: not (self._lines or self._is_writing), _FLUSH_S)
+
+    def _problems(self) -> list[Problem]:
+        count = self._dropped + self._unreported
+        return [Problem("log_lines_dropped", _DROPPED.format(count))] if count else []
+
+    def _encode(self, record: logging.LogRecord) -> bytes:
+        return f"{self.format(record)}\n".encode(self._encoding, "backslashreplace")
+
+    def _run(self) -> None:
+        while True:
+            lines, dropped = self._take()
+            for line in lines:
+                self._report_gap()
+                if not self._write(line):
+                    self._unreported += 1
+            self._unreported += dropped
+            self._report_gap()
+
+    def _take(self) -> tuple[list[bytes], int]:
+        """Wait for lines.  Return them, and the number of those that were dropped after them."""
+        with self._changed:
+            self._is_writing = False
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._lines)
+            taken = (self._lines, self._dropped)
+            self._lines = []
+            self._bytes = 0
+            self._dropped = 0
+            self._is_writing = True
+            return taken
+
+    def _report_gap(self) -> None:
+        if self._unreported:
+            text = _DROPPED.format(self._unreported)
+            record = logging.LogRecord("raftplug", logging.WARNING, __file__, 0, text, None, None)
+            if self._write(self._encode(record)):
+                self._unreported = 0
+
+    def _write(self, line: bytes) -> bool:
+        """Write a line, however long that takes.  Return False if the stream fails."""
+        while line:
+            try:
+                # Not through the stream's buffer: the interpreter needs its lock to exit.
+                line = line[os.write(self._stream.fileno(), line) :]
+            except BlockingIOError:
+                select.select([], [self._stream], [])
+            except io.UnsupportedOperation:  # It is no file.
+                return not self._stream.closed and bool(self._stream.write(line.decode(self._encoding)))
+            except (OSError, ValueError, AttributeError):  # It is full, closed, or None.
+                return False
+        return True
