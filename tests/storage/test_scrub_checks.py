@@ -50,7 +50,9 @@ def test_a_flipped_bit_in_any_record_or_header_is_found(storage, tmp_path):
     assert not damaged(storage)
 
 
-@pytest.mark.parametrize("harm", [os.unlink, lambda path: os.truncate(path, 5000), lambda path: os.truncate(path, 1 << 30)])
+@pytest.mark.parametrize(
+    "harm", [os.unlink, lambda path: os.truncate(path, 5000), lambda path: os.truncate(path, 1 << 30)]
+)
 def test_a_file_that_is_missing_or_has_another_size_is_found(storage, tmp_path, harm):
     harm(tmp_path / "n1" / name_of(1, 0))
     assert damaged(storage) == [name_of(1, 0)]

@@ -28,12 +28,14 @@ from raftplug.node.loop_thread import LoopThread
 from raftplug.node.monitoring.health import Host
 from raftplug.node.registry.registry import Declared
 from raftplug.node.runtime import Runtime
+from raftplug.node.scrubber import Scrubber
 from raftplug.node.start.joining import ClusterFound
 from raftplug.node.start.last_location import LastLocation
 from raftplug.node.start.startup_checks import StartupChecks, looks
 from raftplug.node.teardown import Teardown
 from raftplug.problems import Problem
 from raftplug.replica.apply.pace import used_by_thread
+from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Storage
 from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster
@@ -222,6 +224,7 @@ class Startup:
                 apply=thread.execute,
                 own_thread=runtime.machine_executor,
                 write_rows=runtime.write_rows,
+                check_files=runtime.check_files,
                 used=used_by_thread(lambda: thread.held_up_us),
             ),
             clock=plan.now_us,
@@ -253,6 +256,16 @@ class Startup:
             reporters=plan.reporters,
             problems=plan.problems,
         )
+        if isinstance(self._storage, DirectoryStorage):
+            loop.scrubber = Scrubber(
+                self._storage,
+                loop.drivers,
+                interval_ms=runtime.settings.scrub_interval_ms,
+                clock=runtime.clock,
+                executor=runtime.scrub,
+                call=loop.call,
+                is_stopping=lambda: runtime.is_ending() or loop.is_stopping or loop.calls.closed,
+            )
         return loop
 
     # ---------------------------------------------- in the thread that has the loop
