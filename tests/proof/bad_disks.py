@@ -205,7 +205,7 @@ class Operator:
 
     def entry_of(self, key):
         """Return the index of the write to a key that was just answered."""
-        logs = [node._loop.drivers["a"].raft.log for node in self.d.nodes.values()]
+        logs = [node._runtime.loop.drivers["a"].raft.log for node in self.d.nodes.values()]
         return max(
             index
             for log in logs
