@@ -1,4 +1,4 @@
-"""A node whose log is damaged gets the missing entries from the leader, and has no vote until it has them."""
+"""A node whose log is damaged gets the missing entries from the leader, and elects nobody who may lack them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_damaged_log_is_repaired_by_the_leader(core: Any) -> None:
     world.restart(holder)
     assert (world.raft(holder).log.last_index, world.raft(holder).repairing) == (first - 1, last)
     world.run(1)
-    problem = f"repairs its damaged log: {first - 1} of {last} entries; no vote until then"
+    problem = f"repairs its damaged log: {first - 1} of {last} entries; it cannot lead yet"
     assert problem in world.driver(holder).status()["problems"]
     world.until(lambda: not world.raft(holder).repairing)
     assert world.raft(holder).log.last_index >= last
@@ -69,6 +69,29 @@ def test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_ackn
     assert world.leader() is None
     world.cut = set()
     world.until(lambda: [world.machines[id].value for id in (holder, empty)] == [5, 5])
+
+
+def test_two_damaged_logs_are_repaired_from_the_third(core: Any) -> None:
+    world, leader, holder, third = written(core)
+    world.cut = set()
+    world.run(2_000)
+    damage(world, leader, -2)
+    damage(world, holder, -4)
+    for id in IDS:
+        world.restart(id)
+    assert world.elect() == third
+    world.until(lambda: [world.machines[id].value for id in IDS] == [5, 5, 5])
+
+
+def test_two_damaged_logs_elect_no_shorter_one(core: Any) -> None:
+    world, leader, holder, _ = written(core)
+    damage(world, leader, -5)
+    damage(world, holder, -5)
+    for id in IDS:
+        world.restart(id)
+    world.cut = set()
+    world.run(10_000)
+    assert world.leader() is None
 
 
 def test_the_disk_remembers_a_repair_that_is_not_over(core: Any) -> None:

@@ -122,8 +122,8 @@ class Settings:
     """Number of entries between comparisons of the replicas' state digests, for state machines that provide one. 0
     disables the divergence check."""
     repair_log: int = 1
-    """Whether a node with a corrupt log fetches the missing entries from the leader; it does not vote until it has
-    them. With 0 or false it refuses to start instead."""
+    """Whether a node with a corrupt log or snapshot fetches what is missing from the leader; it cannot lead until
+    then. With 0 or false it refuses to start instead."""
     lease_ms: int = 0
     """How long a leader may serve lease reads after hearing from a quorum. At most 90% of `election_timeout_ms`; 0
     disables lease reads. Set it on every node. Safe only if clock rates differ by less than 10% and no virtual machine

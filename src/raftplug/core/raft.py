@@ -458,10 +458,10 @@ class Raft:
     def repair(self, bound: cython.longlong, term: cython.longlong) -> None:
         """Start with a log whose damaged end was cut off.  Call it before the first turn.
 
-        This replica had acknowledged entries up to index `bound`, the last of them in `term`.  Until its log holds
-        again what the group committed of them it neither votes nor campaigns, so no leader can lack those entries
-        (Alagappan 2018, "Protocol-Aware Recovery for Consensus-Based Storage").  Meanwhile `repairing` is the bound,
-        else 0, and what the replica stores it acknowledges: its log has those entries when it votes again.
+        This replica had acknowledged entries up to index `bound`, none of a later term than `term`.  Until its log
+        holds again what the group committed of them it does not campaign, and votes as if its log ended there.  So no
+        leader can lack those entries (Alagappan 2018, "Protocol-Aware Recovery for Consensus-Based Storage").
+        Meanwhile `repairing` is the bound, else 0, and what the replica stores it acknowledges.
         """
         self.repairing = bound
         self.repair_term = term
@@ -710,8 +710,6 @@ class Raft:
         voter before that (`_has_caught_up`).
         """
         members: list[Any] = [each for each in self._valid_configurations() if self.id in each.members()]
-        if self.repairing:
-            return False
         return not self.joined or self.directory_id in [each.directory_ids.get(self.id) for each in members]
 
     @cython.cfunc
@@ -723,7 +721,7 @@ class Raft:
         it neither leads nor counts itself.
         """
         voting: list[Any] = [each for each in self._valid_configurations() if each.may_lead(self.id)]
-        return len(voting) > 0 and not self.is_displaced() and self._may_vote()
+        return len(voting) > 0 and not self.is_displaced() and self._may_vote() and not self.repairing
 
     @cython.cfunc
     def _become_candidate(self, transfer: cython.bint) -> None:
@@ -794,6 +792,8 @@ class Raft:
         """Whether this replica votes, and the candidate's log is up to date: last term, then last index (§3.6.1)."""
         if not self._may_vote():
             return False
+        if self.repairing and (message.log_term, message.index) < (self.repair_term, self.repairing):
+            return False  # The log that was damaged may have been more up to date than the candidate's.
         if message.log_term != self.log.last_term:
             return message.log_term > self.log.last_term
         return message.index >= self.log.last_index

@@ -7,6 +7,7 @@ gets what.  Classes on the hot path exist twice, compiled and interpreted, and a
 from __future__ import annotations
 
 import functools
+import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from raftplug._base.ids import Id, group_number
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import subject_of
 from raftplug._util.threads import Executor, run_here
-from raftplug.errors import InvalidArgument
+from raftplug.errors import Corrupt, InvalidArgument
 from raftplug.identity import facts
 from raftplug.node.deadlines import TimerQueue
 from raftplug.node.group_commit import GroupCommit
@@ -50,8 +51,9 @@ from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView
 from raftplug.replica.members import liveness
 from raftplug.replica.members.cluster_identity import ClusterIdentity
-from raftplug.storage.interface import Storage, Write
+from raftplug.storage.interface import SnapshotDamaged, Storage, Write
 from raftplug.storage.outcomes import Outcomes
+from raftplug.storage.rows import without_remedy
 from raftplug.transport.cluster import room_in_messages, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.description import MachineName
@@ -61,8 +63,10 @@ from raftplug.wire.releases import Releases
 from raftplug.wire.renewal import FRAMES_AHEAD
 
 if TYPE_CHECKING:
+    from raftplug.core import Driver
     from raftplug.node.loop import NodeLoop
 
+_logger = logging.getLogger("raftplug")
 _FRAME_BYTES: Final = 512 << 10  # The items for one node are split into frames of at most this size.
 # A node with more groups treats no peer as distant.  Its groups must be able to *quiesce* (stop their heartbeats while
 # they are idle) despite long round trips, which those very heartbeats may be causing.
@@ -316,15 +320,12 @@ class Parts:
         view = self._make_node_view(machines, registry)
         initial_writes: list[Write] = []
         for group, machine in machines.items():
-            stored = storage.load(group, repair=self._settings.repair_log > 0)
-            if stored is None:
-                raise InvalidArgument(f"group {group!r} is not in this data directory")
-            driver = make_driver(
+            make = functools.partial(
+                make_driver,
                 id=loop.id,
                 group=group,
                 configuration=codec.decode(storage.configuration(group)),
                 machine=machine,
-                stored=stored,
                 read_piece=functools.partial(storage.piece, group),
                 settings=self._settings,
                 environment=self._make_environment(group, is_watched, outcomes),
@@ -332,6 +333,7 @@ class Parts:
                 core=loop.core,
                 erase_stored=functools.partial(storage.erase, group),
             )
+            driver = self._open_group(group, make)
             if driver.initial_write is not None:
                 initial_writes.append(driver.initial_write)
             driver.requester.on_late = functools.partial(self.lateness.spread, group)
@@ -343,6 +345,23 @@ class Parts:
         # This is left to the first turn: the start may still be refused, and must then have written nothing.
         loop.call(None, outcomes.begin, storage.identity.nonce)
         return outcomes
+
+    def _open_group(self, group: str, make: Callable[..., Driver]) -> Driver:
+        """Return a group's driver.  If its snapshot is damaged, it starts empty, and a leader sends it everything."""
+        may_repair = self._settings.repair_log > 0
+        try:
+            stored = self._storage.load(group, repair=may_repair)
+            if stored is None:
+                raise InvalidArgument(f"group {group!r} is not in this data directory")
+            return make(stored=stored)
+        except SnapshotDamaged as error:
+            if not self._storage.heard:
+                raise Corrupt(f"{without_remedy(error)}, and no other node is known: restore a backup") from None
+            stored = self._storage.load_without_snapshot(group) if may_repair else None
+            if stored is None:
+                raise Corrupt(str(error)) from None
+            _logger.error("%s: this replica takes the state from the leader", without_remedy(error))
+        return make(stored=stored)
 
     def _make_node_view(self, machines: Mapping[str, Any], registry: Registry) -> NodeView:
         """Return what all drivers may ask about this node and its peers."""

@@ -49,6 +49,7 @@ from raftplug.node.assembly import Executors as Executors
 from raftplug.node.assembly import Parts
 from raftplug.node.disk_speed import DiskSpeed
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
+from raftplug.node.journal_repair import JournalRepair
 from raftplug.node.monitoring.health import DISK_FULL, Health
 from raftplug.node.monitoring.overview import Overview
 from raftplug.node.monitoring.refused_keys import RefusedKeys
@@ -64,6 +65,7 @@ from raftplug.replica.driver import Driver
 from raftplug.replica.environment import ignore
 from raftplug.replica.leader.full_disk import hand_over, wake_voters
 from raftplug.replica.members.cluster_identity import greeting
+from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Storage, Write
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key
@@ -206,6 +208,9 @@ class NodeLoop:
         # Opening the groups calls back into the loop, so it needs the attributes above.
         self.registry = parts.make_registry(machines, declared)
         self._outcomes = parts.open_groups(machines, is_watched, self.registry)
+        self._journal_repair: JournalRepair | None = None
+        if isinstance(storage, DirectoryStorage):
+            self._journal_repair = JournalRepair(storage, self.drivers, self.mark_ready)
         self.joining = parts.make_joining(declared.cluster, self.registry)
         self._lookout = Lookout(cluster, self._turn, self.joining, self._announcements, self.announce)
         self._balance = Balance(self.id, settings, self.drivers, self.mark_ready)
@@ -709,6 +714,8 @@ class NodeLoop:
         """Handle the end of a check of the data directory's files: raise its error, or plan the next check."""
         if error is not None and not self.calls.closed:
             raise error
+        if self._journal_repair is not None and not self.calls.closed:
+            self._journal_repair.step()
         self._verify_at = self._clock() + _VERIFY_US
         self._turn.arm_timers(self._verify_at)
 

@@ -44,7 +44,7 @@ from raftplug.replica.snapshots.erasure import Erasure
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
-from raftplug.replica.startup import make_raft, recover, resume
+from raftplug.replica.startup import check_pieces, make_raft, recover, resume
 from raftplug.replica.status import inspect, status
 from raftplug.storage.interface import StoredGroup
 from raftplug.storage.snapshot_format import Reader
@@ -307,6 +307,8 @@ def _load_state(
     reader = None
     if snapshot is not None:
         reader = resume(context, checkpoints, driver.replay, driver.membership) or snapshot
+        if reader is snapshot and snapshot.snapshot.index > driver.applier.on_disk:
+            check_pieces(snapshot)
     try:
         driver.execution.start(reader, driver.replay, driver.skips, driver.failure, resync)
     except MachineFailed as error:

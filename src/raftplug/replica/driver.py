@@ -835,7 +835,7 @@ class Driver:
         self._repairing = self.raft.repairing
         last = self.raft.log.last_index
         if self._repairing:
-            text = "group %s: the log is damaged after entry %d, of %d: the leader sends the rest; no vote until then"
+            text = "group %s: the log is damaged after entry %d, of %d: the leader sends the rest"
             _logger.warning(text, self.group, last, self._repairing)
         else:
             _logger.warning("group %s: the log is repaired, up to entry %d", self.group, last)

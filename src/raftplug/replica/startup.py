@@ -22,7 +22,7 @@ from raftplug.replica.skips import SKIP, decisions_in
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_format
-from raftplug.storage.interface import StoredGroup, Write
+from raftplug.storage.interface import SnapshotDamaged, StoredGroup, Write
 from raftplug.storage.snapshot_format import Reader
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def recover(
     log: Log | None = None
     # A machine may bring a snapshot that it saved by itself.  The storage holds the truth, so that counts only if
     # the storage is empty.
-    if stored.snapshot is None and applier.abilities.snapshots and not stored.blocks:
+    if stored.snapshot is None and applier.abilities.snapshots and not stored.blocks and stored.damaged is None:
         own_snapshot = applier.initial_snapshot()
         if own_snapshot is not None:
             index, term, data = own_snapshot
@@ -90,11 +90,26 @@ def recover(
         return Recovered(log, configuration, None, initial_write)
     try:
         reader = Reader(stored.snapshot, store.reader(stored.snapshot))
+    except Corrupt as error:
+        raise SnapshotDamaged(str(error)) from None
     except MalformedMessage as error:
         raise Corrupt(f"group {group!r}: the stored snapshot at {stored.snapshot.index}: {error}") from None
     if applier.abilities.tracks:
         _announce_schemas(log, applier.machine)
     return Recovered(log, reader.configuration, reader, None)
+
+
+def check_pieces(reader: Reader) -> None:
+    """Read a stored snapshot before the state machine does, which could not undo a load that ends halfway.
+
+    Raises:
+        SnapshotDamaged: a piece fails its checksum, or is missing.
+    """
+    try:
+        for _ in reader.pieces():
+            pass
+    except Corrupt as error:
+        raise SnapshotDamaged(str(error)) from None
 
 
 def _announce_schemas(log: Log, machine: Any) -> None:
@@ -192,9 +207,10 @@ def make_raft(
     raft = made
     if stored.repair is not None:
         raft.repair(*stored.repair)
-        # A replica does not vote until a leader has repaired its log, so the others must be able to elect one alone.
+        # This replica may be unable to vote for anybody, so the others should be able to elect a leader alone.  The
+        # members are not known without the snapshot.
         others = set(raft.configuration.members()) - {id}
-        if raft.repairing and not raft.configuration.has_quorum(others):
+        if raft.repairing and stored.damaged is None and not raft.configuration.has_quorum(others):
             raise Corrupt(
                 f"group {group!r}: the log is damaged after entry {recovered.log.last_index} of {stored.repair.bound}, "
                 "and the other voters are too few to repair it: restore a backup"

@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 
 _MOST_MACHINE_PROBLEMS: Final = 10  # The state machine's own list could be endless.
 _SILENT_TIMEOUTS: Final = 2  # A leader misses a member that has not answered for so many election timeouts.
+_REPAIR_NEEDS_LEADER = (
+    "The repair needs a leader, so start all nodes. If none is elected, no log is known to be complete: stop all "
+    "nodes, run `raftplug members recover --unsafe` on the one with the highest LAST, start it, and let the others "
+    "join on empty directories. That loses the entries after its LAST. If every LAST is 0, restore a backup."
+)
 
 
 class DriverView(NamedTuple):
@@ -187,7 +192,8 @@ def _recovery_problems(driver: Driver) -> Iterator[Problem]:
     yield from coded("entries_lost", driver.directory_ids.problems())
     if raft.repairing:
         progress = f"{raft.log.last_index:,} of {raft.repairing:,} entries"
-        yield Problem("log_repair", f"repairs its damaged log: {progress}; no vote until then")
+        remedy = _REPAIR_NEEDS_LEADER if raft.leader is None else None
+        yield Problem("log_repair", f"repairs its damaged log: {progress}; it cannot lead yet", remedy)
     download = driver.installer.download
     loading = driver.installer.loading
     if download is not None:

@@ -13,7 +13,7 @@ import logging
 import os
 import shutil
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import system
@@ -211,6 +211,8 @@ class Directory:
         self._place = self._database = self._lock_file = -1
         self._is = (-1, -1)  # Device and inode.
         self._seen: dict[str, _Seen] = {}
+        self.accepts_cut: Callable[[str], bool] = lambda name: False
+        """Is told of a file that was truncated, and returns whether it will be repaired."""
         self.knows_times = True
         """False once this process has written to the files since `note`: the next `verify` ignores their times."""
         self._made: list[str] = []
@@ -389,6 +391,8 @@ class Directory:
             now = seen[name]
             if now[:3] != before[:3] or (now != before and self.knows_times):
                 replaced, cut = now[:2] != before[:2], now[2] < before[2]
+                if cut and not replaced and self.accepts_cut(name):
+                    continue
                 raise self._changed(name, "replaced" if replaced else "cut off" if cut else "written to")
         self._seen, self.knows_times = seen, True
 

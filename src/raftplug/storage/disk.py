@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from raftplug._compat.migration import Migration, holds_format_2
@@ -13,10 +15,11 @@ from raftplug._util.forks import follow
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
 from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
 from raftplug.storage.files import Files
+from raftplug.storage.interface import LostEntries
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
-from raftplug.storage.records import RecordStorage, new_directory
+from raftplug.storage.records import RecordStorage, new_directory, slot_of
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
 from raftplug.storage.segment import Header
 
@@ -96,6 +99,11 @@ class DirectoryStorage(RecordStorage):
         self._migration = Migration(self._directory)
         self._look_at = 0.0  # When a commit looks at the files again.
         self._noted: tuple[str, ...] = ()  # The files whose state `_directory` knows.
+        self.lost_entries: Sequence[LostEntries] = ()
+        """Damaged entries that `mend` needs, as of its last step."""
+        self.lost_slots: Sequence[tuple[str, int]] = ()
+        """Group and slot of the snapshots with damaged pieces, as of that step."""
+        self._restored: deque[Mapping[LostEntries, tuple[int, bytes]]] = deque(maxlen=1)  # For the next step.
         try:
             with os_errors(self._directory.path, "opened"):
                 rows = self._found(bootstrap, progress, is_quick)
@@ -225,6 +233,67 @@ class DirectoryStorage(RecordStorage):
                 raise StorageFailed(self._failed)
         finally:
             self._lock.release()
+
+    @property
+    def damage(self) -> str:
+        """What was found damaged in the journal, until it is repaired; else empty."""
+        return self._journal.damage if self._journal is not None else ""
+
+    def repair_file(self, name: str, text: str) -> None:
+        if self._journal is not None:
+            self._journal.report_file(name, text)
+
+    def survive_truncation(self) -> None:
+        """From now on, take a truncated segment file for `damage`.  The caller must see to its repair with `mend`."""
+        self._directory.accepts_cut = self._accept_cut
+
+    def _accept_cut(self, name: str) -> bool:
+        self.repair_file(name, f"{name} was cut off")
+        self.mend({})  # The next commit leaves that file.
+        return True
+
+    def mend(self, restored: Mapping[LostEntries, tuple[int, bytes]]) -> None:
+        """Have the next commit take a step of the repair.  Call it again while there is `damage`.  Any thread.
+
+        Args:
+            restored: for some of `lost_entries`, the first index and the block of those that are still in memory.  No
+                write that was handed out so far may replace them.
+        """
+        self._restored.append(restored)
+        self.is_reclaiming = True
+
+    def _mend(self) -> None:
+        journal = self._journal
+        if journal is None or not self._restored:
+            return
+        restored = self._restored.pop()
+        self._list_losses(journal)  # Commits may have cut or deleted those rows.
+        changes: list[Put | Delete] = []
+        for lost in self.lost_entries:
+            if lost not in restored:
+                continue
+            first, block = restored[lost]
+            if first > lost.first:
+                if first - 1 > self._states[lost.group].base:
+                    continue  # The snapshot that covers the others is not durable yet.
+                changes.append(Delete("log", lost.group, 0, first - 1))
+            if block:
+                changes.append(Put("log", lost.group, first, block))
+        with contextlib.suppress(DiskFull):  # A later step tries again.
+            self._apply(changes, journal.mend)
+        self._note()
+        self._list_losses(journal)
+
+    def _list_losses(self, journal: Journal) -> None:
+        entries = []
+        slots = []
+        for table, group, number, following in journal.lost_rows():
+            if table == "piece":
+                slots.append((group, slot_of(number)))
+            elif (state := self._state(group)) is not None:
+                entries.append(LostEntries(group, number, state.last if following is None else following - 1))
+        self.lost_entries = entries
+        self.lost_slots = slots
 
     def forked(self) -> None:
         """Close the directory and change no file: called in a forked child, by its only thread."""

@@ -215,6 +215,19 @@ class Index:
         rows = (row for each in self._columns.values() for row in zip(each.places, each.lengths, strict=True))
         return sum(length + _ROW_BYTES for place, length in rows if place >> _PAIR == pair)
 
+    def rows_in(self, pair: int) -> list[tuple[int, bytes, int, int]]:
+        """Return table, name, number and place of each live row in a pair of files."""
+        found = [
+            (*key, number, row.place)
+            for key, rows in self._small.items()
+            for number, row in rows.items()
+            if row.place >> _PAIR == pair
+        ]
+        for key, column in self._columns.items():
+            places = zip(column.numbers, column.places, strict=True)
+            found += [(*key, number, place) for number, place in places if place >> _PAIR == pair]
+        return found
+
     def small_below(self, pair: int) -> tuple[int, list[Put]]:
         """Return the oldest pair that contains a large row, at most `pair`, and the small rows in older ones."""
         pair = min([pair, *(min(each.places) >> _PAIR for each in self._columns.values() if each.places)])

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug._compat.deprecations import accept_repair
 from raftplug._deprecations import renamed
-from raftplug.errors import InvalidArgument, WrongDirectory
+from raftplug.errors import Corrupt, InvalidArgument, WrongDirectory
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 
@@ -142,6 +142,7 @@ class StoredGroup:
         incoming: the snapshot that was being fetched.
         leftovers: pieces that belong to neither snapshot.
         repair: the repair that a damaged log requires, or that was in progress when the node stopped.
+        damaged: the snapshot that was left out, with the log after it: see `Storage.load_without_snapshot`.
     """
 
     term: int
@@ -152,6 +153,7 @@ class StoredGroup:
     incoming: Incoming | None = None
     leftovers: tuple[Discarded, ...] = ()
     repair: Repair | None = None
+    damaged: StoredSnapshot | None = None
 
     def log(self, core: Any) -> Any:
         """Return the log, based on the snapshot, as a `Log` of one of the two cores.
@@ -209,6 +211,18 @@ class PeerIncarnation(NamedTuple):
     directory_id: bytes
     boot: int
     nonce: int
+
+
+class SnapshotDamaged(Corrupt):
+    """A starting replica cannot read its snapshot.  Its state machine has loaded nothing of it."""
+
+
+class LostEntries(NamedTuple):
+    """Entries from `first` to `last` that are damaged on the disk of a running node."""
+
+    group: str
+    first: int
+    last: int
 
 
 class Storage(ABC):
@@ -313,6 +327,14 @@ class Storage(ABC):
             StorageFailed: the state is not readable.
         """
 
+    def load_without_snapshot(self, group: str) -> StoredGroup | None:
+        """Return a group whose snapshot is damaged as one that must repair its whole log; None if that is unsupported.
+
+        The snapshot and the log stay on the disk until a write brings a leader's snapshot, or its first entry.  Called
+        by the thread that starts the node.
+        """
+        return None
+
     def has_entries(self, group: str) -> bool:
         """Return whether a group of this storage ever stored an entry.  Called by the thread that starts the node.
 
@@ -367,6 +389,9 @@ class Storage(ABC):
             InvalidArgument: this storage cannot erase.
         """
         raise InvalidArgument(f"{type(self).__name__} cannot erase data")
+
+    def repair_file(self, name: str, text: str) -> None:  # noqa: B027
+        """Have a damaged file of the journal replaced.  `text` describes the damage.  Any thread."""
 
     def outcome_file(self) -> OutcomeFile:
         """Return the file with the record of outcomes.  Called by the thread that starts the node.

@@ -8,6 +8,8 @@ that pair is removed.
 
 Pieces of snapshots share the files with the log, but never take its last room: see `require_room`.
 
+A damaged file is repaired in the same way, by copying the live rows out of it: see `mend`.
+
 `segment` defines the format, `opening` reads the files, `index` keeps the places of rows in memory, `files` calls the
 operating system.  docs/internals/formats.md says which damage is repaired, refused, or not detected.
 """
@@ -66,6 +68,7 @@ _SHED: Final = 4 << 20  # Pairs without a large row are removed early if they ha
 _JOINED_BYTES: Final = 32 << 20  # glibc returns a block of this size to the system as soon as it is freed.
 _BOOKMARKED_BYTES: Final = 64 << 20  # A smaller journal is read and checked as a whole at every start.
 _FEW_ROWS: Final = 1000  # So many rows of a pair are read faster one by one than with their files.
+_EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # These say nothing about a file.
 _LARGE: Final = ("piece", "log")
 _stamp = partial(tuple.__new__, Stamp)  # Quicker than `Stamp(...)`: each transaction needs one.
 _record = partial(tuple.__new__, Record)
@@ -134,6 +137,15 @@ class Journal(Transactional):
         self._keeps = 0  # The bytes that a new pair must leave free, during a transaction with pieces.
         self._filled = 0  # The last pair that took pieces, until a snapshot is refused.
         self._reclaimed = 0  # All pairs up to this one are to be removed, as far as there is room to copy their rows.
+        self.damage = ""
+        """What was found damaged, until it is repaired."""
+        self._damaged_pair = 0  # The newest pair that is known to be damaged.
+        self._has_damaged_format = False  # Of the file `FILE_NAME`.
+        self._lost_rows: set[tuple[str, str, int]] = set()  # Large rows whose values may be wrong.
+        for name in opened.broken:
+            self.report_file(name, f"{name} is damaged or cut off")
+        if opened.lost:
+            self._note_damage(self._pair, f"{self.where} is damaged: {len(self.lost)} transactions cannot be read")
 
     @staticmethod
     def make(files: Files, entropy: Callable[[int], bytes] = os.urandom) -> None:
@@ -228,10 +240,14 @@ class Journal(Transactional):
             return self._index.names(TABLES.index(table))
 
     def get(self, table: str, name: str, number: int) -> bytes | None:
-        found = self.floor(table, name, number)
+        found = self._floor(table, name, number, is_strict=True)
         return found[1] if found is not None and found[0] == number else None
 
     def floor(self, table: str, name: str, number: int) -> tuple[int, bytes] | None:
+        """As in `Transactional`.  An unreadable row is empty: commits call this, and most need only the number."""
+        return self._floor(table, name, number, is_strict=False)
+
+    def _floor(self, table: str, name: str, number: int, is_strict: bool) -> tuple[int, bytes] | None:
         with self._reading():
             if table not in _LARGE:
                 rows = self._index.small(TABLES.index(table), name.encode())
@@ -246,7 +262,15 @@ class Journal(Transactional):
             held = self._held.get((pair, lane))
             if held is not None:
                 return column.numbers[at], held[offset : offset + length]
-            return column.numbers[at], self._files.read_at(name_of(pair, lane), offset, length)
+            try:
+                return column.numbers[at], self._files.read_at(name_of(pair, lane), offset, length)
+            except OSError as error:
+                if error.errno in _EXHAUSTED:
+                    raise
+                self._note_damage(pair, f"{name_of(pair, lane)} cannot be read: {error}")
+                if is_strict:
+                    raise
+                return column.numbers[at], b""
 
     def scan(self, table: str, name: str) -> list[tuple[int, bytes]]:
         with self._reading():
@@ -318,12 +342,23 @@ class Journal(Transactional):
             if any(isinstance(change, Put) and change.table in _LARGE for change in changes):
                 raise
             self._append(changes, _LINK)  # Terms and votes may use the reserve.
+        else:
+            self._repeat_snapshot_rows([*moved, *changes])
         if any(map(_deletes_pieces, changes)):
             with contextlib.suppress(DiskFull):
                 self._shed()
         if self._kept != self._last.stamp.oldest:
             self._remove_old(at_once=self._reclaimed > 0)
         self.is_reclaiming = self._reclaimed > 0
+
+    def _repeat_snapshot_rows(self, changes: Sequence[Put | Delete]) -> None:
+        """Write the small rows of the last record again, into the other file, if one of them describes a snapshot.
+
+        They share their record with pieces, and a start must refuse a journal that has lost a small row.
+        """
+        if any(change.table == "snapshot" for change in changes):
+            with contextlib.suppress(DiskFull):
+                self._append([change for change in changes if change.table not in _LARGE], _LINK + _RESERVE)
 
     def _shed(self) -> None:
         """Give up the pairs that a deleted snapshot has left with only small rows.  That copies next to nothing."""
@@ -467,6 +502,75 @@ class Journal(Transactional):
         self._reclaimed = max(self._reclaimed, mark)
         self.is_reclaiming = True
         return False
+
+    # ------------------------------------------------------------------ damage
+
+    def report_file(self, name: str, text: str) -> None:
+        """Note that a file is damaged, unless it is no longer in use.  Any thread."""
+        pair = pairs_of([name]).get(name, 0)
+        with self.read_lock:
+            if name == FILE_NAME:
+                self._has_damaged_format = True
+            if name == FILE_NAME or (pair, 0) in self._headers:
+                self._note_damage(pair, text)
+
+    def report_row(self, table: str, name: str, number: int) -> bool:
+        with self._reading():
+            column = self._index.column(TABLE[table], name.encode())
+            at = column.find(number)
+            if at < 0 or column.numbers[at] != number:
+                return False
+            if (table, name, number) not in self._lost_rows:  # Or each read would have the row copied again.
+                self._lost_rows.add((table, name, number))
+                pair, lane, _ = split_place(column.places[at])
+                self._note_damage(pair, f"{name_of(pair, lane)} is damaged in a {table} row of group {name!r}")
+            return True
+
+    def _note_damage(self, pair: int, text: str) -> None:
+        self._damaged_pair = max(self._damaged_pair, pair)
+        self.damage = self.damage or text
+
+    def lost_rows(self) -> list[tuple[str, str, int, int | None]]:
+        """Return table, name, number and next number of each row that must be written again or deleted."""
+        found = []
+        with self._reading():
+            for table, name, number in sorted(self._lost_rows):
+                column = self._index.column(TABLE[table], name.encode())
+                at = column.find(number)
+                if at < 0 or column.numbers[at] != number:
+                    self._lost_rows.remove((table, name, number))
+                else:
+                    following = column.numbers[at + 1] if at + 1 < len(column.numbers) else None
+                    found.append((table, name, number, following))
+        return found
+
+    def mend(self, changes: Sequence[Put | Delete]) -> None:
+        """Take a step of the repair; repeat it until `damage` is empty.  Raises as `apply`.
+
+        The journal goes on in new files, and the next transactions copy the live rows out of the damaged ones.  Terms,
+        votes and the other small rows come from memory.  Large rows of damaged records become `lost_rows`.
+
+        Args:
+            changes: replace or delete lost rows.
+        """
+        if self._has_damaged_format:
+            with os_errors(self.where, "written"):
+                self._files.write(FILE_NAME, FORMAT, 0)
+                self._files.sync(FILE_NAME)
+            self._has_damaged_format = False
+        damaged = self._damaged_pair
+        while self._pair <= damaged:
+            self.seal_off()
+        if changes:
+            self.apply(changes)
+        is_gone = not damaged or self.purge(damaged)
+        with self.read_lock:
+            self._lost_rows -= {change[:3] for change in changes if isinstance(change, Put)}
+            if is_gone and damaged == self._damaged_pair:
+                self._damaged_pair = 0
+                if not (self._lost_rows or self._has_damaged_format):
+                    self.damage = ""
+                    self.lost = []
 
     # ------------------------------------------------------------------- pairs
 
@@ -621,14 +725,42 @@ class Journal(Transactional):
 
     def _live_rows(self, pair: int) -> Iterator[Put | None]:
         """Yield each row in the records of a pair; None for one that is not live."""
+        after = min((first for later, first in self._begins.items() if later > pair), default=self._last.sequence + 1)
+        missing = set(range(self._begins[pair], after))
+        copied: set[int] = set()
         for lane in (0, 1):
-            with self._reading():
-                data = self._files.read(name_of(pair, lane))
+            try:
+                with self._reading():
+                    data = self._files.read(name_of(pair, lane))
+            except StorageFailed:
+                continue  # Its rows are read one by one.
             for record in records(data, self._headers[pair, lane].seed):
+                missing.discard(record.sequence)
                 for change in changes(data, record):
                     is_put, table, name, number, _, start, end = change
-                    live = is_put and self._index.is_live(change, place_of(pair, lane, start))
+                    place = place_of(pair, lane, start)
+                    live = is_put and self._index.is_live(change, place)
+                    if live:
+                        copied.add(place)
                     yield Put(TABLES[table], name.decode(), number, data[start:end]) if live else None
+        if missing:
+            text = f"{name_of(pair, min(missing) & 1)} is damaged: {len(missing)} transactions cannot be read"
+            with self.read_lock:
+                self._note_damage(pair, text)
+            yield from self._salvaged_rows(pair, copied)
+
+    def _salvaged_rows(self, pair: int, copied: set[int]) -> Iterator[Put]:
+        """Yield the live rows of a pair's damaged records: those whose places are not in `copied`.
+
+        A large row is copied as it is found.  It may be intact, and its own checksum still shows if it is not.
+        """
+        for table, name, number, place in self._index.rows_in(pair):
+            if place not in copied and self._index.is_live((True, table, name, number, 0, 0, 0), place):
+                key = (TABLES[table], name.decode(), number)
+                found = self.floor(*key)
+                assert found is not None
+                self.report_row(*key)
+                yield Put(*key, found[1])
 
     def _remove_old(self, at_once: bool = False, most: int = _REMOVED) -> None:
         """Remove files that the newest record no longer lists; some, in another thread, unless `at_once`."""
@@ -658,7 +790,7 @@ class Journal(Transactional):
         self.end_tail()
         if self._last.end - self._last.start > RECORD_BYTES:
             self._append((), 0)
-        if self._size >= _BOOKMARKED_BYTES and not self.lost:
+        if self._size >= _BOOKMARKED_BYTES and not self.damage:
             self._leave_bookmark()
 
     def _leave_bookmark(self) -> None:

@@ -6,6 +6,7 @@ the newest record may be torn by a crash; its identifier helps to detect that: s
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Callable
@@ -26,6 +27,7 @@ from raftplug.storage.segment import (
     Stamp,
     decode_header,
     decode_record,
+    encode_header,
     identifiers,
     records,
     restored,
@@ -34,6 +36,7 @@ from raftplug.storage.segment import (
 FILE_NAME: Final = "raftplug.journal"
 """The file that identifies the directory and its format; the names of all segment files begin with its name."""
 FORMAT: Final = b"raftplug data directory, format %d\n" % VERSION
+_LOST_VOTE: Final = "a newer term, vote or identity may have been in it"
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes read so far, and the approximate total."""
@@ -81,7 +84,7 @@ class Opened:
         files: of its directory.
         path: of the directory, for messages.
         progress: see `Progress`.
-        is_quick: whether to use a `bookmark`.
+        is_quick: whether this is a node's start, which uses a `bookmark`, and accepts `broken` files.
 
     Attributes:
         index: all rows.
@@ -93,6 +96,7 @@ class Opened:
         held: content of the files of `pair`, and of files with a restored record; it may differ from the disk.
         lost: sequence numbers of damaged records; the newest values of all small rows are known nevertheless.
         damaged: name of the file that contained the records in `lost`.
+        broken: files that are unusable as a whole, but cannot have held the newest record.
 
     Raises:
         Corrupt: the newest state cannot be determined with certainty.
@@ -112,16 +116,20 @@ class Opened:
         self.lost: list[int] = []
         self.damaged = FILE_NAME
         self._newest: dict[int, Record] = {}  # In each lane of `pair`.
+        self.broken: list[str] = []
+        self._may_break_below = 0  # The files of older pairs than this may be `broken`.
         self._files = files
         self._path = path
-        found = files.read(FILE_NAME)
+        found = self._read(FILE_NAME, may_break=is_quick)
         named = re.fullmatch(rb"raftplug data directory, format (\d{1,9})\n", found)
         if named and int(named[1]) > VERSION:
             raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
         if found != FORMAT:
-            raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
+            if not is_quick or len(found) > len(FORMAT):
+                raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
+            self.broken.append(FILE_NAME)  # The header of each segment file has the version too.
         if not (is_quick and self._resume()):
-            self._read_all(progress)
+            self._read_all(progress, is_quick)
 
     def _resume(self) -> bool:
         """Take the state from the bookmark, if there is one, and it is of the newest record.  Reads only one pair."""
@@ -141,7 +149,7 @@ class Opened:
         self.held = {(pair, lane): self._with_clean_end(lane, data) for lane, data in found.data.items()}
         return True
 
-    def _read_all(self, progress: Progress) -> None:
+    def _read_all(self, progress: Progress, accepts_broken: bool) -> None:
         names = pairs_of(self._files.names())
         read: dict[int, _Pair] = {}
         stamp = self.last.stamp
@@ -149,6 +157,7 @@ class Opened:
             read = {pair: self._read_pair(pair, names)}
             if read[pair].records:
                 stamp = read[pair].records[-1][2].stamp
+                self._may_break_below = pair if accepts_broken else 0
                 break
         self.begins = {stamp.oldest: stamp.begins}
         waiting: tuple[bytes, Record, int, int] | None = None  # A record's digest is of the rows before it.
@@ -157,10 +166,12 @@ class Opened:
         proven, expected, before = 0, stamp.begins, -1
         for pair in range(stamp.oldest, stamp.newest + 1):
             found = read.pop(pair, None) or self._read_pair(pair, names)
+            if 0 < self._may_break_below < pair and len(found.headers) == 1:
+                self._renew_spare(pair, found, names)
             for lane in (0, 1):
                 if lane not in found.headers:
                     name = name_of(pair, lane)
-                    raise self._corrupt(name, "damaged or cut off" if name in names else "missing")
+                    raise self._corrupt(name, f"damaged or cut off: {_LOST_VOTE}" if name in names else "missing")
                 self.headers[pair, lane] = found.headers[lane]
             proven = max(proven, found.newest)
             for sequence, lane, record in found.records:
@@ -193,7 +204,7 @@ class Opened:
         self.index.mark_all()
         if waiting is not None:
             if self.index.digest != self.last.stamp.digest:
-                raise self._corrupt(self.damaged, "damaged: a newer term, vote or identity may have been in it")
+                raise self._corrupt(self.damaged, f"damaged: {_LOST_VOTE}")
             self.index.take(*waiting)
 
     def _reached(self, pair: int, lane: int, record: Record) -> None:
@@ -212,14 +223,41 @@ class Opened:
         written, _ = core.encode_record(body, seed, record.start, record.stamp)
         return (data[: record.start] + written).ljust(len(data), b"\0")
 
+    def _read(self, name: str, may_break: bool) -> bytes:
+        """Return a file's content; nothing if the disk cannot read it, and it may be `broken`."""
+        try:
+            return self._files.read(name)
+        except OSError as error:
+            if may_break and error.errno == errno.EIO:
+                return b""
+            raise
+
+    def _renew_spare(self, pair: int, found: _Pair, names: dict[str, int]) -> None:
+        """Replace the damaged file of a pair after the newest record, if it cannot have had the next record."""
+        (sibling,) = found.headers.values()
+        lane = 1 - sibling.lane
+        name = name_of(pair, lane)
+        if name not in names:
+            return
+        data = self._files.read(name)
+        is_blank = len(data) >= 3 * BLOCK and not data[BLOCK:].strip(b"\0")  # A record and its identifier would show.
+        if is_blank or lane == self.last.sequence & 1:
+            start, found.headers[lane] = encode_header(pair, lane, sibling.size, sibling.nonce)
+            self.held[pair, lane] = start.ljust(sibling.size, b"\0")
+            self.broken.append(name)
+
     def _read_pair(self, pair: int, names: dict[str, int]) -> _Pair:
         found = _Pair({}, {}, [], 0, set())
         newest = 0
         for lane in (0, 1):
             name = name_of(pair, lane)
-            data = self._files.read(name) if name in names else b""
+            may_break = name in names and pair < self._may_break_below
+            data = self._read(name, may_break) if name in names else b""
             header = decode_header(data, len(data))
             if header is None or (header.number, header.lane) != (pair, lane):
+                if may_break:  # Its records count as lost, and the digest tells whether they are dispensable.
+                    self.broken.append(name)
+                    found.headers[lane] = Header(pair, lane, len(data), b"", 0)
                 continue
             found.headers[lane] = header
             good = list(records(data, header.seed))

@@ -57,6 +57,7 @@ from raftplug.storage.interface import (
     Incoming,
     PeerIncarnation,
     Repair,
+    SnapshotDamaged,
     Storage,
     StoredGroup,
     StoredSnapshot,
@@ -205,6 +206,8 @@ class RecordStorage(Storage):
         self._lock = threading.RLock()
         self._states: dict[str, _State] = {}
         self._erasures: dict[str, _Erasure] = {}
+        self._given_up: set[str] = set()  # See `load_without_snapshot`.
+        self._covered_damage: set[str] = set()  # The groups whose log is damaged at or before their snapshot.
         self._failed: str | None = None
         self._entropy = entropy
         self._packer = msgpack.Packer()  # Protected by `_lock`.
@@ -370,7 +373,11 @@ class RecordStorage(Storage):
         return StoredSnapshot(*_SNAPSHOT.unpack_from(body)).slot if body is not None else None
 
     def piece(self, group: str, slot: int, number: int) -> bytes:
-        body = self._unsealed("piece", group, slot * _SLOT + number)
+        try:
+            body = self._unsealed("piece", group, slot * _SLOT + number)
+        except Corrupt:
+            self._rows.report_row("piece", group, slot * _SLOT + number)
+            raise
         if body is None:
             raise self._corrupt(group, f"piece {number} of the snapshot in slot {slot} is gone")
         return body
@@ -428,7 +435,8 @@ class RecordStorage(Storage):
         else:
             snapshot_is_right = (snapshot.index, snapshot.checksum) == (state.base, state.base_checksum)
             if snapshot_is_right and self._pieces_in(group, snapshot.slot) != snapshot.count:
-                raise self._corrupt(group, f"the snapshot at index {state.base} lacks its last piece")
+                lack = self._corrupt(group, f"the snapshot at index {state.base} lacks its last piece")
+                raise SnapshotDamaged(str(lack))
         if not snapshot_is_right:
             raise self._corrupt(group, f"the snapshot is not the one at index {state.base} that was committed last")
         going_on = state.repair()
@@ -438,11 +446,27 @@ class RecordStorage(Storage):
             if not repair:
                 raise self._corrupt(group, f"the log is damaged: {damage}") from None
             rows = [] if damage.index <= state.base else list(_rows_below(rows, min(damage.index, state.last)))
+            if damage.index <= state.base:
+                self._covered_damage.add(group)
             # Also if a repair was in progress: the term of the entries that it received is later.
             going_on = Repair(max(state.last, state.repair_bound), state.term)
         first = rows[0][0] if rows else state.base + 1
         blocks = [block for _, block in rows]
         return StoredGroup(state.term, state.vote, snapshot, blocks, first, incoming, leftovers, going_on)
+
+    def load_without_snapshot(self, group: str) -> StoredGroup | None:
+        with self._lock:
+            state = self._state(group)
+            snapshot = self.snapshot(group)
+            if state is None or snapshot is None:
+                return None
+            self._given_up.add(group)
+            leftovers = self._leftovers(group, {snapshot.slot})
+            incoming = self._incoming_slot(group)
+        if incoming is not None and incoming not in (snapshot.slot, *(each.slot for each in leftovers)):
+            leftovers += (Discarded(incoming, 0, 1),)
+        repair = Repair(max(state.last, state.repair_bound), state.term)
+        return StoredGroup(state.term, state.vote, None, [], 1, None, leftovers, repair, snapshot)
 
     @staticmethod
     def _verify(state: _State, base_term: int, rows: list[tuple[int, bytes]]) -> None:
@@ -520,6 +544,7 @@ class RecordStorage(Storage):
                     return
             self.begin()
             self._end_tail()
+            self._mend()
             changes: list[Put | Delete] = []
             after: dict[str, _State] = {}
             for write in writes:
@@ -533,6 +558,9 @@ class RecordStorage(Storage):
             if changes or self.is_reclaiming:
                 self._apply(changes)
                 self._states.update(after)
+                if self._given_up:
+                    self._given_up -= {write.group for write in writes if _replaces_log(write)}
+                self._covered_damage.difference_update(after)
                 self.heard = self.heard if heard is None else heard
                 if self.is_reclaiming:
                     self._advance_erasures()
@@ -541,6 +569,9 @@ class RecordStorage(Storage):
             if usual and usual == self._appended:
                 self._begin_tail(usual)
             self._appended = usual
+
+    def _mend(self) -> None:
+        """Take a step in the repair of damaged files, before the writes of a commit.  Only a directory has files."""
 
     def _begin_tail(self, group: str) -> None:
         state = self._states[group]
@@ -563,7 +594,7 @@ class RecordStorage(Storage):
         state = self._states.get(group)
         if state is None or first != state.last + 1 or write[5:] != NO_OTHERS or not 0 < len(block) <= _ROW_BYTES:
             return None
-        if term != state.term or vote != state.vote or state.repair_bound:
+        if term != state.term or vote != state.vote or state.repair_bound or group in self._covered_damage:
             return None
         ended = _end_of(block, first, state.checksum, term)
         if ended is None:
@@ -583,6 +614,11 @@ class RecordStorage(Storage):
             raise _wrong(write, f"term {write.term} after term {state.term}")
         if write.term == state.term and state.vote is not None and write.vote != state.vote:
             raise _wrong(write, f"a vote for {write.vote!r} in term {state.term} after one for {state.vote!r}")
+        if group in self._covered_damage and state.last == state.base:
+            changes.append(Delete("log", group, 0, _LAST_NUMBER))  # No leader will replace these entries.
+        if group in self._given_up and _replaces_log(write):
+            changes += self._without_state(group)
+            state = state._replace(last=0, checksum=0, base=0, base_checksum=0)
         base, base_checksum, last, checksum = state.base, state.base_checksum, state.last, state.checksum
         resets = snapshot is not None and write.snapshot_resets_log
         if snapshot is not None and snapshot.index < base:
@@ -605,14 +641,17 @@ class RecordStorage(Storage):
         if write.first:
             if not base < write.first <= last + 1:
                 raise _wrong(write, f"entries from {write.first} on after a log of ({base}, {last}]")
+            is_chained = True
             if write.first <= last and write.first == base + 1:
                 changes.append(Delete("log", group, 0, _LAST_NUMBER))  # The rest is covered, and may be damaged.
                 checksum = base_checksum
             elif write.first <= last:
-                checksum = self._cut(group, write.first, base_checksum, changes)
+                before = self._cut(write, state, changes)
+                is_chained = before is not None
+                checksum = before or 0
             last = write.first - 1
             if write.block:
-                last, checksum, starts = self._place(write, checksum, changes)
+                last, checksum, starts = self._place(write, checksum if is_chained else None, changes)
         elif write.block:
             raise _wrong(write, "entries without their first index")
         if snapshot is not None:
@@ -632,6 +671,16 @@ class RecordStorage(Storage):
         changes.append(self._seal_state(group, after))
         return after
 
+    def _without_state(self, group: str) -> list[Delete]:
+        """Return the changes that delete a group's snapshot and log."""
+        snapshot = self.snapshot(group)
+        assert snapshot is not None
+        return [
+            Delete("log", group, 0, _LAST_NUMBER),
+            Delete("snapshot", group, _CURRENT, _INCOMING if self._incoming_slot(group) == snapshot.slot else _CURRENT),
+            Delete("piece", group, snapshot.slot * _SLOT, (snapshot.slot + 1) * _SLOT - 1),
+        ]
+
     def _check_pieces(self, write: Write, snapshot: StoredSnapshot | None) -> None:
         """Refuse a write after which the current snapshot would lack a piece, or not end with its last one."""
         if snapshot is None:
@@ -644,27 +693,52 @@ class RecordStorage(Storage):
             if has_surplus or not written.issuperset(range(kept, snapshot.count)):
                 raise _wrong(write, f"a snapshot at {snapshot.index}, whose pieces are not all there")
 
-    def _cut(self, group: str, first: int, base_checksum: int, changes: list[Put | Delete]) -> int:
-        """Delete the entries from `first` on; return the checksum of the entry before."""
+    def _cut(self, write: Write, state: _State, changes: list[Put | Delete]) -> int | None:
+        """Delete the entries that `write` replaces; return the checksum of the entry before, None if it is damaged."""
+        group = write.group
+        first = write.first
         changes.append(Delete("log", group, first, _LAST_NUMBER))
         row = self._rows.floor("log", group, first - 1)
         if row is None:
-            return base_checksum
+            return state.base_checksum
         number, block = row
         try:
-            for index, (_, end, _, checksum) in enumerate(_entries(block, number), number):
+            for index, end, checksum in self._checked_entries(group, number, block):
                 if index == first - 1:
                     if end < len(block):
                         changes.append(Put("log", group, number, block[:end]))
                     return checksum
+            raise _Damaged(first - 1, "is missing")
         except _Damaged as damage:
-            raise self._corrupt(group, f"the log is damaged: {damage}") from None
-        raise self._corrupt(group, f"the log is damaged: entry {first - 1} is missing")
+            if not (write.block and self._rows.report_row("log", group, number)):
+                raise self._corrupt(group, f"the log is damaged: {damage}") from None
+        changes.append(Put("log", group, number, b""))  # Until it is restored, it must not hold replaced entries.
+        return None
+
+    def _checked_entries(self, group: str, number: int, block: bytes) -> Iterator[tuple[int, int, int]]:
+        """Yield index, end and checksum of each entry in a stored row of the log.  Raises `_Damaged`."""
+        if not block:
+            raise _Damaged(number, "is missing")
+        state = self._state(group)
+        assert state is not None
+        before = None
+        if number == state.base + 1:
+            before = state.base_checksum
+        elif number > state.base and (previous := self._rows.floor("log", group, number - 1)):
+            for *_, checksum in _entries(previous[1], previous[0]):
+                before = checksum
+        for index, (start, end, _, checksum) in enumerate(_entries(block, number), number):
+            if before is not None and _checksum_of(block, start, end, before) != checksum:
+                raise _Damaged(index, "fails its checksum")
+            before = checksum
+            yield index, end, checksum
 
     @staticmethod
-    def _place(write: Write, before: int, changes: list[Put | Delete]) -> tuple[int, int, list[int]]:
+    def _place(write: Write, before: int | None, changes: list[Put | Delete]) -> tuple[int, int, list[int]]:
         """Add the block in rows of about 1 MB; return its last index and checksum, and the first index of each row."""
-        ended = _end_of(write.block, write.first, before, write.term) if len(write.block) <= _ROW_BYTES else None
+        ended = None
+        if before is not None and len(write.block) <= _ROW_BYTES:
+            ended = _end_of(write.block, write.first, before, write.term)
         if ended is not None:
             changes.append(Put("log", write.group, write.first, write.block))
             return *ended[:2], [write.first]
@@ -672,7 +746,7 @@ class RecordStorage(Storage):
         starts, begin = [index], 0
         try:
             for start, end, term, checksum in _entries(block, index):
-                if not start and _checksum_of(block, 0, end, before) != checksum:
+                if not start and before is not None and _checksum_of(block, 0, end, before) != checksum:
                     raise _Damaged(index, "does not follow the one before it")
                 if not lowest <= term <= write.term:
                     raise _Damaged(index, f"has term {term}, outside [{lowest}, {write.term}]")
@@ -717,7 +791,8 @@ class RecordStorage(Storage):
             if erasure.is_due:
                 erasure.is_due = False
                 # The writes of this commit are durable already, so a full disk must not fail it.
-                with contextlib.suppress(DiskFull):
+                # After damage, the step is repeated once the row is restored.
+                with contextlib.suppress(DiskFull, _Damaged):
                     self._advance_erasure(group, erasure)
 
     def _advance_erasure(self, group: str, erasure: _Erasure) -> None:
@@ -736,9 +811,13 @@ class RecordStorage(Storage):
         row = self._rows.floor("log", group, covered)
         if row is not None:
             number, block = row
-            for index, (start, *_) in enumerate(_entries(block, number), number):
-                if index == covered + 1:
-                    changes.append(Put("log", group, index, block[start:]))
+            try:
+                for index, end, _ in self._checked_entries(group, number, block):
+                    if index == covered and end < len(block):
+                        changes.append(Put("log", group, index + 1, block[end:]))
+            except _Damaged:
+                self._rows.report_row("log", group, number)
+                raise
         return changes
 
     def close(self) -> None:
@@ -757,10 +836,20 @@ def _fields(snapshot: StoredSnapshot) -> tuple[Any, ...]:
     return tuple(getattr(snapshot, field.name) for field in fields(snapshot))
 
 
+def slot_of(number: int) -> int:
+    """Return the slot of the piece in the row with this number."""
+    return number // _SLOT
+
+
 def pieces_named_by(row: bytes) -> range:
     """Return the numbers of the pieces that a snapshot row refers to, for callers that read the rows directly."""
     snapshot = StoredSnapshot(*_SNAPSHOT.unpack_from(row, _SEAL.size))
     return range(snapshot.slot * _SLOT, snapshot.slot * _SLOT + snapshot.count)
+
+
+def _replaces_log(write: Write) -> bool:
+    """Return whether a write brings a leader's log from its beginning, or its snapshot."""
+    return write.first == 1 or write.snapshot_resets_log
 
 
 def _wrong(write: Write, what: str) -> InvariantViolated:

@@ -20,6 +20,11 @@ REPLACE: Final = (
 )
 
 
+def without_remedy(error: Exception) -> str:
+    """Return the text of an error for damage that the node repairs by itself."""
+    return str(error).removesuffix(f": {REPLACE}")
+
+
 class Put(NamedTuple):
     """Write a row, replacing an existing one."""
 
@@ -102,6 +107,10 @@ class Transactional(ABC):
         Raises as `apply`, and is called by the same thread.
         """
         return True
+
+    def report_row(self, table: str, name: str, number: int) -> bool:
+        """Note that a row has failed its own checksum.  Return whether it will be repaired: see `Journal.mend`."""
+        return False
 
     def begin_tail(self, group: str, *state: Any) -> Any:
         """Begin a shorter way for the usual transactions: see `Journal.begin_tail`.  None: there is none."""

@@ -479,13 +479,24 @@ MUTANTS = (
         tests=(_RULE + "in_a_joint_phase_a_leaving_voter_is_known_by_its_directory[python]",),
     ),
     Mutant(
-        "a replica that repairs its log votes",
+        "a replica that repairs its log campaigns",
         RAFT,
-        "Raft._may_vote",
-        "        if self.repairing:\n            return False\n",
+        "Raft._may_campaign",
+        " and not self.repairing",
         "",
         faults=("rotten_follower", "crash"),
-        tests=(_REPAIR + "elects_nobody_who_lacks_what_it_acknowledged[python]",),
+        tests=(
+            "tests/replica/test_repair.py::test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_acknowledged[python]",
+        ),
+    ),
+    Mutant(
+        "a replica that repairs its log votes by what is left of it",
+        RAFT,
+        "Raft._may_elect",
+        "(self.repair_term, self.repairing)",
+        "(self.repair_term, 0)",
+        faults=("rotten_follower", "crash"),
+        tests=("tests/replica/test_repair.py::test_two_damaged_logs_elect_no_shorter_one[python]",),
     ),
     Mutant(
         "a replica that repairs its log acknowledges entries that are not durable",

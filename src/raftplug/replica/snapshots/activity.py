@@ -12,7 +12,7 @@ from bisect import bisect_left
 from typing import Final
 
 from raftplug._base.constants import SESSION_TRANSITION, TRANSITION
-from raftplug.errors import Corrupt, MalformedMessage
+from raftplug.errors import MalformedMessage, StorageError
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.snapshots import Snapshots
@@ -63,7 +63,7 @@ class WriteActivity:
     def is_empty(self) -> bool:
         """Return whether the group is known never to have had a transition.  In doubt, it has data."""
         log = self._raft.log
-        if any(log.find(kind, log.base_index + 1) for kind in _TRANSITION_KINDS):
+        if self._raft.repairing or any(log.find(kind, log.base_index + 1) for kind in _TRANSITION_KINDS):
             return False
         if self._store.current is not None:
             self._check_snapshot(self._store.current)
@@ -79,6 +79,6 @@ class WriteActivity:
         """Record it if `snapshot` is the one on which the log rests, and its header says that it has no data."""
         if snapshot.index != self._raft.snapshot_index or snapshot.index == self._empty_index:
             return
-        with contextlib.suppress(Corrupt, MalformedMessage):
+        with contextlib.suppress(StorageError, MalformedMessage):
             if Reader(snapshot, self._store.reader(snapshot)).is_empty:
                 self._empty_index = snapshot.index

@@ -2,7 +2,8 @@
 
 A snapshot goes through these steps:
 
-1. It falls due (`is_due`), because the log has grown (see `policy`) or because somebody has requested it.
+1. It falls due (`is_due`), because the log has grown (see `policy`), somebody has requested it, or the stored one
+   is damaged.
 2. The state machine *captures* its state between two entries (`begin`).  That is quick, and gives an iterator of bytes
    that later entries do not affect.
 3. The iterator runs in short steps while entries are applied (see `snapshot_steps`), and its bytes are cut into
@@ -112,6 +113,10 @@ class Compaction:
         self._writing: StoredSnapshot | None = None  # The snapshot that the present write completes.
         self._prepared_at = -1  # The applied index at the last job of `_prepare`.
 
+        self._damage = context.damage
+        store.on_damage = self._replace_damaged
+        store.on_repair = partial(context.damage.repaired, "snapshot")
+
         # Requests.  Each is met by a snapshot at that index or a later one.
         self._requested_index = 0  # See `want`.
         self._preserved_index = 0  # See `keep`.
@@ -161,6 +166,11 @@ class Compaction:
             self.due_from = 0
             self._retry.end_pause()
 
+    def _replace_damaged(self, text: str) -> None:
+        """Report that the stored snapshot is damaged, which makes a new one due."""
+        self._damage.found(text, "snapshot")
+        self._look_again()
+
     def want_checkpoint(self) -> bool:
         """Request a checkpoint without the usual delay.  Return False if the snapshot has the present state already."""
         self._checkpoints.hurry()
@@ -185,7 +195,7 @@ class Compaction:
         least = max(applied, self._replay.until) if index is None else index
         if least <= 0:
             raise ChangeRefused("this replica has applied nothing yet")
-        current = self._store.current
+        current = None if self._store.is_damaged else self._store.current
         if current is not None and current.index >= least and self._replica_status.may_save:
             return [least, [*snapshot_transfer.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
@@ -246,7 +256,7 @@ class Compaction:
 
     def is_saved(self, applied: int) -> bool:
         """Return whether the next start of a stopping replica has the state at `applied`, also after a power loss."""
-        return max(self._raft.snapshot_index, self._checkpoints.final) >= applied
+        return max(self._raft.snapshot_index, self._checkpoints.final) >= applied and not self._store.is_damaged
 
     def has_failed_at_stop(self) -> bool:
         """Return whether the state machine failed to make the snapshot of a stop."""
@@ -304,6 +314,8 @@ class Compaction:
             return not self.has_begun and self._steps.is_due(making, applied)
         last = self._raft.snapshot_index
         requested = self._requested_index if self._requested_index > last else NEVER
+        if self._store.is_damaged:
+            requested = last
         wanted_from = min(self._policy.due_index(applied), requested)
         self.due_from = max(wanted_from, self._replay.until)
         if self._preserved_index > last:
@@ -334,7 +346,7 @@ class Compaction:
 
         It can if its next start would load that checkpoint, and no snapshot is owed.
         """
-        if not (self._checkpoints.are_kept and self._steps.is_urgent):
+        if not (self._checkpoints.are_kept and self._steps.is_urgent) or self._store.is_damaged:
             return False
         if self._replay.record.diverged or not self._applier.is_sealed:
             return False  # The next start would ignore the checkpoint.
@@ -448,7 +460,9 @@ class Compaction:
             self._fail(stream)
             return
         # While the job ran, a leader's snapshot may have come, or the state may have turned out to be wrong.
-        if index > self._raft.snapshot_index and self._may_begin_snapshot() and self._replica_status.may_save:
+        last = self._raft.snapshot_index
+        is_useful = index > last or (index == last and self._store.is_damaged)
+        if is_useful and self._may_begin_snapshot() and self._replica_status.may_save:
             self._store.make(index, term, checksum, stream)
             self._expected_size = self._estimate_size()
             self._measured_size = None

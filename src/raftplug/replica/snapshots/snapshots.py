@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftplug._base.constants import NEVER, PIECE
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
-from raftplug.errors import InvariantViolated, MalformedMessage
+from raftplug.errors import InvariantViolated, MalformedMessage, StorageError
 from raftplug.replica.snapshots.shortage import Shortage
 from raftplug.storage.interface import Discarded, Incoming, Piece, StoredGroup, StoredSnapshot
+from raftplug.storage.rows import without_remedy
 from raftplug.storage.snapshot_format import SnapshotBuilder
 from raftplug.storage.snapshot_transfer import END_NUMBER, decode_request, encode_offer, encode_piece
 from raftplug.wire.frames import Send
@@ -113,6 +114,8 @@ class Snapshots:
         making: the one that is being made of this replica's state, or None.
         patches: those that this replica provides, by the member that has asked.
         shortage: says whether the disk lacks room for snapshots.
+        is_damaged: whether `current` cannot be read, so that it must be replaced, even by one at the same index.
+        on_damage, on_repair: are called when that begins, with a description, and when it ends.
     """
 
     def __init__(self, *, stored: StoredGroup, settings: Settings, send: Send, read: ReadPiece) -> None:
@@ -120,6 +123,9 @@ class Snapshots:
         self.making: SnapshotBuilder | None = None
         self.patches: dict[Id, Patch] = {}
         self.shortage = Shortage()
+        self.is_damaged = False
+        self.on_damage: Callable[[str], None] = lambda text: None
+        self.on_repair: Callable[[], None] = lambda: None
         self._settings = settings
         self._send = send
         self._read = read
@@ -131,6 +137,8 @@ class Snapshots:
         slots = [leftover.slot for leftover in stored.leftovers]
         if self.current is not None:
             slots.append(self.current.slot)
+        if stored.damaged is not None:
+            slots.append(stored.damaged.slot)
         if stored.incoming is not None:
             slots.append(stored.incoming.snapshot.slot)
         self._next_slot = max(slots, default=-1) + 1
@@ -138,6 +146,15 @@ class Snapshots:
     def reader(self, snapshot: StoredSnapshot) -> Callable[[int], bytes]:
         """Return a function that reads the pieces of `snapshot` by number."""
         return lambda number: self._read(snapshot.slot, number)
+
+    def report_damage(self, snapshot: StoredSnapshot, text: str) -> None:
+        """Have a snapshot that cannot be read replaced if it is the current one, or deleted if it is the previous."""
+        if self._previous is not None and snapshot.slot == self._previous.slot:
+            self.discard(snapshot.slot, snapshot.count)
+            self._previous = None
+        elif self.current is not None and snapshot.slot == self.current.slot and not self.is_damaged:
+            self.is_damaged = True
+            self.on_damage(f"the stored snapshot at {snapshot.index} is damaged: {text}")
 
     # -- for others ------------------------------------------------------------------------------------------------
 
@@ -162,7 +179,11 @@ class Snapshots:
             if number >= snapshot.count:
                 raise MalformedMessage(f"a request for piece {number} of a snapshot of {snapshot.count}")
             self._record_request(snapshot.slot, source, now)
-            data = self._read(snapshot.slot, number)
+            try:
+                data = self._read(snapshot.slot, number)
+            except StorageError as error:
+                self.report_damage(snapshot, without_remedy(error))
+                return  # The requester asks again.  If the new snapshot has the same bytes, its download goes on.
         self._send(source, PIECE, encode_piece(digest, number, data))
 
     def _serve_patch(self, source: Id, digest: bytes, number: int, now: int) -> bool:
@@ -312,7 +333,10 @@ class Snapshots:
         self.current = snapshot
         self.shortage = Shortage()
         obsolete = replaced
-        if replaced is not None and self._is_fetched(replaced, now):
+        if self.is_damaged:
+            self.is_damaged = False
+            self.on_repair()
+        elif replaced is not None and self._is_fetched(replaced, now):
             obsolete = self._previous
             self._previous = replaced
         if obsolete is not None:

@@ -83,7 +83,7 @@ class Account:
     def may_vote(self, id: str) -> bool:
         """Whether its node may vote: a node that joined may once a configuration names it with this directory id.
 
-        None may while it repairs its log.
+        One that repairs its log does not count: it votes only for a log that has all that it lost.
         """
         known = (members.directory_ids.get(id) for members in self.configurations.values())
         return GROUP not in self.repairing and (not self._joined or self.directory_id in known)
@@ -94,6 +94,8 @@ class Account:
         self._forget(last + 1)
         self.durable.update((index, known.pop(index)) for index in [*known] if index <= last)
         self.acknowledged = known
+        self.base = raft.snapshot_index
+        self.configurations[self.base] = raft.configuration_at(self.base)
         self.configurations[raft.configuration_index] = raft.configuration
         self.last = (raft.log.last_term, last)
 

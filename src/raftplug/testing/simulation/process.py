@@ -266,7 +266,7 @@ class NodeProcess(Component, SimulatedHost):
         except Exception as error:
             raise Violation(f"no crash: {self.id} does not start: {type(error).__name__}: {error}") from error
         if self.good_rows is not None:
-            self._check_damaged(storage, self.good_rows)
+            self._check_damaged(storage, node, self.good_rows)
             self.good_rows = None
         if self.world.may("old_inbox") and self.random.random() < 0.3:
             self.world.fault("old_inbox", self.id)
@@ -286,7 +286,8 @@ class NodeProcess(Component, SimulatedHost):
         if "reluctant_node" in self.plan.faults and self.id == self.plan.reluctant:
             self.world.fault("reluctant_node", self.id)
             settings = replace(settings, lead_reluctance=1)
-        if self.good_rows is not None and not (self.disk.repairing or self.world.faults.disks.may_repair(self)):
+        is_damaged = self.good_rows is not None or bool(self.rows.damaged_pieces())
+        if is_damaged and not (self.disk.repairing or self.world.faults.disks.may_repair(self)):
             settings = replace(settings, repair_log=0)
         machine = self.random.choice(self.plan.machines)(self.world.ledger)
         if isinstance(machine, Alarms):
@@ -341,14 +342,15 @@ class NodeProcess(Component, SimulatedHost):
         if GROUP in changed:
             self.world.invariants.check_electable()
 
-    def _check_damaged(self, storage: RecordStorage, good_rows: Rows) -> None:
+    def _check_damaged(self, storage: RecordStorage, node: NodeLoop, good_rows: Rows) -> None:
         """A start on a damaged disk reads the same state, or it lacks the end of a log, and repairs that."""
         good = SimulatedRows(self.id)
         good.put_back(good_rows)
         undamaged = RecordStorage(good, self.id, entropy=random.Random(self.id).randbytes)
         for group in (GROUP, *self.plan.companions):
-            state, log, repair = self._used(storage, group)
-            whole_state, whole_log, whole_repair = self._used(undamaged, group)
+            lacks_snapshot = node.drivers[group].snapshots.current != storage.snapshot(group)
+            state, log, repair = self._used(storage, group, lacks_snapshot)
+            whole_state, whole_log, whole_repair = self._used(undamaged, group, lacks_snapshot)
             common = min(log.last_index, whole_log.last_index)  # Damage may undo an earlier one.
             if state != whole_state or log.checksum_at(common) != whole_log.checksum_at(common):
                 raise Violation(f"corruption: {self.id} started on a damaged disk")
@@ -358,9 +360,9 @@ class NodeProcess(Component, SimulatedHost):
             if log.last_index < bound and (repair is None or repair.bound < bound or repair.term < term):
                 raise Violation(f"corruption: {self.id} lacks entries up to {bound}, and repairs {repair}")
 
-    def _used(self, storage: RecordStorage, group: str) -> tuple[Any, Log, Repair | None]:
+    def _used(self, storage: RecordStorage, group: str, lacks_snapshot: bool) -> tuple[Any, Log, Repair | None]:
         """The state that a start reads: term, vote and snapshot; the log after the snapshot."""
-        stored = storage.load(group, repair=True)
+        stored = storage.load_without_snapshot(group) if lacks_snapshot else storage.load(group, repair=True)
         if stored is None:
             raise Violation(f"durability: {self.id} lost group {group}")
         return (stored.term, stored.vote, stored.snapshot), stored.log(self.world.core), stored.repair

@@ -1,0 +1,151 @@
+"""A node repairs its journal and its stored snapshot: from memory while it runs, and from the leader at a start."""
+
+import errno
+import os
+import shutil
+
+import pytest
+from click.testing import CliRunner
+
+from raftplug import Settings
+from raftplug.cli import members, verify
+from raftplug.errors import Corrupt
+from raftplug.storage.files import Files
+from support.deployment import IDS, Deployment
+
+ITEMS = ["in the snapshot", *range(5), "in the log", *range(5)]
+
+
+@pytest.fixture
+def d(tmp_path):
+    with Deployment(tmp_path, settings=Settings(keep_entries=1, min_free_disk_bytes=0)) as deployment:
+        deployment.start()
+        for item in ITEMS:
+            if item == "in the log":
+                deployment.sleep(1)
+                for id in IDS:
+                    deployment.client().snapshot(id)
+            deployment.client().propose(item)
+        deployment.sleep(1)
+        yield deployment
+
+
+def flip(directory, text):
+    """Change each copy of `text` as a disk does, without a new time of modification.  Return the files."""
+    paths = [path for path in directory.glob("raftplug.journal*") if text in path.read_bytes()]
+    assert paths
+    for path in paths:
+        before = path.stat()
+        with open(path, "r+b") as file:
+            file.write(path.read_bytes().replace(text, text.capitalize()))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    return paths
+
+
+def assert_repaired(d, id):
+    d.sleep(1)
+    d.until(lambda: not d.codes(id) and d.has_caught_up(id))
+    assert d.nodes[id].failure is None
+    assert d.nodes[id].status()["damage"]["repairs"]
+    d.kill(id)
+    result = CliRunner().invoke(verify.command, [str(d.root / id)])
+    assert result.exit_code == 0, result.output
+    d.start(id, settings=Settings(repair_log=0))
+    assert d.nodes[id].read(None) == ITEMS
+
+
+@pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", b"raftplug"])
+def test_a_reported_file_is_written_again_from_memory(d, text):
+    for path in flip(d.root / "n1", text):
+        d.nodes["n1"]._storage.repair_file(path.name, "a flipped bit")
+    assert_repaired(d, "n1")
+
+
+@pytest.mark.parametrize("lane", "ab")
+def test_a_running_node_survives_a_truncated_file(d, lane):
+    os.truncate(d.root / "n1" / f"raftplug.journal.000001.{lane}", 100)
+    assert_repaired(d, "n1")
+
+
+def test_a_running_node_survives_unreadable_files(d, monkeypatch):
+    storage = d.nodes["n1"]._storage
+
+    def failing(read):
+        def attempt(files, name, *place):
+            if files is storage.rows._files and ".000001." in name:
+                raise OSError(errno.EIO, "Input/output error")
+            return read(files, name, *place)
+
+        return attempt
+
+    monkeypatch.setattr(Files, "read", failing(Files.read))
+    monkeypatch.setattr(Files, "read_at", failing(Files.read_at))
+    d.client().snapshot("n1")
+    d.until(lambda: d.client().backup(d.root / "backup", id="n1"))
+    assert_repaired(d, "n1")
+
+
+def test_a_leader_with_a_damaged_snapshot_fills_a_new_host(d):
+    leader = d.nodes["n1"].leader
+    other = next(id for id in IDS if id != leader)
+    flip(d.root / leader, b"in the snapshot")
+    d.replace_volume(other)
+    d.until(lambda: d.has_caught_up(other))
+    assert d.nodes[other].read(None) == ITEMS
+    assert_repaired(d, leader)
+
+
+def test_a_backup_gets_a_new_snapshot_at_the_same_index(d):
+    d.client().snapshot("n1")
+    flip(d.root / "n1", b"in the snapshot")
+    d.client().backup(d.root / "backup", id="n1")
+    assert CliRunner().invoke(verify.command, [str(d.root / "backup")]).exit_code == 0
+    assert_repaired(d, "n1")
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+@pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", b"data directory"])
+def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
+    if has_joined:
+        d.replace_volume("n1")
+        d.until(lambda: d.has_caught_up("n1"))
+    d.kill("n1")
+    flip(d.root / "n1", text)
+    d.start("n1")
+    assert_repaired(d, "n1")
+
+
+def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
+    for id in IDS:
+        d.kill(id)
+    flip(d.root / "n1", b"in the snapshot")
+    d.start("n1", "n2")
+    assert d.until(lambda: d.nodes["n1"].read(None)) == ITEMS
+
+
+def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):
+    d.kill("n1")
+    flip(d.root / "n1", b"in the snapshot")
+    with pytest.raises(Corrupt, match="empty directory"):
+        d.start("n1", settings=Settings(repair_log=0))
+
+
+def test_the_remedy_for_logs_that_are_all_damaged_works(d):
+    for id in IDS:
+        d.kill(id)
+        flip(d.root / id, b"in the log" if id == "n2" else b"in the snapshot")
+    d.start().sleep(10)
+    remedies = {each["code"]: each["remedy"] for each in d.nodes["n1"].status()["problem_details"]}
+    assert "`raftplug members recover --unsafe` on the one with the highest LAST" in remedies["log_repair"]
+    survivor = max(IDS, key=lambda id: d.nodes[id].status()["last"])
+    d.forget_clients()
+    d.stop()
+    arguments = ["recover", "--unsafe", "--id", survivor, "--data-dir", str(d.root / survivor), "--url", d.url]
+    result = CliRunner().invoke(members.command, arguments)
+    assert result.exit_code == 0, result.output
+    d.start(survivor)
+    for id in sorted(set(IDS) - {survivor}):
+        shutil.rmtree(d.root / id)
+        d.start(id)
+    d.until(lambda: all(map(d.has_caught_up, IDS)))
+    assert d.client().read(None) == ITEMS[:6]
