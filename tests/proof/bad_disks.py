@@ -97,7 +97,7 @@ class Operator:
         self.d.sleep(self.random.choice((0, 0.3, 0.3)))  # Keyed objects reach their file in that time.
         role = "leader" if self.d.nodes[self.victim].leader == self.victim else "follower"
         end = self.random.choice((None, None, None, None, self.d.stop, self.d.kill))
-        self.earlier_findings = self.findings()
+        self.earlier_findings = self.findings(self.victim)
         if end:
             end(self.victim)
         self.wait_for_files()
@@ -116,7 +116,8 @@ class Operator:
         """Check that all nodes run, and tick off the wrong answers that they report."""
         for id, node in self.d.nodes.items():
             assert node.failure is None, f"a node exits: {id}: {node.failure}"
-        if self.unreported_reads and self.findings() - self.earlier_findings:
+            assert id == self.victim or not self.findings(id).total(), f"a healthy node reports damage: {id}"
+        if self.unreported_reads and self.findings(self.victim) - self.earlier_findings:
             self.unreported_reads.clear()
         for id in self.d.nodes:
             if self.unreported_writes and "answers_in_doubt" in self.d.codes(id):
@@ -198,9 +199,9 @@ class Operator:
     def problems(self):
         return {id: node.status()["problems"] for id, node in self.d.nodes.items()}
 
-    def findings(self):
-        """Return how often the victim has found damage, by its process, since each start counts from 0."""
-        node = self.d.nodes[self.victim]
+    def findings(self, id):
+        """Return how often a node has found damage, by its process, since each start counts from 0."""
+        node = self.d.nodes[id]
         return Counter({node: node.status().get("damage", {}).get("findings", 0)})
 
     def entry_of(self, key):
