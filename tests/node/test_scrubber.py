@@ -9,6 +9,7 @@ from raftplug import Settings
 from raftplug.errors import StateDamaged
 from raftplug.node import scrubber
 from raftplug.storage.scrub import write_scrub_time
+from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment, Ledger
 
 INTERVAL_S = 12
@@ -87,11 +88,12 @@ def test_scrubs_can_be_disabled(tmp_path):
 
 
 @pytest.mark.parametrize("machine", [Ledger, WithFiles])
-def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine):
+def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine, monkeypatch):
+    monkeypatch.setattr(MemoryCluster, "is_metered", True, raising=False)
     with deployment(tmp_path, machine, snapshot_entries=1) as site:
         site.start().client().propose(1)
         loops = [node._runtime.loop for node in site.nodes.values()]
-        site.until(lambda: all(loop.inspect().resting for loop in loops), 120)
+        site.until(lambda: all(loop.inspect().resting for loop in loops))
         began_ms = site.clock.wall_ms()
         for _ in range(15 * INTERVAL_S):
             site.sleep(0.1)
@@ -99,6 +101,7 @@ def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine):
         assert scrub_of(site)["last_ms"] > began_ms
 
 
+@pytest.mark.slow
 def test_a_slow_scrub_keeps_its_rate_and_takes_compaction_for_no_damage(tmp_path, monkeypatch):
     monkeypatch.setattr(scrubber, "BYTES_PER_S", 1 << 20)
     with deployment(tmp_path, interval_s=1, snapshot_entries=1) as site:
@@ -112,6 +115,7 @@ def test_a_slow_scrub_keeps_its_rate_and_takes_compaction_for_no_damage(tmp_path
         assert site.nodes["n1"].status()["damage"]["findings"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot_entries", [0, 2])
 def test_damage_to_an_old_journal_file_is_repaired_without_a_request(tmp_path, snapshot_entries):
     items = [b"needle", *(os.urandom(200_000) for _ in range(7))]

@@ -237,7 +237,14 @@ def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[
     """The addresses, disk, scrubs and certificates of a node.  The cluster remembers the URLs of a silent one."""
     if "addresses" not in row and "addresses" not in reference:  # Before release 0.3.0.
         return {}
-    found: dict[str, Any] = {"address": None, "urls": [], "disk": None, "certificates": [], "scrub": None, "damage": None}
+    found: dict[str, Any] = {
+        "address": None,
+        "urls": [],
+        "disk": None,
+        "certificates": [],
+        "scrub": None,
+        "damage": None,
+    }
     for urls in (each.get("addresses") for each in (reference, row)):
         if isinstance(urls, dict) and str(id) in urls:
             found["urls"] = _texts(urls, str(id))
