@@ -9,10 +9,11 @@ from click.testing import CliRunner
 
 from raftplug import Settings
 from raftplug.cli import members, verify
-from raftplug.errors import Corrupt
+from raftplug.errors import Corrupt, StateDamaged
 from raftplug.storage.files import Files
 from support.deployment import IDS, Deployment
 
+pytestmark = pytest.mark.slow
 ITEMS = ["in the snapshot", *range(5), "in the log", *range(5)]
 
 
@@ -121,6 +122,18 @@ def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
     flip(d.root / "n1", b"in the snapshot")
     d.start("n1", "n2")
     assert d.until(lambda: d.nodes["n1"].read(None)) == ITEMS
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_machine_that_is_reset_beside_a_damaged_snapshot_gets_the_state_of_a_peer(d, leads):
+    id = next(id for id in IDS if (d.nodes[id].leader == id) == leads)
+    d.client().snapshot(id)
+    flip(d.root / id, b"in the snapshot")
+    loop = d.nodes[id]._loop
+    driver = loop.drivers["a"]
+    damage = StateDamaged("a bad page", lambda: driver.machine.items.clear() or True)
+    loop.call(driver, driver.job.stop, damage)
+    assert_repaired(d, id)
 
 
 def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):

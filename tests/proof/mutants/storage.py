@@ -38,8 +38,8 @@ MUTANTS = (
         "truncation not written",
         STORAGE,
         "RecordStorage._plan",
-        "            elif write.first <= last:\n                checksum = self._cut(group, write.first, base_checksum, changes)\n",
-        "",
+        "elif write.first <= last:",
+        "elif False:",
     ),
     Mutant(
         "recovery keeps the lost voters",

@@ -226,7 +226,10 @@ class Agreement:
         missing_code = verifier.needed_code if self._resync.is_stranded else None
         is_stranded = missing_code is not None
         self.problem = None
-        if missing_code is not None and divergence is not None:
+        if is_stranded and self._resync.has_lost_snapshot:
+            remedy = "Start the other nodes. If none of them has the state, restore a backup."
+            self.problem = Problem("state_damaged", "has lost its state, and waits for another member's", remedy)
+        elif missing_code is not None and divergence is not None:
             text = f"needs the code {missing_code.label}: {divergence.cause or divergence}"
             self.problem = Problem(
                 "code_needed", f"{text}, and no member has a state to copy", self._remedy(divergence)

@@ -27,16 +27,17 @@ from raftplug._base.statuses import Status
 from raftplug._machine.failures import stops
 from raftplug._machine.fingerprint import Code
 from raftplug._util.foreign import described
-from raftplug.errors import Diverged, MachineFailed
+from raftplug.errors import Diverged, LocalFailure, MachineFailed, StorageError
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
-from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.install import Installer, Unreadable
 from raftplug.replica.snapshots.patch_source import has_skip
 from raftplug.storage import snapshot_transfer
+from raftplug.storage.rows import without_remedy
 from raftplug.storage.snapshot_format import Reader
 
 if TYPE_CHECKING:
@@ -50,10 +51,10 @@ _PAUSE_PER_COPY_TIME: Final = 4  # The pause also includes so many times the dur
 
 
 class _FailedLoad(NamedTuple):
-    """A snapshot that this replica's code could not load: the code that made it, and the error."""
+    """A snapshot that this replica could not load: the code that made it (its own, if it is damaged), and the error."""
 
     author: Code
-    error: MachineFailed
+    error: MachineFailed | StorageError
 
 
 class Resync:
@@ -119,6 +120,11 @@ class Resync:
         """Whether this replica differs, and finds no state that it can copy."""
         return self._has_no_source or self._context.replica_status.has(Status.UNLOADED)
 
+    @property
+    def has_lost_snapshot(self) -> bool:
+        """Whether this replica has no state because its snapshot is damaged."""
+        return self._failed_load is not None and isinstance(self._failed_load.error, StorageError)
+
     def is_possible(self) -> bool:
         """Return whether a copy could ever be made: the machine has snapshots, and another member has a state."""
         return self._applier.abilities.snapshots and bool(self._reports.others())
@@ -129,6 +135,7 @@ class Resync:
         """Load a snapshot or a patch into the state machine.
 
         A replica that cannot load a snapshot of other code goes on without a state, because the group needs its vote.
+        So does a running one whose snapshot is damaged.
 
         Returns:
             False, and changes nothing, for a patch that lacks a row which only this replica may have changed.
@@ -144,8 +151,16 @@ class Resync:
             self._patch_base = 0
             return False
         try:
+            if isinstance(reader, Unreadable):
+                raise reader.error
             self._applier.load(reader)
             self._failed_load = None
+        except StorageError as error:
+            may_wait = self.is_possible() and not self._context.settings.accept_changed_outcomes
+            if loading is None or isinstance(error, LocalFailure) or not may_wait:
+                raise
+            self._failed_load = _FailedLoad(self._verifier.code, error)
+            self._applier.pass_over(reader.snapshot.index)
         except MachineFailed as error:
             author = self._author_to_blame(reader, error)
             if author is None:
@@ -178,6 +193,9 @@ class Resync:
         group = self._context.group
         failed = self._failed_load
         need = f"group {group}: {self._raft.id} needs the code {failed and failed.author.label}"
+        if failed and self.has_lost_snapshot:
+            need = f"group {group}: {self._raft.id} has a damaged snapshot, and copies another member's"
+            self._installer.report_damage(without_remedy(failed.error))
         self._context.replica_status.change(Status.UNLOADED, failed is not None, lambda: Diverged(need))
         if self._began is not None:
             if failed is None:
@@ -213,8 +231,12 @@ class Resync:
             index = self._verifier.trail.last
             reason = described(failed.error.__cause__ or failed.error)
             cause = f"this code cannot load the state at entry {index} ({reason})"
+            if self.has_lost_snapshot:
+                cause = f"the snapshot at entry {index} is damaged"
             self._divergences.add(Divergence(self._raft.id, index, b"", b"", cause, is_edit=True))
             self._verifier.differ(index + 1, index + 1, failed.author)
+            if self.has_lost_snapshot:
+                self._verifier.distrust_until = 0  # The code is not to blame.
 
     # -- the search --------------------------------------------------------------------------------------------------
 
@@ -313,6 +335,8 @@ class Resync:
         reached = max(self._verifier.proven(), self._copied_index)
         if applier.abilities.on_disk:  # Such a machine cannot go back to an earlier state.
             reached = max(reached, applier.applied, applier.on_disk)
+        if self.has_lost_snapshot:
+            reached = applier.on_disk  # An idle group may have no later state than the lost one.
         return max(reached + 1, self._raft.snapshot_index, self._verifier.seals.waived)
 
     def _choose_source(self, since: int) -> Id | None:

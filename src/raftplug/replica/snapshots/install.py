@@ -21,7 +21,7 @@ from raftplug._base.constants import NEVER, PIECE_REQUEST
 from raftplug._base.ids import Id
 from raftplug._base.settings import short_budget_us
 from raftplug._base.statuses import Status
-from raftplug.errors import Corrupt, InvalidArgument, InvariantViolated, MalformedMessage
+from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage, StorageError
 from raftplug.replica.environment import Context
 from raftplug.replica.members.directory_ids import DirectoryIds
 from raftplug.replica.snapshots.checkpoints import SHARED_FIELDS
@@ -50,6 +50,15 @@ class Stage(Enum):
     ACCEPTED = "the rules have taken it; the next write makes it the current snapshot"
     WRITING = "that write is under way"
     LOADING = "it is the current snapshot; the state machine takes it over before any later entry"
+
+
+class Unreadable(Reader):
+    """Stands for a stored snapshot whose header cannot be read, so that its load fails like any other."""
+
+    def __init__(self, snapshot: StoredSnapshot, error: StorageError) -> None:
+        self.snapshot = snapshot
+        self.agreement = None
+        self.error = error
 
 
 class SnapshotInstall:
@@ -150,7 +159,15 @@ class Installer:
             self.loaded(self.loading)  # Drop it: the state to which it applied is gone.
         current = self._store.current
         if current is not None:
-            self.load_later(Reader(current, self._store.reader(current)))
+            try:
+                self.load_later(Reader(current, self._store.reader(current)))
+            except StorageError as error:
+                self.load_later(Unreadable(current, error))
+
+    def report_damage(self, text: str) -> None:
+        """Report that the state machine could not load the current snapshot, because that is damaged."""
+        if self._store.current is not None:
+            self._store.report_damage(self._store.current, text)
 
     def cancel(self) -> None:
         """Drop the coming snapshot, unless it is accepted: by then the Raft rules rely on it."""
@@ -312,7 +329,7 @@ class Installer:
             if reader.kind == snapshot_format.WITNESS:  # It has no state.
                 raise MalformedMessage(f"the snapshot at {snapshot.index} is a witness's: it was refused")
             self._core.Configuration.from_plain(reader.configuration)  # Raises now, while it can still be refused.
-        except (MalformedMessage, Corrupt, InvalidArgument) as error:
+        except (MalformedMessage, StorageError, InvalidArgument) as error:
             _logger.error("group %s: %s", self._group, error)
             self._abandon()
             self._on_event("raftplug_snapshot", index=snapshot.index, kind="refused")

@@ -1,0 +1,83 @@
+"""Damage that the journal meets by itself: while it cleans, cuts a log, or starts on unusable files."""
+
+import contextlib
+import os
+
+import pytest
+
+from raftplug.errors import Corrupt
+from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.interface import LostEntries, Write
+
+
+@pytest.fixture
+def storage(tmp_path):
+    with contextlib.closing(DirectoryStorage(tmp_path, "n1", bootstrap=True)) as storage:
+        storage.create("g", b"the members")
+        yield storage
+
+
+@pytest.fixture
+def log(storage, core):
+    log = core.Log()
+    for payload in (b"first", b"second", b"third"):
+        index = log.append(1, 1, payload)
+        storage.commit([Write("g", 1, "n2", index, log.slice(index, index + 1))])
+    storage.commit([], [])
+    return log
+
+
+def flip(directory, text):
+    for path in directory.glob("raftplug.journal.0*"):
+        before = path.stat()
+        path.write_bytes(path.read_bytes().replace(text, text.capitalize()))
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def assert_restorable(storage, log, directory):
+    assert storage.damage
+    for _ in range(10):
+        storage.mend({LostEntries("g", 2, 2): (2, log.slice(2, 3))})
+        storage.commit([])
+    assert not storage.damage
+    storage.close()
+    with contextlib.closing(DirectoryStorage(directory, "n1")) as again:
+        assert not again.rows.lost
+        assert again.configuration("g") == b"the members"
+        assert b"".join(again.load("g").blocks) == log.slice(1, 4)
+
+
+def test_cleaning_drops_no_row_of_a_damaged_record(storage, log, tmp_path):
+    flip(tmp_path, b"the members")
+    flip(tmp_path, b"second")
+    while not storage.erase("g", 0):
+        storage.commit([])
+    assert_restorable(storage, log, tmp_path)
+
+
+def test_a_log_is_cut_after_a_damaged_entry(storage, log, tmp_path):
+    flip(tmp_path, b"second")
+    log.truncate(3)
+    log.append(2, 1, b"other")
+    storage.commit([Write("g", 2, None, 3, log.slice(3, 4))])
+    assert_restorable(storage, log, tmp_path)
+
+
+@pytest.mark.parametrize("lane", "ab")
+@pytest.mark.parametrize("pair", [1, 2])
+def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_record(storage, log, tmp_path, pair, lane):
+    storage.rows.seal_off()
+    storage.forget_founders(["g"], b"the members")
+    storage.commit([Write("g", 2, "n3")], [])
+    storage.commit([], [])
+    storage.rows.close()
+    storage._failed = "killed"
+    storage.close()
+    os.truncate(tmp_path / f"raftplug.journal.00000{pair}.{lane}", 20_000)
+    if pair == 2:
+        with pytest.raises(Corrupt, match="a newer term, vote or identity"):
+            DirectoryStorage(tmp_path, "n1", is_quick=True)
+        return
+    with contextlib.closing(DirectoryStorage(tmp_path, "n1", is_quick=True)) as again:
+        stored = again.load("g", repair=True)
+        assert (stored.term, stored.vote, stored.repair) == (2, "n3", (3, 2))
