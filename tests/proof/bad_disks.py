@@ -43,7 +43,9 @@ ACTS_PER_FAULT = 4
 CALL_S = 10
 """A client's default timeout."""
 REPAIR_S = 40
-SCRUB_S = 4
+SCRUB_S = 3
+SCRUB_TAKES_MS = 500
+HAS_SCRUB = hasattr(Settings(), "scrub_interval_ms")  # The search also runs on releases without it.
 LOST_VOTE = "a newer term, vote or identity may have been in it"
 _logger = logging.getLogger("search")
 
@@ -64,6 +66,7 @@ class Operator:
         self.unreported_writes: list[int] = []  # The entries that had one.
         self.earlier_findings = Counter()  # Before the latest fault.
         self.is_log_damaged = False  # By the latest fault.
+        self.damaged_at_ms = 0
         self.count = 0
 
     def run(self) -> None:
@@ -103,6 +106,7 @@ class Operator:
         self.wait_for_files()
         fault, path, at = self.disk.strike(is_running=not end)
         self.note(f"[{fault} {path.name} at {at} on the {role}{f' after a {end.__name__}' if end else ''}]")
+        self.damaged_at_ms = self.d.clock.wall_ms()
         self.is_log_damaged = path.suffix in (".a", ".b")
         self.verdicts[f"fault: {fault}"] += 1
         self.verdicts[f"file: {re.sub(r'[0-9a-f]{6,}', '*', path.name)}"] += 1
@@ -138,7 +142,7 @@ class Operator:
     def recover(self):
         self.note("recover")
         self.do_write()
-        self.d.sleep(SCRUB_S)
+        self.wait_for_scrub()
         self.eventually(self.defect, "no return to three good replicas")
         self.eventually(lambda: self.unreported_writes, "a write's wrong answer is not reported")
         self.eventually(lambda: self.unreported_reads, "a read's wrong answer is not reported")
@@ -168,7 +172,7 @@ class Operator:
                 return
             assert self.d.clock.monotonic() < end, f"{failure}: {defect}; {self.problems()}"
             self.d.sleep(pause)
-            pause = min(2 * pause, SCRUB_S)
+            pause = min(1.3 * pause, SCRUB_S)
 
     def verify_directories(self):
         ids = list(self.d.nodes)
@@ -221,6 +225,17 @@ class Operator:
         for thread in threading.enumerate():
             if thread.name == "raftplug-files":  # It makes and removes files in real time.
                 thread.join()
+
+    def wait_for_scrub(self):
+        """Wait until the victim has made a scrub that began after the fault."""
+        node = self.d.nodes[self.victim]
+
+        def is_pending():
+            last_ms = node.status()["scrub"]["last_ms"] or 0
+            return not self.damaged_at_ms + SCRUB_TAKES_MS < last_ms <= self.d.clock.wall_ms()
+
+        if HAS_SCRUB:
+            self.eventually(is_pending, "no scrub ends")
 
     def lead(self, id):
         with contextlib.suppress(RaftplugError):
@@ -305,7 +320,7 @@ def search(seed: int, root: Path) -> Counter[str]:
     draw = random.Random(f"setup {seed}")
     load = LOADS[seed % len(LOADS)]()
     victim = draw.choice(IDS)
-    scrub = {"scrub_interval_ms": 1000 * SCRUB_S} if hasattr(Settings(), "scrub_interval_ms") else {}
+    scrub = {"scrub_interval_ms": 1000 * SCRUB_S} if HAS_SCRUB else {}
     settings = Settings(snapshot_entries=draw.choice((20, 10_000)), keep_entries=2, min_free_disk_bytes=0, **scrub)
     options = {"settings": settings, "machine_options": {"a": load.options or {}}}
     with (
@@ -313,6 +328,7 @@ def search(seed: int, root: Path) -> Counter[str]:
         BadDisk(root / victim, seed) as disk,
         Deployment(root, {"a": load.machine}, seed=seed, **options) as deployment,
     ):
+        deployment.clock._epoch_us -= deployment.clock._epoch_us % (SCRUB_S * 10**6)  # Scrubs follow the wall clock.
         operator = Operator(deployment, load, disk, victim, seed)
         try:
             operator.run()
