@@ -52,6 +52,7 @@ store.py               rows in sqlite3, for keyed/ and ledger/; changes.py notes
 memtable.py            the changed rows of a store, in memory
 row_file.py            its file, and the batches that another thread writes to it
 row_checks.py          finds damage in that file
+key_filter.py          spares new keys a search of it
 scrub.py               rewrites that file without the bytes of deleted rows
 remnants.py            searches a snapshot for texts that should be gone
 

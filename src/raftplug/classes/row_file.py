@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 from raftplug._machine.adapters import StoreOutOfSpace
 from raftplug.classes import changes, row_checks
 from raftplug.classes.changes import Changes
+from raftplug.classes.key_filter import KeyFilter
 from raftplug.classes.memtable import TOMBSTONE, Memtable
 from raftplug.classes.row_checks import Saved, is_damage, read_saved, with_crc
-from raftplug.classes.rows import BODY, COLUMNS, KEY, TABLES, sum_of
+from raftplug.classes.rows import BODY, COLUMNS, DUE, KEY, TABLES, TAG, sum_of
 from raftplug.classes.scrub import Scrub
 from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged
 from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
@@ -87,6 +88,7 @@ class RowFile:
         scrub: removes the bytes of deleted rows after a commit, on request.
         is_in_use: whether it is open, and has not failed.
         row_sum: the running sum of the rows in the open transaction.  Tables in memory keep none.
+        filters: by table, if all its keys are known: in a new file, or in one that the start has read whole.
         discarded: why `saved` has deleted the file of an earlier run, if it has.
     """
 
@@ -97,6 +99,7 @@ class RowFile:
         self.scrub = Scrub()
         self.is_in_use = False
         self.row_sum = 0
+        self.filters: dict[str, KeyFilter] = {}
         self.discarded = ""
         self._committed_sum = 0
         self._saved: Saved | None = None  # What an earlier run has left, once it is checked.
@@ -112,6 +115,8 @@ class RowFile:
         """An empty database, made at the first use.  Any file is stale then, or `reopen` would have been called."""
         self._delete_files()
         self.row_sum = self._committed_sum = 0
+        if self.path is not None:
+            self.filters = {table: KeyFilter() for table in TABLES}
         db = self._connect(_LAYOUT)
         db.executescript(f"BEGIN; {_SCHEMA} {_SCHEMA_ADDITIONS} COMMIT; BEGIN;")
         self.is_in_use = True
@@ -169,6 +174,7 @@ class RowFile:
         self.is_in_use = False
         self._total_at_commit = 0
         self._saved = None
+        self.filters = {}
         with self._closing:
             for connection in ("_second_db", "_db"):
                 if connection in vars(self):
@@ -265,7 +271,20 @@ class RowFile:
                 self._subtract_replaced(table, memtable)
             keys = sorted(rows)  # The order of the table's index, so that each of its pages is visited once.
             self._delete(table, [key for key in keys if rows[key] is TOMBSTONE])
-            self.upsert(table, [rows[key] for key in keys if rows[key] is not TOMBSTONE])
+            self._replace(table, [rows[key] for key in keys if rows[key] is not TOMBSTONE], memtable.originals[table])
+
+    def _replace(self, table: str, rows: list[Any], originals: dict[bytes, Any]) -> None:
+        """Write rows.  SQLite rewrites the index of each column that is set, so leave out those known to be equal."""
+        in_place = []
+        others = []
+        for row in rows:
+            original = originals.get(row[KEY])
+            if original is not None and original[DUE] == row[DUE] and original[TAG] == row[TAG]:
+                in_place.append(row)
+            else:
+                others.append(row)
+        self._insert_or_set(table, in_place, ("size", "crc", "body"))
+        self.upsert(table, others)
 
     def _subtract_replaced(self, table: str, memtable: Memtable) -> None:
         """Take the rows that a memtable replaces or deletes out of the running sum."""
@@ -283,12 +302,17 @@ class RowFile:
 
     def upsert(self, table: str, rows: list[Any]) -> None:
         """Put whole rows into the open transaction.  Those that they replace must have left the running sum."""
+        self._insert_or_set(table, rows, ("due", "tag", "size", "crc", "body"))
+        if self.filters:
+            self.filters[table].add([row[KEY] for row in rows])
+
+    def _insert_or_set(self, table: str, rows: list[Any], columns: tuple[str, ...]) -> None:
         for some_rows in _in_runs(rows, lambda row: len(row[BODY])):
             values = [*chain.from_iterable(some_rows)]
             # sqlite3 binds a bytearray directly, but for bytes it first searches for an adapter, which is slow.
             for column in (KEY, BODY):
                 values[column::COLUMNS] = map(bytearray, values[column::COLUMNS])
-            self.run(_upsert_statement(table, len(some_rows)), *values)
+            self.run(_upsert_statement(table, len(some_rows), columns), *values)
         if self.path is not None:
             self.row_sum += sum_of(rows)
 
@@ -407,6 +431,9 @@ class RowFile:
             saved = read_saved(db)
             if _size_of(db) <= _CHECKED_AT_START_BYTES:
                 row_checks.check_file(db)
+                for table in TABLES:
+                    self.filters[table] = KeyFilter()
+                    self.filters[table].add(key for (key,) in db.execute(f"SELECT key FROM {table}"))
             if saved.row_sum is None:
                 return saved._replace(row_sum=row_checks.sum_of_file(db))
             return saved
@@ -518,12 +545,11 @@ def _delete_statement(table: str, count: int) -> str:
 
 
 @cache
-def _upsert_statement(table: str, count: int) -> str:
-    """Return the statement that inserts or replaces `count` rows."""
-    return (
-        f"INSERT OR FAIL INTO {table} VALUES {','.join(['(?,?,?,?,?,?)'] * count)} ON CONFLICT(key) DO UPDATE "
-        "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
-    )
+def _upsert_statement(table: str, count: int, columns: tuple[str, ...]) -> str:
+    """Return the statement that inserts `count` rows, or sets these columns of those that exist."""
+    rows = ",".join(["(?,?,?,?,?,?)"] * count)
+    assignments = ", ".join(f"{column} = excluded.{column}" for column in columns)
+    return f"INSERT OR FAIL INTO {table} VALUES {rows} ON CONFLICT(key) DO UPDATE SET {assignments}"
 
 
 def damage_of(path: Path) -> str | None:

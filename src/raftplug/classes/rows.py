@@ -37,6 +37,7 @@ SELECT_ROW: Final = {table: f"SELECT * FROM {table} WHERE key = ?" for table in 
 # Positions in a whole row.
 KEY: Final = 0
 DUE: Final = 1
+TAG: Final = 2
 CRC: Final = 4
 BODY: Final = 5
 COLUMNS: Final = 6

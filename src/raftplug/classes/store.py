@@ -248,8 +248,11 @@ class Store:
             row = self.frozen.memtable.rows[table].get(key, _UNREAD)
         if row is not _UNREAD:
             return row
-        self.lookups += 1
         row = self._prefetched[table].pop(key, _UNREAD)
+        if row is _UNREAD and self.file.filters and self.file.filters[table].lacks(key):
+            row = None
+        else:
+            self.lookups += 1
         if row is _UNREAD:
             found = self._read(SELECT_ROW[table], bytearray(key))
             row = found[0] if found else None
@@ -300,7 +303,10 @@ class Store:
             return  # `find` needs no more statements.
         values = _padded(wanted)
         rows = self._read(_select_statement(table, len(values)), *values)
-        if missing := set(wanted).difference([row[KEY] for row in rows]):
+        missing = set(wanted).difference([row[KEY] for row in rows])
+        if self.file.filters:
+            missing.difference_update([*filter(self.file.filters[table].lacks, missing)])
+        if missing:
             self._check_neighbors(table, Order.BY_KEY, _padded(sorted(missing)))
         prefetched.update(dict.fromkeys(wanted))
         for row in rows:

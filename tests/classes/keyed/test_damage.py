@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftplug.classes import row_file
+from raftplug.classes.key_filter import KeyFilter
 from raftplug.classes.row_checks import with_crc
 from raftplug.classes.row_file import FILE, RowFile, damage_of
 from raftplug.classes.rows import Frames, opening
@@ -173,6 +174,14 @@ def test_a_file_that_an_earlier_release_has_written_gets_a_new_sum(rows, layout)
     assert rows.verify() and rows.table.keys("", "", 999) == KEYS[1:]
     rows.write(KEYS, 3)
     assert rows.verify() and rows.is_right()
+
+
+def test_a_filter_has_all_its_keys_and_few_others():
+    keys, found = [b"%d" % number for number in range(18_000)], KeyFilter()
+    for end in range(6_000, 18_001, 6_000):
+        found.add(keys[end - 6_000 : end])
+        assert not any(map(found.lacks, keys[:end]))
+        assert sum(found.lacks(b"new" + key) for key in keys[:1000]) > 950
 
 
 def test_verification_raises_no_alarm_beside_commits_and_erasure(rows):

@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id
 from raftplug._util.foreign import described
+from raftplug.errors import StateDamaged
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.skips import SKIP, decisions_in
@@ -105,7 +106,7 @@ class PatchSource:
         try:
             changes = self._applier.machine.patches.make(patch.since)
         except Exception as error:
-            self._refuse(patch, described(error))
+            self._give_up(patch, error)
             return
         if changes is None:
             return
@@ -142,9 +143,16 @@ class PatchSource:
         snapshot = self._store.current
         snapshot_size = 0 if snapshot is None else snapshot.size
         if error is not None:
-            self._refuse(patch, described(error))
+            self._give_up(patch, error)
         elif patch.making is not None and patch.making.taken > max(_MOST_BYTES, snapshot_size // _SHARE):
             self._refuse(patch, "too much has changed")
+
+    def _give_up(self, patch: Patch, error: BaseException) -> None:
+        self._refuse(patch, described(error))
+        if isinstance(error, StateDamaged):
+            # The check stops the replica at once, unless the patch was read from a file that has been replaced since.
+            self._context.damage.is_suspected = True
+            self._context.touch()
 
     def _refuse(self, patch: Patch, reason: str) -> None:
         _logger.info("group %s: a member gets the whole state, not the changed rows: %s", self._context.group, reason)
