@@ -5,6 +5,7 @@ import zlib
 import pytest
 
 from raftplug import Settings, Snapshot
+from raftplug._base.constants import NEVER
 from raftplug.errors import RaftplugError, StateDamaged
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.retraction import is_overruled
@@ -102,6 +103,14 @@ def test_a_write_that_meets_damage_is_executed_once(group, role):
     assert group.client.propose(1) == 1001
     group.assert_whole(1001, repaired=victim)
     assert not group.codes() and group.cluster.leader() != victim
+
+
+def test_a_repaired_replica_rests_again(group):
+    group.machines[group.follower].is_unreadable = True
+    group.client.propose(1)
+    group.assert_whole(1001, repaired=group.follower)
+    (driver,) = group.cluster.nodes[group.follower]._runtime.loop.drivers.values()
+    assert driver.failure.deadline() == driver.file_check.deadline() == NEVER
 
 
 def test_a_read_that_meets_damage_is_answered_by_another_member_while_the_disk_keeps_failing(group):

@@ -301,6 +301,7 @@ class Failure:
         else:
             self._reads.refuse(self.refusal)  # They were taken for the state that has just been emptied.
             _logger.warning("group %s: there is space again: this replica rebuilds its state", self._context.group)
+        self._needs_turn = False  # A follower may resume within the turn in which it failed.
         self.problem = None
         self._replica_status.change(Status.DAMAGED, False)
         self._replica_status.change(Status.OUT_OF_SPACE, False)
