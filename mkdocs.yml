@@ -50,6 +50,7 @@ nav:
       - failover.md
       - groups.md
       - backup.md
+      - damage.md
       - recovery.md
       - upgrading.md
       - earlier-releases.md

@@ -515,7 +515,7 @@ def test_a_seal_is_read_as_it_was_written(seal):
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
 def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
-    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, []]
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0]
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
         assert type(Report.decode(codec.encode(fields))[place]) is kind

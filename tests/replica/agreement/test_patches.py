@@ -211,11 +211,9 @@ def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fl
 
 def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
     fleet = Rollout(core, tmp_path)
-    fleet.machines[fleet.one].store.run("DELETE FROM objects WHERE key = ?", b"cold 1")
+    fleet.machines[fleet.one].store.delete("objects", b"cold 1")
     fleet.call("cold 1", "add")
-    fleet.machines[fleet.one].store.run("DELETE FROM objects WHERE key = ?", b"cold 2")
-    fleet.machines[fleet.one].store.run("COMMIT")
-    fleet.machines[fleet.one].store.run("BEGIN")
+    fleet.machines[fleet.one].store.delete("objects", b"cold 2")
     assert not fleet.heal()
 
 
