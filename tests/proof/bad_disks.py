@@ -46,7 +46,8 @@ REPAIR_S = 40
 SCRUB_S = 3
 SCRUB_TAKES_MS = 500
 HAS_SCRUB = hasattr(Settings(), "scrub_interval_ms")  # The search also runs on releases without it.
-LOST_VOTE = "a newer term, vote or identity may have been in it"
+LOST_VOTE = "a newer term, vote or identity may have been in it.*empty directory|Input/output error.*check the disk"
+"""The refusals of a start whose newest journal records are damaged or unreadable."""
 _logger = logging.getLogger("search")
 
 
@@ -246,11 +247,11 @@ class Operator:
             self.d.start(id)
         except RaftplugError as error:
             # A node that may have forgotten a vote could vote twice in one term, so it must come back as a new member.
-            has_remedy = LOST_VOTE in str(error) and "empty directory" in str(error)
+            has_remedy = re.search(LOST_VOTE, str(error))
             if not (id == self.victim and self.is_log_damaged and has_remedy):
                 raise AssertionError(f"a start is refused: {id}: {error!r}") from error
             self.note("(refused)")
-            self.verdicts["a start asks for an empty directory"] += 1
+            self.verdicts["a start needs the operator"] += 1
             self.start_empty(id)
 
     def start_empty(self, id):
