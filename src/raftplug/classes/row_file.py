@@ -158,7 +158,9 @@ class RowFile:
         import sqlite3  # Some Pythons lack it, and most classes never need it.
 
         class Closing(sqlite3.Connection):
-            __del__ = sqlite3.Connection.close
+            def __del__(self) -> None:
+                with suppress(sqlite3.ProgrammingError):  # It could not be opened.
+                    self.close()
 
         db = Closing(self.path or ":memory:", isolation_level=None, check_same_thread=False, cached_statements=256)
         db.executescript(layout + _PRAGMAS)
