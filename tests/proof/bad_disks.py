@@ -158,7 +158,8 @@ class Operator:
         for id in self.d.nodes:
             if self.d.codes(id) - {"answers_in_doubt"} or not self.d.has_caught_up(id):
                 return f"{id} is not well"
-        return None
+        # The status shows a finding in the journal only from the node's next periodic check on.
+        return self.d.nodes[self.victim]._runtime.loop._journal_repair._storage.damage if HAS_SCRUB else None
 
     def eventually(self, find_defect, failure):
         end = self.d.clock.monotonic() + REPAIR_S

@@ -1,0 +1,17 @@
+"""A few seeds of the search with a disk that damages files; `.ci/long` runs new ones."""
+
+import sys
+
+import pytest
+
+pytest.importorskip("raftplug_kv")
+pytest.importorskip("raftplug_sqlite")
+
+from bad_disks import search
+
+pytestmark = [pytest.mark.sim, pytest.mark.skipif(sys.platform != "linux", reason="it hooks SQLite's system calls")]
+
+
+@pytest.mark.parametrize("seed", [3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 7, 8, 27, 56, 72))])
+def test_one_bad_disk_harms_no_other_node_and_is_repaired(seed, tmp_path):
+    assert search(seed, tmp_path)
