@@ -9,7 +9,7 @@ from raftplug.storage.snapshot_format import SnapshotBuilder
 
 
 def test_a_snapshot_in_the_making_keeps_its_pieces_while_a_patch_is_fetched():
-    stored, settings = Mock(snapshot=None, incoming=None, leftovers=()), Settings()
+    stored, settings = Mock(snapshot=None, incoming=None, leftovers=(), damaged=None), Settings()
     store = Snapshots(stored=stored, settings=settings, send=Mock(), read=Mock())
     installer = Installer(Mock(settings=settings, raft=Mock(now=0)), stored, store, Mock())
     making = store.make(5, 1, 0, iter([b"own"]))

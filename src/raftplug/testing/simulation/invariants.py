@@ -369,6 +369,8 @@ class Invariants(Component):
         now, recently = process.clock(), 2_000 * self.plan.settings.election_timeout_ms
         if data is not None:
             process.given[target, digest] = now
+        elif process.driver().damage.findings:
+            return  # A damaged snapshot is kept for nobody.
         elif digest in process.kept[-2:] and now - process.given.get((target, digest), -NEVER) < recently:
             raise Violation(f"snapshots: {process.id} dropped one that is being fetched")
 
