@@ -37,9 +37,10 @@ from raftplug.replica.snapshots.patch_source import PatchSource
 
 _logger = logging.getLogger("raftplug")
 _EQUAL_CODE: Final = (
-    "This node runs that code, so the state machine is not deterministic, its environment has changed, or `renamed` "
-    "has put it in the place of another machine. Start any member that is down, restore that environment, or undo the "
-    "renaming. To give up those outcomes instead, start the nodes once with the setting accept_changed_outcomes."
+    "This node runs that code, so the state machine is not deterministic, its environment has changed, an earlier "
+    "leader had a damaged file, or `renamed` has put it in the place of another machine. Start any member that is "
+    "down, restore that environment, or undo the renaming. To give up those outcomes instead, start the nodes once "
+    "with the setting accept_changed_outcomes."
 )
 _UNLOADED: Final = (
     "Start this node with code that can load the state, such as the named one. If this node has the newer code, roll "
