@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from raftplug.kit.mirror.reads import mirror as mirror
     from raftplug.node.monitoring.events import Event as Event
     from raftplug.node.node import Node as Node
+    from raftplug.outcomes import was_executed as was_executed
     from raftplug.rehearsal.opening import LocalObjects as LocalObjects
     from raftplug.rehearsal.opening import open_backup as open_backup
     from raftplug.replica.little_raft import Replica as Replica
@@ -115,6 +116,7 @@ _HOMES = {
     "replicated": "classes.replicated_class",
     "unchecked": "classes.base",
     "wait": "classes.proxies",
+    "was_executed": "outcomes",
     "watch": "classes.proxies",
 }
 

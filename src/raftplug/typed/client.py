@@ -9,6 +9,7 @@ from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.outcomes import set_executed
 from raftplug.typed.exceptions import as_declared
 from raftplug.typed.types import Types
 
@@ -47,7 +48,7 @@ class TypedClient:
 
     def proposing(self, plain: Any, timeout: float | None, **options: Any) -> Steps[Any]:
         """The steps of `propose` for plain data, as `raftplug.facade` runs them."""
-        return self._send(self._start_proposal, plain, {"timeout": timeout, **self._options, **options})
+        return self._send(self._start_proposal, plain, {"timeout": timeout, **self._options, **options}, is_write=True)
 
     def reading(self, plain: Any, timeout: float | None, consistency: Consistency) -> Steps[Any]:
         """Likewise for `read`."""
@@ -58,12 +59,20 @@ class TypedClient:
         """Likewise for `wait`."""
         return self._send(self._client.wait_async, plain, {"timeout": timeout, **self._options})
 
-    def _send(self, start: Callable[..., Any], plain: Any, options: dict[str, Any]) -> Steps[Any]:
+    def _send(
+        self, start: Callable[..., Any], plain: Any, options: dict[str, Any], is_write: bool = False
+    ) -> Steps[Any]:
         try:
             result = yield start(plain, **options)
         except (TransitionFailed, QueryFailed) as error:
             raise as_declared(error, self.types) from None
-        return self.types.decode(result)
+        try:
+            return self.types.decode(result)
+        except Exception as error:
+            set_executed(error, is_write)
+            if is_write:
+                BaseException.add_note(error, "the call was executed; only its result cannot be decoded")
+            raise
 
     def _propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Steps[Any]:
         """Propose a transition, and return its result."""

@@ -10,6 +10,7 @@ from raftplug import codec
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short
 from raftplug.errors import _FAILED_CALL, InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.outcomes import set_executed, was_executed
 from raftplug.typed.shapes import Unannounced, shape_of, unassigned_fields
 
 if TYPE_CHECKING:
@@ -80,9 +81,10 @@ def as_declared(error: BaseException, types: Types) -> BaseException:
     text = str(error).removeprefix(f"{error.kind}: ")
     unknown = _possibly_renamed(kind, fields) if getattr(types, "reads_kept_values", False) else ()
     try:
-        return _instance(kind, type(error), text, tuple(args), {**own, **fields}, unknown)
+        declared = _instance(kind, type(error), text, tuple(args), {**own, **fields}, unknown)
     except TypeError:  # A class that cannot be subclassed.
         return error
+    return set_executed(declared, was_executed(error))
 
 
 def _possibly_renamed(kind: type, fields: dict[str, Any]) -> tuple[str, ...]:
@@ -106,13 +108,17 @@ def _instance(
     return error
 
 
+def _copy(made: tuple[Any, ...], executed: bool | None) -> BaseException:
+    return set_executed(_instance(*made), executed)
+
+
 @cache
 def _both(kind: type, base: type, unknown: tuple[str, ...]) -> type:
     members: dict[str, Any] = {
         "__module__": kind.__module__,
         "__qualname__": kind.__qualname__,
         "__str__": lambda self: self._raftplug_made[2],
-        "__reduce__": lambda self: (_instance, self._raftplug_made),
+        "__reduce__": lambda self: (_copy, (self._raftplug_made, was_executed(self))),
         "__setattr__": object.__setattr__,  # Python sets `__traceback__`, also of a frozen dataclass.
     }
     if unknown:
