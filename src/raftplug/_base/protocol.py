@@ -2,7 +2,7 @@
 
 A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
 adds SESSION_CLOSE entries, epochs, logged limits, and snapshot layout 3.  Protocol 3 adds SEAL entries and layout 4.
-Protocols 4 and 5 each begin new rules for `Replicated` classes; only groups that run such a class move to them.
+Protocols 4 to 6 each begin new rules for `Replicated` classes; only groups that run such a class move to them.
 
 The entry that begins a version is one of `FENCES`.  Epochs and limits are a TICK with the highest possible machine
 version.
@@ -17,7 +17,7 @@ from raftplug import codec
 from raftplug._base.settings import MOST
 from raftplug.errors import MalformedMessage
 
-SUPPORTED: Final = 5
+SUPPORTED: Final = 6
 """The highest protocol version of this release."""
 CLOSES_SESSIONS: Final = 2
 HAS_EPOCHS: Final = 2
@@ -25,7 +25,8 @@ HAS_LIMITS: Final = 2
 HAS_SEALS: Final = 3
 HAS_SHAPES: Final = 4
 KEEPS_VALUES: Final = 5
-CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES)
+BOUNDS_FAILED_TIMERS: Final = 6
+CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES, BOUNDS_FAILED_TIMERS)
 """The versions that begin new rules for `Replicated` classes, in ascending order."""
 COMPARES_CLOCKS: Final = 5
 """A process of this version answers notes about its wall clock.  No entry depends on that."""

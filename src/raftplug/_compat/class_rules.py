@@ -5,6 +5,7 @@ A replayed entry must have the outcome that it had at first, so each part of a l
     until the group's first seal    release 0.3.0
     from then until protocol 4      release 0.4.0
     until protocol 5                release 0.5.0
+    until protocol 6                release 0.6.0
 
 Earlier rules refuse the requests for later features.  That is usually temporary: a new group begins with the earliest
 rules, and an upgraded one leaves them soon.  So a caller recognizes such a refusal, waits for the later rules, and
@@ -15,10 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields, replace
+from dataclasses import asdict, fields, replace
 from typing import Any, Final
 
-from raftplug._base.protocol import HAS_SHAPES, KEEPS_VALUES, NO_MACHINE_VERSION
+from raftplug._base.protocol import BOUNDS_FAILED_TIMERS, HAS_SHAPES, KEEPS_VALUES, NO_MACHINE_VERSION
 from raftplug._compat.marks import counted_size
 from raftplug.classes.calls import ATOMICALLY, HANDLING, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
@@ -63,7 +64,9 @@ class _Rules050(Rules):
 
 
 _RULES_030: Final = _Rules030(**{switch.name: False for switch in fields(Rules)})
-_RULES_050: Final = _Rules050(
+_RULES_060: Final = Rules(bounds_failed_timers=False)
+_RULES_050: Final = replace(
+    _Rules050(**asdict(_RULES_060)),
     declares_everywhere=False,
     ignores_licenses=False,
     checks_objects=False,
@@ -103,6 +106,8 @@ def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
         return _RULES_040
     if protocol < KEEPS_VALUES:
         return _RULES_050
+    if protocol < BOUNDS_FAILED_TIMERS:
+        return _RULES_060
     return PRESENT
 
 

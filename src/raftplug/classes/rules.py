@@ -95,6 +95,11 @@ class Rules:
     A constant that has become unequal to its copies is no longer watched.
     """
 
+    # Since release 0.7.0: from protocol 6 on.
+
+    bounds_failed_timers: bool = True
+    """Failed timers have a budget of their own, in place of their object's room and the quota."""
+
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry may use, or with `is_initial` those for `__init__`.
 

@@ -64,7 +64,7 @@ def test_a_receipt_counts_as_in_release_0_4_and_has_a_limit(arguments, is_marked
     transition = marked(kind, request(kind, *args, **kwargs))
     if not is_marked:
         del transition[calls.MARKS]
-    for protocol in (3, 4, 5):
+    for protocol in (3, 4, 5, 6):
         node = Driven(kind)
         node.machine.effects_for(True, protocol)
         assert node.apply(transition) == 1
