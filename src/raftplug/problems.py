@@ -255,6 +255,11 @@ CODES: Final = {
         "See `raftplug objects timers` and the node's log. Correct the method or the object, and retry the timers "
         "with that command, which can also discard them.",
     ),
+    "timers_dropped": _Code(
+        "Failed timers exceeded their budget, so the oldest were dropped. Those cannot be retried.",
+        "Correct the method that raises. Then retry or discard the remaining timers with `raftplug objects timers`, "
+        "which ends this problem.",
+    ),
     "unknown": _Code("The node reports a problem without a code.", "See the node's log."),
 }
 

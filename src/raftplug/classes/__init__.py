@@ -39,6 +39,7 @@ state.py               the attributes and timers of one object; atomic.py makes 
 tracking/              the containers and records that note their changes
 ambient.py             the context variables with which each call begins
 timers.py              calls at a later time; retries.py retries and discards those that have failed
+timer_budget.py        drops the oldest failed timers beyond their budget
 corrections/           an operator's replacement of attributes
 keyed/                 one object per key
 ledger/                idempotency records, emitted messages, and the index of failed timers

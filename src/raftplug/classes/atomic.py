@@ -31,7 +31,7 @@ from raftplug.typed.types import Types
 if not cython.compiled:
     from raftplug.classes.capture import Capture
     from raftplug.classes.snapshots import Loader
-    from raftplug.classes.timers import Timers
+    from raftplug.classes.timers import Timers, is_failed_timer
     from raftplug.classes.tracking.commit import Admit, Commit
     from raftplug.classes.tracking.sizes import Size
 
@@ -146,10 +146,15 @@ class Atomic:
         if self.size is None:
             roots = [self.subject.__dict__, self.timers.table]
             if self.has_schema():  # What only this code has must not count, or replicas would refuse different calls.
-                self.size = Size(roots, self.commit.types, self.commit.hidden_attributes)
+                self.size = Size(roots, self.commit.types, self.commit.hidden_attributes, self.exemption())
             else:
-                self.size = Size(roots, self.definition.types)
+                self.size = Size(roots, self.definition.types, (), self.exemption())
         return self.size
+
+    @cython.ccall
+    def exemption(self) -> Any:
+        """Return the function that tells the timers which are no part of `size`; None if all are."""
+        return is_failed_timer if self.rules.bounds_failed_timers else None
 
     def atomically(self, work: Callable[..., T], *arguments: Any) -> T:
         """Call a function that may change the state.  If it raises, or stores an invalid value, nothing changes."""

@@ -292,7 +292,9 @@ class Executor:
 
     @cython.ccall
     def _ledger_bytes(self) -> Any:
-        """Return what the ledger counts for against the quota.  Messages have a limit of their own."""
+        """Return what the ledger counts for against the quota.  Messages and failed timers have their own limits."""
+        if self.state.rules.bounds_failed_timers:
+            return self.ledger.records.size
         return self.ledger.records.size + self.ledger.failed_timers.size
 
     @cython.ccall

@@ -47,6 +47,7 @@ from raftplug.classes.ledger.ledger import OTHER
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.stored.query import stored_form
+from raftplug.classes.timer_budget import TimerBudget
 from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.nested import timer_arguments
 from raftplug.errors import InvalidArgument
@@ -173,6 +174,8 @@ class ReplicatedMachine(Executor, Adapter):
 
     def due(self) -> int | None:
         """Return the logged time at which `tick` has work, or None."""
+        if self._has_budget_work():
+            return 0
         first = self.state.timers.first()  # Its time and its id.
         return self.ledger.due(None if first is None else first[0])
 
@@ -186,6 +189,12 @@ class ReplicatedMachine(Executor, Adapter):
         self.ledger.tick(at)
         self._run_timers(at, _TIMERS_AT_ONCE, None)
         self._forget_removed_timers()
+        if self._has_budget_work():
+            TimerBudget(self, at).enforce()
+
+    def _has_budget_work(self) -> bool:
+        """Return whether failed timers wait to be weighed or dropped."""
+        return self.ledger.failed_timers.has_budget_work() and self.state.rules.bounds_failed_timers
 
     def _timer_arguments(self, id: str) -> Any:
         """Return the arguments of a failed timer of the present object as plain data; None if it is not kept."""
@@ -215,6 +224,9 @@ class ReplicatedMachine(Executor, Adapter):
         """
         work(argument, at)
         return 0
+
+    def mark_changed(self) -> None:
+        """Within `change_object`, have the object measured and stored anew.  A single instance has no row."""
 
     @contextmanager
     def _watching_failed_timers(self) -> Iterator[None]:

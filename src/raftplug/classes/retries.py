@@ -7,6 +7,7 @@ one entry handles only a part, and returns the position from which the caller co
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._machine.adapters import MigrationFailed
@@ -17,6 +18,7 @@ from raftplug.classes.ledger.failed_timers import Failure
 from raftplug.errors import InvalidArgument
 
 if TYPE_CHECKING:
+    from raftplug.classes.evolving import EvolvingState
     from raftplug.classes.machine import ReplicatedMachine
 
 # The bounds of one entry's work, so that the calls behind it do not wait for long.
@@ -73,14 +75,18 @@ class Resolution:
         """Retry or discard one timer of the loaded object, and remove it from the index of failures."""
         state = self._machine.state
         if state.timers.has_failed(failure.timer):  # Otherwise a migration has just cancelled it.
-            # Change the state as a call would, so that the checksums and the quota see it.
-            state.at = at
-            if state.version < state.definition.version:
-                state.keep_early()
-            state.enter(at.index)
             if self._action == calls.RETRY_TIMERS:
-                state.atomically(state.timers.retry, failure.timer, at.time_us)
+                change_timers(state, at, state.timers.retry, failure.timer, at.time_us)
             else:
-                state.atomically(state.timers.cancel, failure.timer)
+                change_timers(state, at, state.timers.cancel, failure.timer)
             self._count += 1
         self._failed_timers.forget(failure.key, [failure.timer])
+
+
+def change_timers(state: EvolvingState, at: ApplyContext, change: Callable[..., Any], *arguments: Any) -> None:
+    """Change the timers of the loaded object as a call would, so that the checksums and the quota see it."""
+    state.at = at
+    if state.version < state.definition.version:
+        state.keep_early()
+    state.enter(at.index)
+    state.atomically(change, *arguments)

@@ -107,6 +107,8 @@ class State(Atomic):
         """Apply these rules from now on."""
         self._constants = self._present_constants if rules.ignores_licenses else self._constants_in_050
         self.rules = self.commit.rules = rules
+        if self.size is not None:
+            self.size.exempt(self.exemption())
 
     # The initial state
 

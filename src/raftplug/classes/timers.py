@@ -7,7 +7,7 @@ checksums cover them like attributes.  By id, the table has tuples:
     (logged time in µs, method's name, args, kwargs as pairs, wall clock in µs)   an *alarm*, set by `logged.call_at`
 
 An alarm is due by its wall clock.  A timer of either kind that has raised stays in the table with `_FAILED` as its
-logged time, until it is retried or discarded.
+logged time, until it is retried, discarded, or dropped for the budget (timer_budget.py).
 
 Two heaps find the next timer of each kind.  They are only an index, and are not rolled back: an item is checked against
 the table when it reaches the top, and dropped if its timer is gone.
@@ -113,7 +113,7 @@ class Timers:
     # Failed timers
 
     def keep_failed(self, id: int, timer: Any) -> None:
-        """Put back a timer that has raised.  It has its former size, so the quota cannot refuse it."""
+        """Put back a timer that has raised."""
         self.table[id] = _at(timer, _FAILED)
 
     def retry(self, id: int, time_us: int) -> None:
@@ -184,6 +184,11 @@ class Timers:
                     return due_us, id
             heapq.heappop(heap)
         return None
+
+
+def is_failed_timer(value: Any) -> bool:
+    """Return whether a value is a failed timer.  The table also holds a number."""
+    return type(value) is tuple and value[_LOGGED] == _FAILED
 
 
 def _at(timer: Any, time_us: int) -> tuple[Any, ...]:

@@ -250,7 +250,8 @@ def test_a_rollback_that_withdraws_a_timer_of_init_unlists_its_failure(driven, k
     assert ids(driven) == []
 
 
-def test_at_the_quota_every_failure_is_kept_and_new_timers_are_refused(driven, key):
+def test_under_the_rules_of_release_0_6_0_failures_count_against_the_quota(driven, key):
+    driven.machine.effects_for(True, 5)
     for _ in range(5):
         driven.call(key, "plan")
     driven.at.max_state_bytes = quota = driven.machine.state_sizes()["state"] + 500

@@ -326,7 +326,7 @@ class KeyedExecutor(Executor):
     @cython.ccall
     def _used(self) -> Any:
         """Return the bytes that count against the quota."""
-        return self._group.size + self.ledger.records.size + self.ledger.failed_timers.size
+        return self._group.size + self._ledger_bytes()
 
     # `KeyedMachine` implements the rare cases, which need not be compiled.
 

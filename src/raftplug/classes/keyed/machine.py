@@ -47,6 +47,7 @@ from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.row_file import RowFile
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.store import FILE, Frames, Store, Table, opening
+from raftplug.classes.timer_budget import TimerBudget
 from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
@@ -180,9 +181,10 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
         """Follow the rules of a protocol version, and return the function that gives each entry's checksum."""
         rules = legacy.rules_of_log(True, protocol)  # No release without seals runs keyed objects.
-        if rules.checks_objects and not self.state.rules.checks_objects:
+        begins_checks = rules.checks_objects and not self.state.rules.checks_objects
+        if begins_checks or rules.bounds_failed_timers != self.state.rules.bounds_failed_timers:
             self._cache.save_all()
-            self._cache.clear()  # Its objects were loaded without the check.
+            self._cache.clear()  # Its objects were checked and measured by other rules.
         self.state.follow(rules)
         return self.take_changes
 
@@ -197,13 +199,17 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     def change_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> int:
         """Call `work(argument, at)` with an object in the flyweight.  Return the object's size afterwards."""
         self._mutate_object(key, at, work, argument)
-        return self._loaded.size
+        return self._loaded_bytes(key)
+
+    def _loaded_bytes(self, key: str) -> int:
+        """Return the size of the object that was changed last, with its failed timers."""
+        return self._loaded.size + self.ledger.failed_timers.weight_of_object(key)
 
     def rewrite_object(self, key: str, at: ApplyContext) -> int:
         """Store an object with the group's present schema and version.  Return its size."""
-        return self.change_object(key, at, self._mark_changed, None)
+        return self.change_object(key, at, lambda *_: self.mark_changed(), None)
 
-    def _mark_changed(self, _: None, at: ApplyContext) -> None:
+    def mark_changed(self) -> None:
         self._is_changed = True
 
     def _catch_up(self, key: str, schema_version: int) -> None:
@@ -250,6 +256,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     def due(self) -> int | None:
         """Return the logged time at which the group next needs a tick: for a timer, the sweep or the ledger."""
+        if self._has_budget_work():
+            return 0
         due = self._group.due
         sweep_due = self._group.sweep_due
         if sweep_due is not None:
@@ -271,6 +279,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if keys_with_alarms or is_timer_due:
             self._run_timers_of_objects(keys_with_alarms, at)
             group.due = self._table.first_due()
+        if self._has_budget_work():
+            TimerBudget(self, at).enforce()
         if group.sweep_due is not None and group.sweep_due <= at.time_us:
             Sweep(self).advance(at)
 
@@ -288,7 +298,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 self.ledger.alarms.remove(key)  # `_record_change` sets its next one.
             try:
                 timers_left -= self._mutate_object(key, at, self._run_timers_of_object, (timers_left, random))
-                bytes_left -= self._loaded.size
+                bytes_left -= self._loaded_bytes(key)
             except MigrationFailed as error:
                 bytes_left -= Sweep(self).suspend_timers(key)
                 Sweep(self).revisit(key, error, at)

@@ -11,7 +11,7 @@ from raftplug.errors import TooLarge
 if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine
 
-_LARGEST_INSTANCE: Final = 1 << 20  # Calls wait while it is encoded.  No keyed object is larger.
+_LARGEST_INSTANCE: Final = 1 << 20  # Calls wait while it is encoded.  A keyed object has a like limit.
 
 
 def stored_form(machine: ReplicatedMachine) -> list[Any] | None:
@@ -20,7 +20,7 @@ def stored_form(machine: ReplicatedMachine) -> list[Any] | None:
     if here.key is not None:
         if Table(machine.store, "objects").get(here.key) is None:
             return None
-    elif state.version == 0 or state.measured().total > _LARGEST_INSTANCE:
+    elif state.version == 0 or state.measured().total + machine.ledger.failed_timers.size > _LARGEST_INSTANCE:
         raise TooLarge("this state can be read only from a snapshot")
     clock_offset_us = None
     if state.at is not None and state.at.wall_us:

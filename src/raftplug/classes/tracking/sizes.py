@@ -10,7 +10,7 @@ calls earn *credit*.  Until it ends, the total may be too high.  Replicas differ
 before the total decides anything.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -63,9 +63,10 @@ class Size:
     """Measures a state, and follows its calls.  An earlier `Size` of the same objects becomes invalid.
 
     Args:
-        roots: the tracked dicts that hold the state, first the attributes.
+        roots: the tracked dicts that hold the state, first the attributes, and last the timers.
         types: the declared classes; their hidden fields do not count.
         hidden: attributes that do not count, since only this replica's code has them.
+        is_exempt: tells the timers that do not count; None if all do.
 
     Attributes:
         total: the size after `settle`; otherwise at least the size.
@@ -75,6 +76,8 @@ class Size:
     total: int = cython.declare(object, visibility="public")
     spent: list[Any] = cython.declare(object, visibility="public")
     _attributes: Any
+    _timers: Any
+    _is_exempt: Any  # The argument of `exempt`.
     _types: Types
     _hidden: Any
     _zero: int  # The value of `_refs_` that stands for no reference.
@@ -85,9 +88,13 @@ class Size:
     _credit: cython.double  # The steps of the search that calls have paid for.
     _until_yield: cython.longlong
 
-    def __init__(self, roots: list[Any], types: Types, hidden: Collection[str] = frozenset()) -> None:
+    def __init__(
+        self, roots: list[Any], types: Types, hidden: Collection[str] = frozenset(), is_exempt: Any = None
+    ) -> None:
         self._types = types
         self._attributes = roots[0]
+        self._timers = roots[-1]
+        self._is_exempt = is_exempt
         self._hidden = hidden
         self._zero = next(_zeros)  # It exceeds all counts of an earlier Size, so those need no reset.
         self._one = self._zero + 1
@@ -99,6 +106,27 @@ class Size:
         self.spent = []
         self.total = 0
         self.hold(roots)
+
+    def exempt(self, is_exempt: Callable[[Any], bool] | None) -> None:
+        """Change which timers do not count."""
+        if is_exempt is not self._is_exempt:
+            counted = self._values(self._timers)
+            self._is_exempt = is_exempt
+            self.hold(self._values(self._timers))
+            self.release(counted)
+
+    def weight_of(self, values: list[Any]) -> int:
+        """Return the bytes that these values would add to the state.  Use it only outside a call."""
+        self.settle()  # Garbage that still counts would pass for a part of the state.
+        pending: list[Any] = []
+        seen: set[int] = set()
+        size = self._weigh(values, pending)
+        while pending:
+            target = pending.pop()
+            if target._refs_ <= self._zero and id(target) not in seen:
+                seen.add(id(target))
+                size += _OBJECT_BYTES + self._weigh(self._values(target), pending)
+        return size
 
     @cython.ccall
     def admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]], room: int) -> bool:
@@ -185,6 +213,11 @@ class Size:
                         continue
                     seen.add(slot)
                 value = target._get(place, GONE)
+                if target is self._timers and self._is_exempt is not None:
+                    if self._is_exempt(value):
+                        value = GONE
+                    if self._is_exempt(old):
+                        old = GONE
                 if value is old or (type(value) is type(old) is int and abs(value) < _WORD and abs(old) < _WORD):
                     continue
                 if old is GONE:
@@ -256,7 +289,7 @@ class Size:
 
     @cython.cfunc
     def _values(self, target: Any) -> list[Any]:
-        """Return the keys and values that a mutable object holds, without the hidden ones."""
+        """Return the keys and values that a mutable object holds, without the hidden and the exempt ones."""
         if issubclass(type(target), Record):
             shape = target._shape_
             target = shape.read(target)
@@ -264,6 +297,8 @@ class Size:
                 target = self._types.visible(target, shape.kind)
         elif self._hidden and target is self._attributes:
             target = {name: value for name, value in target.items() if name not in self._hidden}
+        elif target is self._timers and self._is_exempt is not None:
+            target = {key: timer for key, timer in target.items() if not self._is_exempt(timer)}
         return [*target, *target.values()] if isinstance(target, dict) else [*target]
 
     @cython.cfunc

@@ -1,0 +1,174 @@
+"""Failed timers have a budget of their own, beyond which the oldest are dropped."""
+
+import logging
+import random
+from unittest.mock import patch
+
+import pytest
+
+import raftplug
+from raftplug import logged
+from raftplug.classes import calls
+from raftplug.testing import VirtualCluster
+from support.carts import Driven
+
+
+class Shop(raftplug.Replicated):
+    def __init__(self):
+        self.order = None
+        self.timer = 0
+
+    @raftplug.replicated
+    def sell(self, size, shares=False):
+        order = ["x" * size]
+        order.append(order)  # Reference counts alone would not free it.
+        self.order = order if shares else None
+        self.timer = logged.call_later(1, self._release, order)
+
+    @raftplug.replicated
+    def remind(self):
+        logged.call_later(1, self._release, self.order)
+
+    @raftplug.replicated
+    def cancel(self):
+        logged.cancel(self.timer)
+
+    def _release(self, order):
+        raise LookupError
+
+
+@pytest.fixture(autouse=True)
+def without_tracebacks(caplog):
+    caplog.set_level(logging.CRITICAL, "raftplug.machine")
+
+
+@pytest.fixture(params=["", "a"], ids=["single", "keyed"])
+def key(request):
+    return request.param
+
+
+@pytest.fixture
+def shop(key, tmp_path):
+    return Driven(Shop, tmp_path if key else None, cache_objects=1)
+
+
+def sell(shop, key, size, shares=False):
+    shop.call(key, "sell", size, shares)
+    shop.sleep(1)
+    return ids(shop)[-1]
+
+
+def ids(shop):
+    rows, _ = shop.machine.query({calls.TIMER_FAILURES: ["", 1_000]})
+    return [row[0] for row in rows]
+
+
+def reports(shop):
+    gauges = {gauge.name: gauge.value for gauge in shop.machine.state_gauges()}
+    return gauges["failed_timers_dropped"], [problem.code for problem in shop.machine.state_problems()]
+
+
+def test_beyond_the_budget_of_the_group_the_oldest_go_and_reports_say_so(shop, key):
+    shop.at.max_state_bytes = 13_000
+    shop.at.history_bytes = 35_000
+    failed = [sell(shop, key * number, 10_000) for number in range(1, 9)]
+    shop.restart()
+    assert ids(shop) == failed[-3:]
+    assert reports(shop) == (5, ["timer_failed", "timers_dropped"])
+    shop.apply({calls.DISCARD_TIMERS: ["", failed[-1]]})
+    assert reports(shop) == (5, [])
+    assert shop.machine.store.run("SELECT * FROM receipts") == []
+
+
+def test_an_object_beyond_its_budget_loses_only_its_own_timers(tmp_path):
+    shop = Driven(Shop, tmp_path)
+    other = sell(shop, "a1", 300_000)
+    failed = [sell(shop, "a", 300_000) for _ in range(6)]
+    assert ids(shop) == [other, *failed[-3:]]
+
+
+def test_arguments_count_once_the_application_has_let_go_of_them(shop, key):
+    shop.at.max_state_bytes = 13_000
+    shop.at.history_bytes = 35_000
+    sell(shop, key, 10_000, shares=True)
+    for _ in range(9):
+        shop.call(key, "remind")
+    shop.sleep(1)
+    assert len(ids(shop)) == 10
+    for _ in range(20):
+        sell(shop, key, 10_000, shares=True)
+    assert 3 <= len(ids(shop)) <= 6
+
+
+def test_a_state_that_release_0_6_0_has_filled_gets_its_room_back_and_keeps_its_timers(shop, key, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.timer_budget._TIMERS_AT_ONCE", 1)
+    shop.machine.effects_for(True, 5)
+    shop.at.max_state_bytes = 35_000
+    failed = [sell(shop, key * number, 10_000) for number in (3, 2, 1)]
+    assert shop.outcome("call", key, "sell", 10_000)[0] == "QuotaExceeded"
+    assert len(shop.machine.ledger.failed_timers.plain()) == 5
+    shop.machine.effects_for(True, 6)
+    shop.sleep(0)
+    shop.call(key, "sell", 33_000)
+    assert ids(shop) == failed
+
+
+def test_an_upgraded_group_frees_its_quota_without_a_call():
+    def sizes():
+        return [node["sizes"]["state"] for node in cluster.client.status()["nodes"]]
+
+    with patch("raftplug.wire.releases.SUPPORTED", 5), VirtualCluster(raftplug.keyed(Shop)) as cluster:
+        raftplug.objects(Shop, cluster.client)["a"].sell(10_000)
+        cluster.sleep(5)
+        assert min(sizes()) > 10_000
+        with patch("raftplug.wire.releases.SUPPORTED", 6):
+            for id in list(cluster.nodes):
+                cluster.kill(id)
+                cluster.restart(id)
+            cluster.sleep(10)
+            assert max(sizes()) < 1_000
+
+
+def test_an_object_that_cannot_be_migrated_keeps_no_other_beyond_the_budget(tmp_path, monkeypatch):
+    class Stuck(Shop):
+        version = 2
+
+        def migrate(self, old_version):
+            if self.order:
+                raise ValueError
+
+    monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
+    shop = Driven(Shop, tmp_path)
+    shop.at.history_bytes = 15_000
+    stuck = sell(shop, "b", 1, shares=True)
+    sell(shop, "a", 10_000)
+    shop.restart(Stuck)
+    shop.upgrade()
+    latest = sell(shop, "a", 10_000)
+    assert ids(shop) == [stuck, latest]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_restarts_and_caches_do_not_change_which_timers_are_dropped(key, tmp_path, monkeypatch, seed):
+    monkeypatch.setattr("raftplug.classes.timer_budget.OBJECT_BYTES", 4_000)
+    monkeypatch.setattr("raftplug.classes.timer_budget._TIMERS_AT_ONCE", 2)
+
+    def history(name, restarts, **options):
+        shop = Driven(Shop, tmp_path / name if key else None, **options)
+        shop.at.history_bytes = 9_000
+        draw = random.Random(seed)
+        for step in range(80):
+            sale = ["sell", draw.randrange(3_000), draw.random() < 0.5]
+            shop.call(key * draw.randint(1, 3), *draw.choice([sale, sale, ["remind"], ["cancel"]]))
+            if ids(shop) and draw.random() < 0.2:
+                shop.apply({draw.choice([calls.RETRY_TIMERS, calls.DISCARD_TIMERS]): draw.choice(ids(shop))})
+            shop.sleep(draw.randrange(2))
+            if restarts and step % 7 == 0:
+                shop.restart()
+            if not key:
+                shop.machine.state.measured().settle()
+            assert shop.machine.ledger.failed_timers.size <= 9_000
+            yield ids(shop), shop.machine.digest(), shop.machine.state_sizes(), shop.machine.ledger.plain()
+        assert shop.machine.ledger.failed_timers.dropped
+
+    assert list(history("1", False)) == list(history("2", True, cache_objects=1))
