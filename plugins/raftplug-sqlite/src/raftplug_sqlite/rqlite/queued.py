@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+import sqlite3
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftplug import was_executed
 from raftplug.errors import NotLeader, Overloaded, Unavailable
 from raftplug.kit.batching import SerialBatcher
 from raftplug.kit.state import size_of
@@ -22,6 +25,7 @@ _BATCH: Final = 128
 _BATCH_BYTES: Final = 128 << 10
 _RETRY_S: Final = 0.25
 _DRAIN_S: Final = 3.0
+_READS_LAST_STATEMENT: Final = re.compile(r"\b(?:last_insert_rowid|changes)\s*\(\s*\)", re.IGNORECASE)
 _logger = logging.getLogger("raftplug.rqlite")
 
 
@@ -49,7 +53,7 @@ class Queue:
             raise Overloaded("the queue is full")
         atomic = atomic and len(statements) > 1
         share = max(size, len(statements) * _BATCH_BYTES // _BATCH)
-        if atomic or any(scripts.pragma(sql) for sql, _ in statements):  # Neither must concern other requests.
+        if atomic or any(_needs_own_call(sql) for sql, _ in statements):
             share = _BATCH_BYTES + 1
         self._writes.put(write := _Write(statements, atomic, size, share, asyncio.Future()))
         self._bytes += size
@@ -73,18 +77,49 @@ class Queue:
     async def _drain(self) -> None:
         while batch := self._writes.take():
             self._bytes -= sum(write.size for write in batch)
-            messages = await self._write([each for write in batch for each in write.statements], batch[0].atomic)
-            if failed := list(filter(None, messages)):
-                _logger.warning("%d queued statements failed, the first with %r", len(failed), failed[0])
-            for write in batch:
-                write.errors.set_result(list(filter(None, messages[: len(write.statements)])))
-                del messages[: len(write.statements)]
+            await self._write(batch)
 
-    async def _write(self, statements: list[Statement], atomic: bool) -> list[str]:
+    async def _write(self, batch: list[_Write]) -> None:
+        """Execute requests in order, so that none fails because of the others.
+
+        The statements of one call share its limits, such as those of steps and of returned rows.  So a batch is all or
+        nothing, and after any error its halves are tried.  A request's error counts only once it has run alone.
+        """
+        is_shared = len(batch) > 1
+        statements = [statement for write in batch for statement in write.statements]
+        try:
+            errors = await self._execute(statements, atomic=is_shared or batch[0].atomic)
+            is_undone = bool(errors)
+        except Exception as error:  # The requests after these still need the sender.
+            errors = [str(error)] * len(statements)
+            is_undone = was_executed(error) is False
+        if is_shared and is_undone:
+            middle = len(batch) // 2
+            await self._write(batch[:middle])
+            await self._write(batch[middle:])
+            return
+        if errors:
+            _logger.warning("%d queued statements failed, the first with %r", len(errors), errors[0])
+        for write in batch:
+            write.errors.set_result(errors[: len(write.statements)])
+
+    async def _execute(self, statements: list[Statement], atomic: bool) -> list[str]:
+        """Return the errors of a call.  It is acknowledged, so it waits out any outage or open transaction."""
         while True:
             try:
-                return [each.get("message", "") for each in await self._database().execute(statements, atomic=atomic)]
-            except (NotLeader, Overloaded, Unavailable):  # Certainly not executed.
-                await asyncio.sleep(_RETRY_S)
-            except Exception as error:  # The requests after these still need the sender.
-                return [str(error)] * len(statements)
+                results = await self._database().execute(statements, atomic=atomic)
+                return [result["message"] for result in results if "error" in result]
+            except Exception as error:
+                if not _is_temporary(error) or was_executed(error) is not False:
+                    raise
+            await asyncio.sleep(_RETRY_S)
+
+
+def _is_temporary(error: Exception) -> bool:
+    is_locked = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
+    return is_locked or isinstance(error, NotLeader | Overloaded | Unavailable)
+
+
+def _needs_own_call(sql: str) -> bool:
+    """Return whether a statement sets or reads what the statements of one call share."""
+    return bool(scripts.pragma(sql) or _READS_LAST_STATEMENT.search(sql))
