@@ -97,7 +97,10 @@ _FAILED_CALL = "raftplug.call"  # Among the fields of a failure: the position of
 
 
 class RaftplugError(Exception):
-    """Base class of all errors that public functions raise.  Each can be copied and pickled."""
+    """Base class of all errors that public functions raise.  Each can be copied and pickled.
+
+    `raftplug.was_executed` tells whether the call took effect.  The class alone does not, if it had several steps.
+    """
 
 
 class CallerError(RaftplugError):

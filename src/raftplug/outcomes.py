@@ -33,6 +33,7 @@ _REFUSALS: Final = (
     errors.Unavailable,
     errors.UpgradePending,
 )
+_REFUSED_KINDS: Final = ("EntrySkipped", "UpgradePending")  # The entry was logged, but its call did not run.
 
 
 def was_executed(error: BaseException) -> bool | None:
@@ -57,7 +58,7 @@ def was_executed(error: BaseException) -> bool | None:
         if isinstance(error, errors.TooLarge):
             return bool(error.executed)
         if isinstance(error, errors.TransitionFailed):
-            return vars(error).get("kind") != errors.UpgradePending.__name__
+            return vars(error).get("kind") not in _REFUSED_KINDS
         # Not `__context__`: an error in an `except` block may come from another call.  `orig` is SQLAlchemy's cause,
         # which its pickles keep.
         cause = vars(error).get("orig") if error.__cause__ is None else error.__cause__
@@ -120,7 +121,8 @@ def unconfirmed(error: RaftplugError, note: str) -> RaftplugError:
         if isinstance(error, kind) and not isinstance(error, Unconfirmed):
             result = counterpart(f"{error}; {note}")
             vars(result).update(vars(error))
-            return set_executed(result, None)
+            vars(result).pop(_ANSWER, None)
+            return result
     if was_executed(error) is False:
         error.add_note(note)
         set_executed(error, None)

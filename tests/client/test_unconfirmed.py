@@ -5,10 +5,19 @@ import copy
 import pytest
 
 from raftplug import Future, Settings
-from raftplug._base.constants import OK, UNKNOWN
+from raftplug._base.constants import MALFORMED, MOVED, OK, UNKNOWN
 from raftplug.core.bulk import gather
-from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable, Unconfirmed
+from raftplug.errors import (
+    InvalidArgument,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    SessionExpired,
+    Unavailable,
+    Unconfirmed,
+)
 from raftplug.facade import sync
+from raftplug.outcomes import was_executed
 from support import fake_node
 from support.fake_node import connect
 from support.fake_node import hub as hub
@@ -35,6 +44,25 @@ def test_a_requested_change_without_an_answer_is_unconfirmed(hub, node, change):
         client.members(60)
         with pytest.raises(Unconfirmed):
             CHANGES.get(change, lambda client: client.wait_for_voter("n2", 0))(client)
+
+
+@pytest.mark.parametrize(("has_moved", "executed"), [(False, False), (True, None)])
+def test_a_refused_change_is_certain_unless_an_earlier_attempt_may_have_made_it(hub, node, has_moved, executed):
+    index = 1
+
+    def answer(op, args):
+        nonlocal index
+        if args[0] == "list":
+            return OK, [["n1"], [], [], [], [], index]
+        if has_moved and index == 1:
+            index = 2
+            return MOVED, None
+        return MALFORMED, "refused"
+
+    node.answer = answer
+    with connect(hub) as client, pytest.raises(InvalidArgument) as raised:
+        client.change_members("remove", "n2", timeout=60)
+    assert was_executed(raised.value) is executed
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -21,7 +21,7 @@ from pyrqlite import dbapi2
 from raftplug_sqlite.rqlite.requests import parse
 
 from raftplug import Node
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, Unavailable
 from support.dev import dev
 from support.manual import section
 from support.ports import free_ports
@@ -130,6 +130,14 @@ def test_a_large_answer_is_complete(port, options):
     _, large, failed, again = results(port, f"query?{options}", ["select 1", MANY, "oops", MANY])
     rows = large.get("values") or [list(row.values()) for row in large["rows"]]
     assert rows == [[n, "0" * 1000] for n in range(1, 2001)] and again == large and "syntax" in failed["error"]
+
+
+def test_a_write_succeeds_although_its_index_is_unavailable(port, monkeypatch):
+    async def stopped(*_):
+        raise Unavailable("the node has stopped")
+
+    monkeypatch.setattr(Node, "status_async", stopped)
+    assert results(port, "execute?raft_index", ["insert into t(b) values(1)"])[0]["rows_affected"] == 1
 
 
 def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refused(port):

@@ -61,6 +61,7 @@ from typing import Any, Final
 
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument, TooLarge
+from raftplug.outcomes import set_executed
 
 # Calls, and the requests around them.
 CALL: Final = "raftplug.call"
@@ -166,7 +167,11 @@ def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], k
     for parameter in parameters:
         if parameter.kind is parameter.POSITIONAL_ONLY and parameters[-1].kind is parameter.VAR_KEYWORD:
             checked.pop(parameter.name, None)  # It belongs to **kwargs, but `bind` refuses it in some Python versions.
-    signature.bind(*args, **checked)
+    try:
+        signature.bind(*args, **checked)
+    except TypeError as error:
+        set_executed(error, False)
+        raise
     return {CALL: [name, list(args), kwargs]} if kwargs else [name, *args]
 
 

@@ -7,6 +7,7 @@ changes go page by page, so that no single request holds up the group.  calls.py
 from __future__ import annotations
 
 import sys
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from raftplug.classes import calls, legacy
 from raftplug.classes.proxies import Calls
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps
+from raftplug.outcomes import may_take_effect
 
 
 class _Fields(NamedTuple):
@@ -124,7 +126,8 @@ class FailedTimerSteps:
         total = 0
         position: str | None = ""
         while position is not None:
-            count, position = yield from self._group.propose({action: [position, last]})
+            with may_take_effect(f"{total} timers were handled before") if total else nullcontext():
+                count, position = yield from self._group.propose({action: [position, last]})
             total += count
         return total
 

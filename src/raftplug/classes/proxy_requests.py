@@ -26,6 +26,7 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.ledger.request_fingerprints import Call, fingerprints_of
 from raftplug.errors import InvalidTransition, QueryFailed, QuotaExceeded, TransitionFailed, UpgradePending
 from raftplug.facade import Steps
+from raftplug.outcomes import was_executed
 from raftplug.typed.client import TypedClient
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.types import ATOMS
@@ -173,7 +174,7 @@ class Calls:
         waiting = self.client.waiting
         if feature := legacy.lacking_feature(error, self.keeps_bugs):
             return (yield from legacy.awaiting_shapes(feature, waiting, time_left, self.key))
-        if error.kind == UpgradePending.__name__:
+        if was_executed(error) is False and error.kind == UpgradePending.__name__:
             version = max(self.definition.version, _version_needed(error.message))
             with suppress(QueryFailed):  # A member without the base class does not know the query.
                 return bool((yield from waiting(self.addressed({VERSION: version}), time_left())))

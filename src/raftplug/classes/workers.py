@@ -26,7 +26,7 @@ from raftplug.classes.failed_timer_calls import FailedTimerSteps
 from raftplug.classes.keyed.proxies import AsyncObjects
 from raftplug.classes.proxies import AsyncProxy, calls_of
 from raftplug.classes.proxy_requests import Calls, message_in_progress
-from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
+from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.earlier import tolerant
 
@@ -96,7 +96,7 @@ class _OutboxSteps(FailedTimerSteps):
         """Wait for a message and lease it; return None after `timeout` seconds.  None waits through outages, too."""
         time_left = self._group.countdown(seconds(timeout))
         # To go on after an unknown outcome is safe: a message that it has leased returns when that lease ends.
-        outages = (OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()
+        outages = (NotLeader, OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()
         # Waiting is a read, so idle workers add nothing to the log.
         while (yield from self._await_message(time_left)):
             with suppress(*outages):

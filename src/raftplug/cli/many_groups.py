@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -12,6 +12,7 @@ from raftplug._base.ids import Id, listed
 from raftplug._base.settings import Settings
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
+from raftplug.outcomes import set_executed, was_executed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -109,13 +110,12 @@ class ManyGroups:
             if not changes:
                 hint = "; to leave it out, name the others with --group" if isinstance(first, Unavailable) else ""
                 raise type(first)(f"group {group}: {first}{hint}")
-            kind = InvalidArgument if isinstance(first, InvalidArgument) else _unanswered(bool(done), errors.values())
-            raise kind(f"group {group}: {first}; repeat the command to finish the change")
+            text = f"group {group}: {first}; repeat the command to finish the change"
+            is_unchanged = not done and all(was_executed(each) is False for each in errors.values())
+            if isinstance(first, InvalidArgument):
+                raise set_executed(InvalidArgument(text), False if is_unchanged else None)
+            raise Unavailable(text) if is_unchanged else Unconfirmed(text)
         return {group: done[group] for group in groups}
-
-
-def _unanswered(has_changed: bool, errors: Iterable[Exception]) -> type[Unavailable]:
-    return Unconfirmed if has_changed or any(isinstance(each, Unconfirmed) for each in errors) else Unavailable
 
 
 def configured_group() -> str | None:

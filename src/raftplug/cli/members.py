@@ -16,7 +16,8 @@ from raftplug._base.ids import Id, listed
 from raftplug.cli import living_quorum, options, output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.cli.member_changes import MemberChanges, Roles
-from raftplug.errors import RaftplugError, Unavailable, Unconfirmed
+from raftplug.errors import RaftplugError, Unavailable
+from raftplug.outcomes import was_executed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -82,7 +83,7 @@ def _connect(target: options.Target, timeout: float) -> Iterator[Client]:
     except Unavailable as error:
         groups = [target.group]
         is_default = click.get_current_context().get_parameter_source("group") is ParameterSource.DEFAULT
-        if is_default and not isinstance(error, Unconfirmed):
+        if is_default and was_executed(error) is False:
             with suppress(RaftplugError):
                 groups = list(ManyGroups(target.url, target.prefix, target.key, timeout / 10).placement())
         if target.group in groups:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
 from raftplug._base.constants import LIMIT
@@ -18,8 +18,16 @@ from raftplug.client.backup import Archive, File, describe
 from raftplug.client.connection import Runner
 from raftplug.client.download import Download
 from raftplug.core import Future
-from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, RaftplugError, Unavailable, Unconfirmed
-from raftplug.outcomes import may_take_effect, unconfirmed
+from raftplug.errors import (
+    ChangeRefused,
+    ClusterError,
+    InvalidArgument,
+    Overloaded,
+    RaftplugError,
+    Unavailable,
+    Unconfirmed,
+)
+from raftplug.outcomes import may_take_effect, set_executed, unconfirmed
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import NO_ROOM, from_fields
 from raftplug.wire import administration as requests
@@ -99,13 +107,18 @@ class Admin:
     def _repeat(self, request: requests.Request, index: int, until: float) -> dict[str, list[Id]]:
         """Ask for a change of the configuration at `index`, or of a later one, until the leader makes or refuses it."""
         is_harmless = request.dry_run if type(request) is requests.Change else type(request) is requests.ListMembers
-        with nullcontext() if is_harmless else may_take_effect(_MEMBERS_NOTE):
+        first_index = index
+        with nullcontext() if is_harmless else _awaiting_change(_MEMBERS_NOTE):
             while True:
                 try:
                     return Members(*self._ask(request, until, index)[:-1])._asdict()
                 except ChangeRefused:  # The members have changed, perhaps by an earlier attempt.
                     self._clock.sleep(_POLL_S)
                     _, index = self._list_members(until)
+                except InvalidArgument as error:
+                    if index != first_index and not is_harmless:  # It may be refused because it was made already.
+                        set_executed(error, None)
+                    raise
 
     def groups(self, timeout: float | None = 10.0) -> list[dict[str, Any]]:
         """See `Client.groups`."""
@@ -210,7 +223,7 @@ class Admin:
         if id is not None:
             check_id(id)
         node = self._node(id, until)
-        with may_take_effect("the snapshot may still be made"):
+        with _awaiting_change("the snapshot may still be made"):
             node, snapshot = self._snapshot_at(node, None, until)
         digest = snapshot.digest.hex()
         return {"id": node, "index": snapshot.index, "term": snapshot.term, "bytes": snapshot.size, "digest": digest}
@@ -331,6 +344,16 @@ class Admin:
 
     def _left(self, until: float) -> float:
         return max(0.0, until - self._clock.monotonic())
+
+
+@contextmanager
+def _awaiting_change(note: str) -> Iterator[None]:
+    """Enclose the request for one change.  A node's refusal is certain, but an outage leaves the outcome open."""
+    try:
+        yield
+    except ClusterError:
+        with may_take_effect(note):
+            raise
 
 
 class LeaderTooOld(InvalidArgument):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
+from copy import copy
 from itertools import chain
 from typing import Any, Final
 
@@ -17,14 +18,11 @@ from raftplug.core import Future, encode
 from raftplug.errors import (
     ClusterError,
     InvalidTransition,
-    OutcomeUnknown,
     RaftplugError,
-    TooLarge,
-    TransitionFailed,
     Unavailable,
 )
 from raftplug.facade import Steps
-from raftplug.outcomes import unconfirmed
+from raftplug.outcomes import set_executed, unconfirmed, was_executed
 
 Request = tuple[Any, ...]
 """Its encoding, its future, and what its sender needs besides."""
@@ -67,37 +65,45 @@ def gather(
     failed: list[RaftplugError] = []
     lost: ClusterError | None = None
     before: list[Future] = []
-    for batch in chain(_batches(requests, settings), [[]]):
-        futures = [request[1] for request in batch]
-        if lost is not None:
-            for future in futures:
-                if not future.done():
-                    future.set_exception(Unavailable(f"not sent, since an earlier request failed: {lost}"))
-        elif batch:
-            send([request for request in batch if not request[1].done()])
-        if before:
-            with suppress(RaftplugError):
-                yield before[-1]  # As a rule it ends last, so that the caller is woken once for all.
-        for future in before:
-            try:
-                results.append(future.result() if future.done() else (yield future))
-            except RaftplugError as error:
-                results.append(error)
-                failed.append(error)
-                if isinstance(error, ClusterError):
-                    lost = error
-        before = futures
+    try:
+        for batch in chain(_batches(requests, settings), [[]]):
+            futures = [request[1] for request in batch]
+            if lost is not None:
+                for future in futures:
+                    if not future.done():
+                        future.set_exception(Unavailable(f"not sent, since an earlier request failed: {lost}"))
+            elif batch:
+                send([request for request in batch if not request[1].done()])
+            if before:
+                with suppress(RaftplugError):
+                    yield before[-1]  # As a rule it ends last, so that the caller is woken once for all.
+            for future in before:
+                try:
+                    results.append(future.result() if future.done() else (yield future))
+                except RaftplugError as error:
+                    results.append(error)
+                    failed.append(error)
+                    if isinstance(error, ClusterError):
+                        lost = error
+            before = futures
+    except Exception as error:  # From the caller's generator, for example.
+        if before or results:
+            set_executed(error, None)
+        raise
     if failed and not return_exceptions:
-        if any(_may_be_executed(result) for index, result in enumerate(results) if index not in reads):
-            raise unconfirmed(failed[0], "other transitions of the call were executed, or may still be")
-        raise failed[0]
+        raise _error_of_all(failed[0], [result for index, result in enumerate(results) if index not in reads])
     return results
 
 
-def _may_be_executed(result: Any) -> bool:
-    if isinstance(result, TooLarge):
-        return result.executed
-    return isinstance(result, OutcomeUnknown | TransitionFailed) or not isinstance(result, RaftplugError)
+def _error_of_all(first: RaftplugError, writes: list[Any]) -> RaftplugError:
+    """Return the first error, with the answer of `was_executed` for all writes together."""
+    answers = {was_executed(result) if isinstance(result, RaftplugError) else True for result in writes} or {False}
+    answer = answers.pop() if len(answers) == 1 else None
+    if answer is was_executed(first):
+        return first
+    # A copy, since the future of that request keeps its own answer.
+    error = unconfirmed(copy(first), "other transitions of the call were executed, or may still be")
+    return error if was_executed(error) is answer else set_executed(error, answer)
 
 
 def _batches(requests: Iterable[Request], settings: Settings) -> Iterator[list[Request]]:

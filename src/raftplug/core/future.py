@@ -27,7 +27,8 @@ from raftplug._util.forks import mark, notice, on_fork, refusal
 from raftplug.arguments import Seconds, seconds
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
-from raftplug.errors import InvariantViolated
+from raftplug.errors import InvalidArgument, InvariantViolated
+from raftplug.outcomes import executed_as, set_executed
 
 if not cython.compiled:
     from raftplug.core.meter import Meter
@@ -46,6 +47,21 @@ class _Pending:
 
 
 _PENDING: Final = _Pending()
+
+
+def _refuse_to_wait(what: str, remedy: str) -> None:
+    """Raise in a thread that must not wait.  Only the wait is refused: the request goes on."""
+    with executed_as(None):
+        threads.require_waiting(what, remedy)
+
+
+def _seconds_to_wait(timeout: Any) -> Any:
+    """Check the timeout of a wait.  If it is invalid, the request goes on."""
+    try:
+        return seconds(timeout, past=True)
+    except InvalidArgument as error:
+        set_executed(error, None)
+        raise
 
 
 _forks = cython.declare(cython.longlong, 0)  # The number of forks between the first process and this one.
@@ -239,7 +255,7 @@ class Future:
             RaftplugError: the error with which it failed.
         """
         if timeout is not None:
-            timeout = seconds(timeout, past=True)
+            timeout = _seconds_to_wait(timeout)
         if self._value is _PENDING:
             self._wait(timeout)
         if self._error is not None:
@@ -252,7 +268,7 @@ class Future:
     def exception(self, timeout: Seconds = None) -> BaseException | None:
         """Wait for the outcome and return its error, or None.  `timeout` and the errors raised are as for `result`."""
         if timeout is not None:
-            timeout = seconds(timeout, past=True)
+            timeout = _seconds_to_wait(timeout)
         if self._value is _PENDING:
             self._wait(timeout)
         error: BaseException | None = self._error
@@ -295,7 +311,7 @@ class Future:
         if self._value is _PENDING:
             self._require_setter()
             if not threads.here.may_wait:
-                threads.require_waiting("await of a future", "add_done_callback")
+                _refuse_to_wait("await of a future", "add_done_callback")
             # Only callers that await need asyncio, and they have loaded it.
             loop = (sys.modules.get("asyncio") or __import__("asyncio")).get_running_loop()
             waiter = loop.create_future()
@@ -373,13 +389,13 @@ class Future:
         if not mark[0]:
             notice()
         if self._forks != _forks:
-            raise refusal("this future", "its outcome arrives only there")
+            raise set_executed(refusal("this future", "its outcome arrives only there"), None)
 
     def _wait(self, timeout: Seconds) -> None:
         self._require_setter()
         here = threads.here
         if not here.may_wait and (timeout is None or timeout > 0):
-            threads.require_waiting("the result of a future", "add_done_callback, or await it elsewhere")
+            _refuse_to_wait("the result of a future", "add_done_callback, or await it elsewhere")
         _end_loans()
         timeout = here.clock.wait_for_future(self.done, timeout)
         lock = threading.Lock()

@@ -9,7 +9,7 @@ from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.outcomes import set_executed
+from raftplug.outcomes import executed_as, set_executed, was_executed
 from raftplug.typed.exceptions import as_declared
 from raftplug.typed.types import Types
 
@@ -65,7 +65,9 @@ class TypedClient:
         try:
             result = yield start(plain, **options)
         except (TransitionFailed, QueryFailed) as error:
-            raise as_declared(error, self.types) from None
+            with executed_as(was_executed(error)):  # Decoding its fields runs the application's code.
+                declared = as_declared(error, self.types)
+            raise declared from None
         try:
             return self.types.decode(result)
         except Exception as error:

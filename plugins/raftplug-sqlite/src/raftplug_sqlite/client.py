@@ -19,9 +19,10 @@ from raftplug.facade import Steps, coroutine, report_failure, sync
 from raftplug.kit import forks
 from raftplug.kit.closing import finish_before_close
 from raftplug.kit.state import size_of
+from raftplug.outcomes import executed_as, was_executed
 from raftplug_sqlite import pragmas, scripts
 from raftplug_sqlite._compat import is_too_new
-from raftplug_sqlite.errors import TransactionEnded, exception_of
+from raftplug_sqlite.errors import TransactionEnded, exception_of, refusal
 from raftplug_sqlite.errors import checked as checked
 from raftplug_sqlite.foreign_keys import plan
 from raftplug_sqlite.leases import LEASE_S, Lease
@@ -188,8 +189,9 @@ class _Calls(Pages):
     def _turn(self, seconds: float = math.inf, **fields: Any) -> Steps[int]:
         """Take a ticket, and wait until it is the first: at most `seconds`, and `timeout`."""
         deadline, begin = time.monotonic() + min(seconds, self.timeout), {"op": "begin", **fields}
-        answer = (yield from self._take({**begin, "owner": _owner()})) or (yield from self._take(begin))
-        return (yield from self._await_turn(answer or {}, deadline, seconds == math.inf))
+        with executed_as(False):  # A ticket stores nothing, and expires if its answer is lost.
+            answer = (yield from self._take({**begin, "owner": _owner()})) or (yield from self._take(begin))
+            return (yield from self._await_turn(answer or {}, deadline, seconds == math.inf))
 
     def _await_turn(self, answer: Result, deadline: float, is_writer: bool = True) -> Steps[int]:
         ticket: int = answer["ticket"]
@@ -237,7 +239,7 @@ class _Calls(Pages):
         reading what it saw, but not write.
         """
         if self._ticket:
-            raise sqlite3.OperationalError("cannot start a transaction within a transaction")
+            raise refusal(sqlite3.OperationalError, "cannot start a transaction within a transaction")
         self._unsaved = None
         ticket = yield from self._turn(patience=int(patience * 1e6))
         self._enter(ticket, self._setting if foreign_keys is None else foreign_keys, not patience)
@@ -264,6 +266,8 @@ class _Calls(Pages):
                 self._abandon(self._ticket)
                 if lease:
                     lease.stop()
+            elif lease and isinstance(error, TooLarge) and was_executed(error):
+                lease.blocks = True  # The transaction has written, so it needs its commit.
             raise
         finally:
             if lease:
@@ -354,8 +358,9 @@ class _Calls(Pages):
             if not is_too_new(error):
                 raise
             if "keys" in newer and (usual or after is not None):
-                raise sqlite3.NotSupportedError(
-                    "foreign keys can change within a transaction once all nodes run raftplug 0.3.0 or later"
+                raise refusal(
+                    sqlite3.NotSupportedError,
+                    "foreign keys can change within a transaction once all nodes run raftplug 0.3.0 or later",
                 ) from None
             wanted, call["statements"] = {usual}, statements + [[statements[0][0], each] for each in more]
             answer = yield from self._send(call, begins, setting)
@@ -372,10 +377,9 @@ class _Calls(Pages):
         try:
             if begins and not self._ticket:
                 deadline = time.monotonic() + self.timeout
-                answer = None
-                with suppress(TooLarge):
-                    answer = yield from self._take({**call, "begin": True, "owner": _owner()})
-                ticket = yield from self._await_turn(answer, deadline) if answer else self._turn()
+                answer = yield from self._begin_with(call)
+                with executed_as(False):  # A call that has to wait has not run.
+                    ticket = yield from self._await_turn(answer, deadline) if answer else self._turn()
                 self._enter(ticket, setting, True)
                 if answer and "results" in answer:
                     return answer["results"]
@@ -386,19 +390,30 @@ class _Calls(Pages):
                 return (yield self._propose({**call, "ticket": ticket}))
             return answer
         except TooLarge as error:
-            if error.executed:  # Only its results are too large: sent in parts, it would run again.
+            if was_executed(error) is not False:  # Only its results are too large: sent in parts, it would run again.
                 raise
             if len(data := msgpack.packb(call)) > MAX_STAGED_BYTES:
                 text = f"{len(data)} bytes encoded; at most {MAX_STAGED_BYTES} are accepted: send less at a time"
                 raise TooLarge(text) from None
             return (yield from self._send_in_parts(data, error))
 
-    def _send_in_parts(self, data: bytes, refusal: TooLarge) -> Steps[Any]:
+    def _begin_with(self, call: Result) -> Steps[Result | None]:
+        """Ask for a ticket together with the first call of a transaction.  None if they must be sent apart."""
+        try:
+            return (yield from self._take({**call, "begin": True, "owner": _owner()}))
+        except TooLarge as error:
+            if was_executed(error) is False:
+                return None
+            # The ticket was lost with the results.  Nobody can commit its transaction, which ends with its lease.
+            text = "the results of the statement are too large to deliver, so it is rolled back"
+            raise refusal(sqlite3.DataError, text) from error
+
+    def _send_in_parts(self, data: bytes, too_large: TooLarge) -> Steps[Any]:
         staged = {"op": "execute", "statements": [], "steps": 1, "staged": True}
         try:
             yield self._propose({**staged, "staged": False})  # Changes nothing, and tells whether the group can.
         except TransitionFailed:
-            raise refusal from None
+            raise too_large from None
         is_single = not self._ticket
         if is_single:
             self._enter((yield from self._turn(single=True)), None, True)
@@ -501,12 +516,12 @@ class Database(_Calls):
     def install_functions(self, library: str, version: int) -> None:
         """Make the group use this version of a plugin's SQL functions.  Every member must answer that it has it."""
         if not isinstance(client := self._target, Client):
-            raise sqlite3.ProgrammingError("install_functions needs a Database on a Client")
+            raise refusal(sqlite3.ProgrammingError, "install_functions needs a Database on a Client")
         members, fields = client.members(self.timeout), {"library": library, "version": version}
         for id in sorted({id for ids in members.values() for id in ids} - set(members["witnesses"]), key=str):
             checked(client.read({"op": "library", **fields}, self.timeout, at=id))
         if self._ticket:
-            raise sqlite3.OperationalError("cannot start a transaction within a transaction")
+            raise refusal(sqlite3.OperationalError, "cannot start a transaction within a transaction")
         try:
             self.begin()
             checked(client.propose({"op": "install", "ticket": self._ticket, **fields}, self.timeout))

@@ -50,9 +50,10 @@ from raftplug.errors import (
 from raftplug.facade import Steps, sync
 from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
+from raftplug.outcomes import executed_as, set_executed, was_executed
 from raftplug_sqlite import dumps, pragmas, scripts
 from raftplug_sqlite.client import STEPS, Database
-from raftplug_sqlite.errors import TransactionEnded, checked, temporary_file_error
+from raftplug_sqlite.errors import TransactionEnded, checked, refusal, temporary_file_error
 from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
@@ -118,11 +119,24 @@ def _translated() -> Iterator[None]:
     try:
         yield
     except (TooLarge, InvalidTransition) as error:
-        raise DataError(str(error)) from error
+        raise set_executed(DataError(str(error)), was_executed(error)) from error
     except OutcomeUnknown as error:
-        raise CommitUnknown(str(error)) from error
+        raise set_executed(CommitUnknown(str(error)), was_executed(error)) from error
     except RaftplugError as error:
-        raise OperationalError(str(error)) from error
+        raise set_executed(OperationalError(str(error)), was_executed(error)) from error
+
+
+class _Parts:
+    """Encloses a call that is sent in parts.  Once one of them has run, `was_executed` is None for any error."""
+
+    has_run = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self.has_run:
+            set_executed(error, None)
 
 
 @lru_cache(256)
@@ -139,7 +153,7 @@ def _makes_rows(factory: object) -> bool:
 
 def _check_options(timeout: object, options: dict[str, Any]) -> None:
     if isinstance(timeout, str) or timeout == 0:
-        raise ProgrammingError("timeout must be a number of seconds above 0: it also limits each request")
+        raise refusal(ProgrammingError, "timeout must be a number of seconds above 0: it also limits each request")
     if unknown := options.keys() - _OF_CLIENT:
         hint = reading.suggestion(min(unknown), sorted({*signature(Connection).parameters, *_OF_CLIENT} - {"options"}))
         raise TypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}; {hint}")
@@ -242,7 +256,7 @@ class Connection:
 
     def _check(self) -> None:
         if self._closed:
-            raise ProgrammingError("Cannot operate on a closed database.")
+            raise refusal(ProgrammingError, "Cannot operate on a closed database.")
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
@@ -251,7 +265,7 @@ class Connection:
                 yield
         except OperationalError as error:
             if isinstance(error.__cause__, TransitionFailed | QueryFailed):
-                with _translated():
+                with executed_as(was_executed(error)), _translated():
                     self._wait(require_machine(self._client, "sqlite"))
             elif isinstance(error.__cause__, RaftplugError) and self._shared:
                 self._shared.retire()
@@ -279,7 +293,7 @@ class Connection:
         if verb in _QUERIES:
             if (self.serializable or session.snapshot) and not self._autocommit and not session.is_open:
                 yield from session.begin()
-            with suppress(TooLarge):  # The log takes it in parts.
+            with executed_as(False), suppress(TooLarge):  # The log takes it in parts.
                 result = yield from session.query(sql, parameters)
                 if result.get("error") != "NotReadOnly":
                     return checked(result)
@@ -325,7 +339,7 @@ class Connection:
         """Copy the committed database into a temporary file."""
         self._check()
         database = Database(self._client, timeout=self._session.timeout)
-        with self._translated(), ExitStack() as stack:
+        with executed_as(False), self._translated(), ExitStack() as stack:
             try:
                 path = stack.enter_context(dumps.local_copy(database))
             except OSError as error:
@@ -383,7 +397,7 @@ class Cursor:
     def _check(self) -> None:
         self.connection._check()
         if self._closed:
-            raise ProgrammingError("Cannot operate on a closed cursor.")
+            raise refusal(ProgrammingError, "Cannot operate on a closed cursor.")
 
     def _clear(self) -> None:
         if "cursor" in self._page:
@@ -396,9 +410,9 @@ class Cursor:
         self._clear()
         self.description, self.rowcount = None, -1
         if "\0" in sql:
-            raise ProgrammingError("the statement contains a null character")
+            raise refusal(ProgrammingError, "the statement contains a null character")
         if ";" in sql and sum(not is_blank(each.sql) for each in scripts.split(sql)) > 1:
-            raise ProgrammingError("You can only execute one statement at a time.")
+            raise refusal(ProgrammingError, "You can only execute one statement at a time.")
         return verb_of(sql)
 
     def execute(self, sql: str, parameters: Any = ()) -> Self:
@@ -406,7 +420,9 @@ class Cursor:
         if is_blank(sql):
             return self
         with connection._translated():
-            result = connection._wait(connection._run(verb, str(sql), adapted(parameters)))
+            with executed_as(False):
+                parameters = adapted(parameters)
+            result = connection._wait(connection._run(verb, str(sql), parameters))
         self._page = result
         self._rows.extend(result.get("rows", ()))
         names, self._converters = result.get("columns", ()), []
@@ -423,14 +439,15 @@ class Cursor:
     def executemany(self, sql: str, rows: Iterable[Any]) -> Self:
         """Send the rows in groups.  An error undoes its whole group."""
         if self._start(sql) not in CHANGING:
-            raise ProgrammingError("executemany() can only execute DML statements.")
+            raise refusal(ProgrammingError, "executemany() can only execute DML statements.")
         group: list[Any] = []
         connection, size, before = self.connection, 0, self.connection.total_changes
-        with connection._translated():
+        with _Parts() as parts, connection._translated():
             for row in map(adapted, rows):
                 size += (more := size_of(row))
                 if group and (size > _CALL_BYTES or len(group) == _CALL_ROWS):
                     connection._wait(connection._write(str(sql), group))
+                    parts.has_run = True
                     group, size = [], more
                 group.append(row)
             if group:
@@ -445,15 +462,19 @@ class Cursor:
             raise ValueError("the script contains a null character")
         before = self.connection.autocommit
         try:
-            self.connection.autocommit = True
-            for statement in scripts.split(script):
-                self.execute(statement.sql)
+            with _Parts() as parts:
+                commits = self.connection.in_transaction
+                self.connection.autocommit = True
+                parts.has_run = commits
+                for statement in scripts.split(script):
+                    self.execute(statement.sql)
+                    parts.has_run = True
         finally:
             self.connection._autocommit = before
         return self
 
     def _fetch(self) -> None:
-        with self.connection._translated():
+        with executed_as(False), self.connection._translated():
             page = self.connection._wait(self.connection._session.fetch(self._page))
         self._page = page
         self._rows.extend(page["rows"])

@@ -10,6 +10,7 @@ from typing import Final
 
 import apsw
 
+from raftplug.outcomes import set_executed
 from raftplug_sqlite.results import Result
 
 
@@ -17,6 +18,10 @@ class TransactionEnded(sqlite3.OperationalError):
     """The transaction was rolled back.  Call `rollback`, and run it again."""
 
     sqlite_errorcode, sqlite_errorname = apsw.SQLITE_ABORT_ROLLBACK, "SQLITE_ABORT_ROLLBACK"
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        set_executed(self, False)
 
 
 class TemporaryFileError(sqlite3.OperationalError, OSError):
@@ -72,6 +77,7 @@ _NOTES: Final = {  # Not in the messages, which programs compare.
     "Busy": "`raftplug sql transactions` names the transaction that has the database.",
     "Ended": "It may also have been ended by `raftplug sql kill`.",
 }
+_REFUSALS: Final = {"Busy", "Conflict", "CursorLost", "Ended", "FullError", "NotReadOnly"}  # Nothing was stored.
 _NAMES: Final = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
 
 
@@ -94,7 +100,12 @@ def exception_of(result: Result) -> sqlite3.Error:
     error.sqlite_errorname = str(_NAMES.get(error.sqlite_errorcode, "unknown"))
     if note := _NOTES.get(result["error"]):
         error.add_note(note)
-    return error
+    return set_executed(error, result["error"] not in _REFUSALS)
+
+
+def refusal(kind: type[sqlite3.Error], message: str) -> sqlite3.Error:
+    """Return the exception for a call that is refused before it is sent."""
+    return set_executed(kind(message), False)
 
 
 def checked(result: Result) -> Result:

@@ -16,6 +16,7 @@ import apsw
 
 from raftplug.errors import InvalidArgument, TooLarge
 from raftplug.kit.batching import batches
+from raftplug.outcomes import set_executed
 from raftplug_sqlite import scripts
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.errors import checked
@@ -124,8 +125,9 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
                 raise error
             count += sum(sql not in _SEQUENCE and scripts.foreign_keys(sql) is None for _, sql in batch)
             report()
-    except BaseException:
+    except BaseException as error:
         database.rollback()
+        set_executed(error, False)  # Without the commit, nothing is stored.
         raise
     database.commit()
     return count

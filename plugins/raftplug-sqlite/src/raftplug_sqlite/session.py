@@ -13,10 +13,11 @@ from itertools import count
 from typing import Any
 
 from raftplug import Client, Future
-from raftplug.errors import QueryFailed, Unavailable
+from raftplug.errors import QueryFailed, TooLarge, Unavailable
 from raftplug.facade import Steps
+from raftplug.outcomes import was_executed
 from raftplug_sqlite.client import _Calls, guarded
-from raftplug_sqlite.errors import TransactionEnded, exception_of
+from raftplug_sqlite.errors import TransactionEnded, exception_of, refusal
 from raftplug_sqlite.results import Result, ended, failure, nothing
 from raftplug_sqlite.savepoints import VERBS, Savepoints
 from raftplug_sqlite.syntax import verb_of
@@ -67,7 +68,7 @@ class Session(_Calls):
     def begin(self, immediate: bool = False, explicit: bool = False) -> Steps[None]:
         """As in `sqlite3`, an `explicit` BEGIN may follow queries: it ends the transaction that they opened."""
         if self.is_open and (self.must_wait or self._is_explicit or self._is_lost):
-            raise sqlite3.OperationalError("cannot start a transaction within a transaction")
+            raise refusal(sqlite3.OperationalError, "cannot start a transaction within a transaction")
         if self.is_open:
             self.drop()
         if immediate:
@@ -276,7 +277,12 @@ class Session(_Calls):
     def _carry(self, statements: list[Any], about: str | None, changes_rows: bool = False) -> Steps[list[Result]]:
         """Run statements after the unsent savepoints, which stay if they fail."""
         carried = [[each, []] for each in self._savepoints.unsent]
-        results = yield from self._write(carried + statements, (), changes_rows)
+        try:
+            results = yield from self._write(carried + statements, (), changes_rows)
+        except TooLarge as error:
+            if was_executed(error):  # Sent again, the savepoints would stand after this statement, and not undo it.
+                self._savepoints.ran(about, self._may_have_ended)
+            raise
         if failed := [each for each in results[: len(carried)] if "error" in each]:  # As when the database is full.
             self._release()
             self._conflict = True

@@ -12,7 +12,8 @@ from raftplug import reading
 from raftplug.cli import options, output
 from raftplug.cli.objects.confirmation import can_ask, confirm, yes
 from raftplug.cli.objects.show import show_secrets
-from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TransitionFailed
+from raftplug.errors import InvalidArgument, RaftplugError, TransitionFailed
+from raftplug.outcomes import was_executed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -108,8 +109,9 @@ def _correct(client: Client, seen: Preview, reason: str, timeout: float) -> int 
         if error.kind == "ObjectChanged":
             raise RaftplugError(_CHANGED_SINCE) from None
         raise
-    except OutcomeUnknown as error:
-        error.add_note(f"it is safe to run the command again with --revision {seen.revision}")
+    except RaftplugError as error:
+        if was_executed(error) is None:
+            error.add_note(f"it is safe to run the command again with --revision {seen.revision}")
         raise
 
 

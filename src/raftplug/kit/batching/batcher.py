@@ -21,8 +21,9 @@ from raftplug._util import forks
 from raftplug._util.foreign import is_interrupt
 from raftplug.codec import encode
 from raftplug.core import Future
-from raftplug.errors import TooLarge
+from raftplug.errors import TooLarge, TransitionFailed
 from raftplug.kit.batching.schedulers import InAsyncio, InClient
+from raftplug.outcomes import set_executed, was_executed
 
 if TYPE_CHECKING:
     from asyncio import Handle
@@ -200,12 +201,14 @@ class Batcher:
         done()
 
     def _split(self, answer: Any, count: int) -> list[Any]:
+        if isinstance(answer, TransitionFailed) and was_executed(answer):
+            set_executed(answer, None)  # The machine raised at one of the requests, and did not reach the later ones.
         if type(answer) is not list or len(answer) != count:
-            return [RETRY if isinstance(answer, TooLarge) and not answer.executed else answer] * count
+            return [RETRY if isinstance(answer, TooLarge) and was_executed(answer) is False else answer] * count
         try:
             return answer if self._outcome is None else list(map(self._outcome, answer))
         except Exception as error:
-            return [error] * count
+            return [set_executed(error, None)] * count
 
 
 class SerialBatcher(Generic[T]):

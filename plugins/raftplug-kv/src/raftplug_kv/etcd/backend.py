@@ -16,6 +16,7 @@ from raftplug import Node
 from raftplug.errors import ClusterError, RaftplugError, TransitionFailed
 from raftplug.kit.batching import Batcher, Ended, Waits, counted_as, nothing, reads
 from raftplug.kit.listener import Listener
+from raftplug.outcomes import set_executed
 from raftplug.problems import problems_in
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd.addresses import client_urls
@@ -145,9 +146,10 @@ class Backend:
             if not self._salt and status.get("machine_version", 0) > 2:
                 with contextlib.suppress(RaftplugError), counted_as(0):
                     self._salt = await self._node.read_async(_salt_of, group=self._group, consistency="stale")
-        except ClusterError:
+        except ClusterError as error:
             if self.own:
                 return
+            set_executed(error, None)  # Writes that were executed wait for their header, too.
             raise
         self._status, self._looked_at = (
             status,

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug.errors import QueryFailed
+from raftplug.outcomes import may_take_effect
 from raftplug_kv.client import compare, delete, get, put
 from raftplug_kv.errors import InvalidRequest, KVError
 from raftplug_kv.etcd.backend import Backend
@@ -104,7 +105,8 @@ class Elections:
         with (contender := self._waiting[key]):
             place = await contender.write(put(key, request.get("value", b""), lease))
             assert place is not None
-            revision = place.modified if place.is_first else await self._turn(contender, keys, key, place.created)
+            with may_take_effect("the contender's key was written"):
+                revision = place.modified if place.is_first else await self._turn(contender, keys, key, place.created)
             leader = {"name": request["name"], "key": key, "rev": place.created, "lease": lease}
             response = await backend.response(revision, **fields(leader))
             if deliver is not None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftplug.errors import (
     CallerError,
-    OutcomeUnknown,
+    ClusterError,
     QueryFailed,
     QuotaExceeded,
     SessionExpired,
@@ -15,6 +15,7 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
+from raftplug.outcomes import was_executed
 from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange, ResponseTooLarge
 from raftplug_kv.etcd.requests import Json
 
@@ -91,19 +92,20 @@ class Responses:
 
 def status_of(error: Exception) -> tuple[str, int]:
     """Return etcd's text and gRPC code for an error.  Its clients recognize errors by the exact text."""
+    executed = was_executed(error)
     match error:
-        case QuotaExceeded():
+        case QuotaExceeded() if executed is False:
             return "etcdserver: mvcc: database space exceeded", 8
         case KVError():
             return str(error), error.code
+        case _ if executed is None:
+            return "etcdserver: request timed out" if isinstance(error, ClusterError) else f"etcdserver: {error}", 14
         case TransitionFailed() | QueryFailed():
             return error.message, code_of(error)
-        case TooLarge() if error.executed:  # The code of a refusal would say that nothing has changed.
+        case _ if executed:  # The code of a refusal would say that nothing has changed.
             return f"etcdserver: {error}", 14
         case TooLarge():
             return "etcdserver: request is too large", InvalidRequest.code
-        case OutcomeUnknown():
-            return "etcdserver: request timed out", 14
         case Unavailable():
             return "etcdserver: no leader", 14
         case CallerError() if not isinstance(error, SessionExpired):

@@ -15,8 +15,11 @@ from uuid import UUID
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.models.expressions import DatabaseDefault
+from django.db.utils import DatabaseErrorWrapper, Error
 from django.utils.asyncio import async_unsafe
+from django.utils.functional import cached_property
 
+from raftplug.outcomes import set_executed, was_executed
 from raftplug_sqlite import dbapi
 from raftplug_sqlite.django.local import install_functions
 from raftplug_sqlite.results import MAX_STAGED_BYTES
@@ -131,12 +134,27 @@ def _runs_tests() -> bool:
     return sys.argv[1:2] == ["test"] and hasattr(sys.modules.get("django.core.mail"), "outbox")
 
 
+class _ErrorWrapper(DatabaseErrorWrapper):
+    """Records the answer of `was_executed` on Django's errors, whose copies and pickles lose their cause."""
+
+    def __exit__(self, *raised: Any) -> None:
+        try:
+            super().__exit__(*raised)
+        except Error as error:
+            set_executed(error, was_executed(error))
+            raise
+
+
 class DatabaseWrapper(sqlite.DatabaseWrapper):
     client_class, creation_class = DatabaseClient, DatabaseCreation
     features_class, ops_class = DatabaseFeatures, DatabaseOperations
     transaction_mode: str | None
     _has_begun = False  # From the BEGIN of `atomic()` until autocommit is set again.
     _postpones_turn = False  # Whether a block takes its turn at its first statement, and not on entry.
+
+    @cached_property
+    def wrap_database_errors(self) -> _ErrorWrapper:
+        return _ErrorWrapper(self)
 
     @property
     def is_local(self) -> bool:

@@ -10,7 +10,15 @@ from typing import Any, Final
 
 from starlette.responses import PlainTextResponse, Response
 
-from raftplug.errors import CallerError, OutcomeUnknown, QuotaExceeded, RaftplugError, SessionExpired, TooLarge
+from raftplug.errors import (
+    CallerError,
+    QuotaExceeded,
+    RaftplugError,
+    SessionExpired,
+    TooLarge,
+    TransitionFailed,
+)
+from raftplug.outcomes import was_executed
 from raftplug_sqlite.rqlite.requests import Options
 
 Json = dict[str, Any]
@@ -70,14 +78,17 @@ def answer(found: Any, options: Options) -> Response:
 
 def failure(error: RaftplugError) -> Response:
     """The response for a request that failed as a whole.  Clients retry after 503, so it means "not executed"."""
+    executed = was_executed(error)
     match error:
-        case OutcomeUnknown() | SessionExpired() | TooLarge(executed=True):
+        case TransitionFailed() if executed:  # The state machine's answer to an invalid request.
+            status = 400
+        case _ if executed is not False:
             status = 504
         case TooLarge():
             status = 413
         case QuotaExceeded():
             status = 507
-        case CallerError():
+        case CallerError() if not isinstance(error, SessionExpired):
             status = 400
         case _:
             status = 503

@@ -84,7 +84,10 @@ class Statements:
             if own := list(islice(rest, len(item))):
                 telling = [each for each in own if each is not _NOTHING] or own
                 results.append(shaped(next((each for each in own if "error" in each), telling[-1]), options))
-        index = (await self._node.status_async(self._group))["commit"] if "raft_index" in options else 0
+        index = 0
+        if "raft_index" in options:
+            with suppress(RaftplugError):  # The statements were executed, so their results count more than the index.
+                index = (await self._node.status_async(self._group))["commit"]
         return answer({"results": results, **present(raft_index=index), **_timed(options)}, options)
 
     async def _read(self, items: list[list[Statement]], options: Options) -> Response:

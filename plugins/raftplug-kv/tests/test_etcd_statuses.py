@@ -1,0 +1,16 @@
+"""The status of a refusal is given only to a call that has changed nothing."""
+
+import pytest
+from raftplug_kv.etcd import status_of
+
+from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge, Unavailable
+from raftplug.outcomes import set_executed
+
+
+@pytest.mark.parametrize(("kind", "code"), [(InvalidArgument, 3), (QuotaExceeded, 8), (TooLarge, 3), (Unavailable, 14)])
+def test_a_call_that_may_have_run_is_not_reported_as_refused(kind, code):
+    refused = status_of(kind("a"))
+    unknown = status_of(set_executed(kind("a"), None))
+    assert refused[1] == code
+    assert unknown[1] == 14
+    assert unknown != refused
