@@ -8,13 +8,14 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
-from raftplug import Client, Future, reading
+from raftplug import Client, Future, reading, was_executed
 from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.batching import RETRY
 from raftplug.kit.closing import finish_before_close
 from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
+from raftplug.outcomes import executed_as, set_executed
 from raftplug_queue.errors import Draining, LeaseExpired
 from raftplug_queue.machine.requests import MAX_COUNT, MAX_U32, SECOND
 
@@ -64,6 +65,12 @@ def refusal(kind: str, message: str) -> Exception:
     return _REFUSALS.get(kind, InvalidArgument)(message)
 
 
+def translated(error: TransitionFailed | QueryFailed) -> Exception:
+    """Return this package's error for what the state machine raised.  Only a refusal is known to change nothing."""
+    is_refusal = error.kind in _REFUSALS or error.kind == ValueError.__name__
+    return set_executed(refusal(error.kind, error.message), False if is_refusal else was_executed(error))
+
+
 def outcome(item: list[Any]) -> Any:
     """The result or error of one request of a batch, or RETRY."""
     return item[0] if len(item) == 1 else refusal(*item) if item else RETRY
@@ -74,9 +81,11 @@ def answered(client: Client, request: Future) -> Steps[Any]:
     try:
         return (yield request)
     except (TransitionFailed, QueryFailed) as error:
+        own = translated(error)
         if error.kind not in _REFUSALS:
-            yield from require_machine(client, "queue")
-        raise refusal(error.kind, error.message) from None
+            with executed_as(was_executed(own)):
+                yield from require_machine(client, "queue")
+        raise own from None
 
 
 def proposed(client: Client, request: Request, timeout: float | None) -> Steps[Any]:

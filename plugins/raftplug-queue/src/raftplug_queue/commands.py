@@ -14,6 +14,7 @@ import click
 
 from raftplug import reading
 from raftplug.cli import Target, binary_stdout, emit, request_options
+from raftplug.outcomes import may_take_effect
 from raftplug_queue.machine.requests import MAX_BODY, MAX_U32, PRIORITY, TTR_S
 
 if TYPE_CHECKING:
@@ -139,6 +140,32 @@ def kick(
         if job is not None and not jobs.kick_job(job):
             raise click.ClickException(f"there is no buried or delayed job {job}")
         emit({"kicked": jobs.kick(count, delayed=delayed) if job is None else 1}, as_json)
+
+
+@queue.command()
+@request_options()
+def bindings(target: Target, timeout: float, as_json: bool) -> None:
+    """List the queues that Celery or kombu has declared, with their bindings."""
+    with _jobs(target, timeout) as jobs:
+        rows = [dict(zip(("tube", "exchange", "kind", "pattern"), row, strict=True)) for row in jobs.bindings()]
+    emit({"bindings": rows} if as_json else rows, as_json)
+
+
+@queue.command()
+@click.argument("tubes", metavar="TUBE...", nargs=-1, required=True)
+@request_options()
+def delete(tubes: tuple[str, ...], target: Target, timeout: float, as_json: bool) -> None:
+    """Delete tubes with their bindings and jobs.
+
+    Reserved jobs stay with their workers.
+    """
+    from raftplug_queue.jobs import Jobs
+
+    with target.connect() as client:
+        count = Jobs(client, tubes[0], timeout=timeout).delete_tube()
+        with may_take_effect("some of the tubes were deleted"):
+            count += sum(Jobs(client, tube, timeout=timeout).delete_tube() for tube in tubes[1:])
+    emit({"deleted_jobs": count}, as_json)
 
 
 @queue.command()

@@ -12,7 +12,7 @@ from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.guards import Repair, guarded
 from raftplug.kit.keepalive import Hold, clock
-from raftplug.outcomes import may_take_effect
+from raftplug.outcomes import unconfirmed
 from raftplug_queue.calls import Request, Seconds, answered, cancel, insist, microseconds, proposed
 from raftplug_queue.errors import JobLost
 from raftplug_queue.lease import Lease
@@ -89,10 +89,11 @@ class _Job:
         self._hold.require_own(f"job {self.id}")
         was_settled = self._is_settled
         try:
-            with may_take_effect(f"the {request['op']} is retried in the background"):
-                asked, self._is_settled = insist(self._client, request, self._timeout), True
-                if not (yield from answered(self._client, asked)):
-                    raise self._lost()
+            asked, self._is_settled = insist(self._client, request, self._timeout), True
+            if not (yield from answered(self._client, asked)):
+                raise self._lost()
+        except ClusterError as error:
+            raise unconfirmed(error, f"the {request['op']} is retried in the background") from None
         except (InvalidArgument, InvalidTransition):
             self._is_settled = was_settled
             raise

@@ -8,11 +8,11 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftplug import Client
-from raftplug.errors import ClusterError, InvalidArgument, QueryFailed
+from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.guards import guarded
 from raftplug.kit.keepalive import clock
-from raftplug.outcomes import unconfirmed
+from raftplug.outcomes import may_take_effect, unconfirmed
 from raftplug_queue._compat import lacks_lazy
 from raftplug_queue.calls import PAUSE_S, WAIT_S, Request, Seconds, answered, cancel, insist, microseconds, proposed
 from raftplug_queue.errors import LeaseExpired, NoJob
@@ -177,7 +177,7 @@ class _Jobs:
         return list(map(tube_stats, (yield from self._read("tubes"))))
 
     def _usage(self) -> Steps[dict[str, tuple[int, int]]]:
-        """What uses the quota: the count and the bytes of "jobs", of "temporary" messages and of "results"."""
+        """What uses the quota: the count and the bytes of "jobs", "temporary" messages, "results" and "bindings"."""
         try:
             rows = yield self._client.read_async({"op": "usage"}, self._timeout)
         except QueryFailed:  # The leader runs release 0.2.0.
@@ -207,12 +207,24 @@ class _Jobs:
         stats = yield from self._stats()
         return (yield from self._repeat({"op": "purge"}, stats.ready + stats.delayed + stats.buried))
 
+    def _bindings(self) -> Steps[list[tuple[str, str, str, str]]]:
+        """The tube, exchange, kind and pattern of all bindings.  A declared tube is bound to the exchange ""."""
+        declared = yield from self._read("bindings", exchange="")
+        others = yield from self._read("bindings")
+        return sorted(map(tuple, declared + others))
+
+    def _delete_tube(self) -> Steps[int]:
+        """Delete the tube's bindings and its jobs, except reserved ones.  Returns the number of jobs."""
+        yield from self._propose("unbind_all", tube=self.tube)
+        with may_take_effect("the tube's bindings were deleted"):
+            return (yield from self._purge())
+
     def _repeat(self, request: Request, count: int) -> Steps[int]:
         done = 0
         try:
             while done < count and (step := (yield from self._propose(**request, tube=self.tube, count=count - done))):
                 done += step
-        except ClusterError as error:
+        except RaftplugError as error:
             if not done:
                 raise
             raise unconfirmed(error, f"{done} jobs were changed before that") from None
@@ -242,6 +254,8 @@ class Jobs(_Jobs):
     delete, kick, kick_job = sync(_Jobs._delete), sync(_Jobs._kick), sync(_Jobs._kick_job)
     purge, pause, drain = sync(_Jobs._purge), sync(_Jobs._pause), sync(_Jobs._drain)
     usage = sync(_Jobs._usage)
+    bindings = sync(_Jobs._bindings)
+    delete_tube = sync(_Jobs._delete_tube)
     _granted = sync(_Jobs._reserve)
 
     def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Job:
@@ -292,6 +306,8 @@ class AsyncJobs(_Jobs):
     delete, kick, kick_job = coroutine(_Jobs._delete), coroutine(_Jobs._kick), coroutine(_Jobs._kick_job)
     purge, pause, drain = coroutine(_Jobs._purge), coroutine(_Jobs._pause), coroutine(_Jobs._drain)
     usage = coroutine(_Jobs._usage)
+    bindings = coroutine(_Jobs._bindings)
+    delete_tube = coroutine(_Jobs._delete_tube)
     _granted = coroutine(_Jobs._reserve)
 
     def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Reserving:

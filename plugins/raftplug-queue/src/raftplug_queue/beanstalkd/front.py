@@ -141,4 +141,4 @@ class Front:
 
 
 def _translate(ended: batching.Ended, outcome: Any) -> None:
-    ended(calls.refusal(outcome.kind, outcome.message) if type(outcome) is TransitionFailed else outcome)
+    ended(calls.translated(outcome) if type(outcome) is TransitionFailed else outcome)

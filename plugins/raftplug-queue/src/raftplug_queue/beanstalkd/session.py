@@ -10,6 +10,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
+from raftplug import was_executed
 from raftplug.errors import ClusterError, Overloaded, QuotaExceeded, RaftplugError, TooLarge
 from raftplug_queue import calls
 from raftplug_queue.beanstalkd import reports
@@ -98,9 +99,10 @@ class Session:
 
     def _fail(self, error: Exception) -> None:
         self._withdraw()
-        if type(error) not in _ERRORS:
+        refusal = _ERRORS.get(type(error)) if was_executed(error) is False else None
+        if refusal is None:
             _logger.log(logging.DEBUG if isinstance(error, ClusterError) else logging.ERROR, "beanstalkd: %s", error)
-        self._send(_ERRORS.get(type(error), b"INTERNAL_ERROR"))
+        self._send(refusal or b"INTERNAL_ERROR")
 
     def _write(self, request: Request, reply: Callable[[Any], bytes], size: int = 0) -> None:
         def ended(outcome: Any) -> None:

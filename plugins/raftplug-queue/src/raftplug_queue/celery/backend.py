@@ -107,6 +107,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        """Celery repeats only reads and writes of results, which are idempotent."""
         return isinstance(exc, ClusterError)
 
     # -- values ----------------------------------------------------------------------------------------------------
@@ -121,7 +122,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
             if cut := max(0, len(data) - 1) // parts.part_bytes(broker) * parts.part_bytes(broker):
                 request["staged"] = f"parts {uuid4()}"
                 parts.stage(broker, request["staged"], data[:cut], broker.room())
-            return broker.write(request if value is None else request | {"data": data[cut:]})
+            if value is not None:
+                request["data"] = data[cut:]
+            return parts.write(broker, request, data[:cut], broker.room())
 
     def get(self, key: bytes) -> bytes | None:
         return parts.read(self._broker, _name(key))

@@ -21,11 +21,12 @@ from weakref import WeakSet
 
 from kombu.utils.compat import detect_environment
 
-from raftplug import Client, Future, Settings, reading
+from raftplug import Client, Future, Settings, reading, was_executed
 from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import sync
 from raftplug.kit.closing import at_exit, cancel_at_exit
 from raftplug.kit.groups import require_machine
+from raftplug.outcomes import set_executed, unconfirmed
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import stalls, worker
@@ -38,9 +39,9 @@ from raftplug_queue.lease import Lease, lease_of
 from raftplug_queue.machine.room import WORK
 
 _logger = logging.getLogger("raftplug.queue")
-_RETRIES: Final = 6  # A task stays in flight for so many timeouts, which covers Celery's default retry policy.
 _LOOK_S: Final = 0.5  # An attempt lasts so long if the queue is known to be down.
 _VERSION_S: Final = 1.0
+_UPGRADE_S: Final = 60.0  # A process that writes to a group of an older version asks this often for an upgrade.
 _EXIT_S: Final = 2.0
 _SILENT: Final = "group {!r} does not answer: check that most of its nodes run, and the group, prefix and database"
 _REPLACED: Final = "the cluster of group {!r} was replaced, as by a restore: tasks and results may have been lost"
@@ -61,6 +62,12 @@ def _moving(method: Callable[[Broker, Request], Any]) -> Callable[[Broker, Reque
         return call(broker_of(broker.place), request)
 
     return call
+
+
+def _may_take_effect(write: Future) -> bool:
+    """Return False only if a write has failed without being executed."""
+    error = write.exception() if write.done() else None
+    return error is None or was_executed(error) is not False
 
 
 class Broker:
@@ -87,7 +94,8 @@ class Broker:
         url = place.urls[0] if len(place.urls) == 1 else list(place.urls)
         self._new_client = partial(Client, url, place.group, prefix=place.prefix, key=key, settings=Settings.load())
         self.client = self._new_client()
-        self.outbox = Outbox(self.client, self.timeout * _RETRIES)
+        self.outbox = Outbox(self.client, self._has_receipts)
+        self._version_asked = time.monotonic()
         self._lease: Lease | None = None
         self._renewal: Renewal | None = None
         self._bound: dict[str, bool] = {}
@@ -114,12 +122,23 @@ class Broker:
 
     def _follow_version(self) -> None:
         def answered(answer: Future) -> None:
-            if not answer.exception():
-                self.version = max(self.version, answer.result())
+            self._note_version(answer)
             if self.version < 2:
                 self._follow_version()
 
         calls.later(self.client, _VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
+
+    def _note_version(self, answer: Future) -> None:
+        if not answer.exception():
+            self.version = max(self.version, answer.result())
+
+    def _has_receipts(self) -> bool:
+        """Return whether the group is known to recognize a repeated batch.  It does not block."""
+        if self.version < 4 and time.monotonic() > self._version_asked + _UPGRADE_S:
+            self._version_asked = time.monotonic()
+            with suppress(RaftplugError):  # The client is closed, which the write will report.
+                self.client.read_async({"op": "version"}).when_done(self._note_version)
+        return self.version >= 4
 
     def has_version(self, version: int) -> bool:
         """Whether the group runs this version by now."""
@@ -179,8 +198,9 @@ class Broker:
                 if not insists and (cause := self._wait(future, timeout + _LOOK_S)):
                     raise Unavailable(cause)
                 return future.result() if plain else _answered(self.client, future)
-            except ClusterError:
+            except ClusterError as error:
                 if not insists:
+                    self._mind_unanswered(error)
                     self._silent_until = time.monotonic() + self.timeout if future.done() else self._silent_until
                     raise
                 self.pause()
@@ -193,8 +213,19 @@ class Broker:
     @_moving
     def propose(self, request: Request) -> Any:
         """The result of an idempotent transition."""
+        attempts: list[Future] = []  # Those that may take effect.
+
+        def send(timeout: float) -> Future:
+            attempts[:] = [*filter(_may_take_effect, attempts)][:1]
+            attempts.append(self.client.propose_async(request, timeout))
+            return attempts[-1]
+
         try:
-            return self._call(partial(self.client.propose_async, request))
+            return self._call(send)
+        except ClusterError as error:
+            if any(map(_may_take_effect, attempts)):
+                raise unconfirmed(error, "the request may still take effect") from None
+            raise
         except LeaseExpired as error:
             if self._lease is not None and self._lease.id == request["lease"]:
                 self._lease.is_refused = True
@@ -203,24 +234,33 @@ class Broker:
     @_moving
     def write(self, request: Request) -> Any:
         """The result of a transition.  A retry after a timeout waits for the first attempt, and adds nothing."""
-        earlier, future = vars(self._thread).pop("unanswered", (None, None))
-        if earlier != request or (future.done() and future.exception()):
+        earlier, future = vars(self._thread).get("unanswered", (None, None))
+        if earlier != request or not _may_take_effect(future):
             future = self.outbox.submit(request, worker.is_worker())
-        try:
-            return self.outcome(future, True)
-        except ClusterError as error:
-            if future.done():
-                raise
+        if not worker.is_worker() and (cause := self._wait(future, self.timeout)):
             if self.outbox.withdraw([future]):
-                raise Unavailable(f"the message was not sent: {error}") from None
+                future.set_exception(error := Unavailable(f"the message was not sent: {cause}"))
+                raise error
             self._thread.unanswered = request, future
-            raise OutcomeUnknown(f"the queue did not confirm the task, which may still run: {error}") from None
+            raise OutcomeUnknown(f"the queue did not confirm the task, which may still run: {cause}")
+        vars(self._thread).pop("unanswered", None)
+        return self.outcome(future)
+
+    def unanswered(self) -> Request:
+        """Return the write that this thread has stopped waiting for, if it may take effect.  Otherwise it is empty."""
+        request, future = vars(self._thread).get("unanswered", ({}, None))
+        return request if request and _may_take_effect(future) else {}
+
+    def _mind_unanswered(self, error: ClusterError) -> None:
+        """kombu connects and declares before it repeats a write, and an error there stands for the whole `publish`."""
+        if self.unanswered():
+            set_executed(error, None)
 
     @stalls.waiting
     def outcome(self, future: Future, is_brief: bool = False) -> Any:
         """The result of a write of the outbox.  With `is_brief`, it fails early if the queue is known to be down."""
         if not worker.is_worker() and (cause := self._wait(future, self.timeout, is_brief)):
-            raise Unavailable(cause)
+            raise unconfirmed(Unavailable(cause), "what was sent may still be stored")
         return _answered(self.client, future)
 
     def cast(self, request: Request) -> None:
@@ -266,8 +306,9 @@ class Broker:
         while True:
             try:
                 self._lease = lease = _lease_of(self.client, self.place.ttl_us, self.timeout)
-            except ClusterError:
+            except ClusterError as error:
                 if not worker.running():
+                    self._mind_unanswered(error)
                     raise
                 self.pause()
             else:

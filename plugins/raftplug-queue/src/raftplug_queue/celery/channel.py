@@ -16,6 +16,7 @@ from kombu.transport import base, virtual
 from kombu.utils import json
 
 from raftplug.errors import ClusterError, InvalidArgument
+from raftplug.outcomes import may_take_effect
 from raftplug_queue import calls
 from raftplug_queue.celery import parts, publishing
 from raftplug_queue.celery.broker import Broker, broker_of
@@ -27,6 +28,8 @@ from raftplug_queue.machine.requests import MAX_U32, SECOND
 _logger = logging.getLogger("raftplug.queue")
 _COUNTS: Final = {"messages_ready": "ready", "messages_unacknowledged": "reserved", "consumers": "consumers"}
 _BACKLOG: Final = 10_000  # Of a temporary queue with a message TTL, such as that of an event monitor.
+_DIRECT_SUFFIX: Final = ".dq2"  # Of the durable queue that Celery's `worker_direct` declares for each worker's name.
+_DIRECT_EXPIRY_US: Final = 7 * 86_400 * SECOND
 
 
 class Declared(NamedTuple):
@@ -147,9 +150,21 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         if broker.version > 1:
             more["ttl"] = declared.ttl_us
             is_same, ready, consumers = broker.read({"op": "declared", **fields})
-            if is_same:
+            if "lease" not in fields and (expiry := self._expiry(queue)):
+                more |= expiry
+            elif is_same:
                 return ready, consumers
         return broker.propose({"op": "bind", **fields, **more}), consumers
+
+    def _expiry(self, queue: str) -> dict[str, int]:
+        """Return the fields of `bind` that let a durable queue expire, or none."""
+        if ttl_us := self._declared_as(queue).ttl_us:
+            fields = {"ttl": ttl_us}
+        elif queue.endswith(_DIRECT_SUFFIX):  # Celery never deletes it, and names of workers come and go.
+            fields = {"ttl": _DIRECT_EXPIRY_US, "if_empty": True}
+        else:
+            return {}
+        return fields if self._broker.has_version(4) else {}
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> None:
         self._broker.propose({"op": "unbind", **self._binding(queue, exchange, routing_key)})
@@ -181,7 +196,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         ):
             return 0
         self._broker.propose({"op": "unbind_all", "tube": self._tube(queue)})
-        return self.queue_purge(queue)
+        with may_take_effect("the queue's bindings were deleted"):
+            count = self.queue_purge(queue)
+            declared = self._declared_as(queue)
+            if declared.is_temporary or declared.auto_delete:  # Its pin would last as long as this process.
+                self._broker.propose({"op": "pin", "lease": self._broker.lease().id, "drop": [self._tube(queue)]})
+        self._declared.pop(queue, None)
+        return count
 
     def after_reply_message_received(self, queue: str) -> None:
         self._let_go(queue)
@@ -199,7 +220,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         route = exchange or "", routing_key or "", self._kind(exchange)
         try:
             publishing.publish(self._broker, self._options, message, *route)
-        except InvalidArgument:  # The binding may have made room for others: the next message declares it again.
+        except InvalidArgument:  # The queue may have expired, or been deleted: the next message declares it again.
             self._transport.client.declared_entities.clear()
             raise
 
@@ -226,9 +247,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             if self._declared_as(consumer.queue).limit and consumer.tube not in self._tubes():
                 self._let_go(consumer.queue)
             feed.pump()
+            self._transport.bell().ring()  # Another thread may wait for this consumer.
+
+    def has_consumers(self) -> bool:
+        """Return whether a message can still arrive."""
+        return bool(self._consuming)
 
     def _tubes(self) -> list[str]:
-        tubes = list(dict.fromkeys(each.tube for each in self._consuming.values()))
+        tubes = list(dict.fromkeys(each.tube for each in list(self._consuming.values())))
         return sorted(tubes) if self._options.order == "sorted" else tubes
 
     def start_of(self, message: Any, once: bool) -> Start | None:
@@ -259,9 +285,15 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             return False
         feed.catch_up()
         feed.check()
-        job = feed.arrived.popleft()
-        consumer = next(each for each in self._consuming.values() if each.tube == job.tube)
-        if message := self._message(feed, job, consumer.no_ack):
+        # Another thread may cancel the consumer at any point.
+        job = feed.take()
+        if job is None:
+            return False
+        consumer = next((each for each in list(self._consuming.values()) if each.tube == job.tube), None)
+        if consumer is None:
+            feed.settle(job.ticket, job.id, "release", unused=True)
+            feed.pump()
+        elif message := self._message(feed, job, consumer.no_ack):
             consumer.callback(message)
         return True
 

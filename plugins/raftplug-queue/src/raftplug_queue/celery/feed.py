@@ -106,6 +106,11 @@ class Feed:
                 self.arrived.remove(job)
                 self.settle(job.ticket, job.id, "release", unused=True)
 
+    def take(self) -> Delivery | None:
+        """Remove and return the first job that has arrived, or return None."""
+        with self._changed:
+            return self.arrived.popleft() if self.arrived else None
+
     def hold(self, job: Delivery) -> None:
         """Take charge of a reservation."""
         with self._changed:

@@ -1,17 +1,25 @@
-"""`Outbox`: sends the writes of a process in order.  Those that arrive during a commit share the next one."""
+"""`Outbox`: sends the writes of a process in order.  Those that arrive during a commit share the next one.
+
+A batch is sent without a timeout, so the client repeats it within its session.  If an outage outlasts that too, the
+batch is sent again unchanged, and the queue recognizes its number (machine/receipts.py).
+"""
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftplug import Client, Future
-from raftplug.errors import ClusterError, SessionExpired
+from raftplug import Client, Future, was_executed
+from raftplug.errors import ClusterError, RaftplugError, SessionExpired
 from raftplug.kit.batching import RETRY, SerialBatcher
+from raftplug.outcomes import set_executed, unconfirmed
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.machine.requests import MAX_BATCH
 
+_logger = logging.getLogger("raftplug.queue")
 _REQUEST_BYTES: Final = 1000  # Beside the body, at most.
 
 
@@ -22,16 +30,26 @@ class _Write(NamedTuple):
     future: Future
 
 
+class _Batch(NamedTuple):
+    writes: list[_Write]
+    request: Request
+    is_in_doubt: bool = False  # Whether an earlier attempt may have been executed.
+
+
 class Outbox:
-    """Any thread may call it.  A write that `insists` is repeated through an outage of any length.
+    """Any thread may call it.  A write that `insists` is repeated whenever the cluster refuses it.
 
     Args:
         client: sends the batches.
-        timeout: seconds for a batch without such a write.
+        has_receipts: returns whether the group recognizes a repeated batch.
     """
 
-    def __init__(self, client: Client, timeout: float) -> None:
-        self._client, self._timeout = client, timeout
+    def __init__(self, client: Client, has_receipts: Callable[[], bool]) -> None:
+        self._client = client
+        self._has_receipts = has_receipts
+        self._sender = calls.new_lease_id()
+        self._number = 0
+        self._to_send_alone = 0  # So many writes get a batch each, to find the invalid one among them.
         most_bytes = client.settings.max_transition_bytes // 4
         self._writes = SerialBatcher[_Write](self._send, lambda write: write.size, MAX_BATCH, most_bytes, client=client)
 
@@ -47,20 +65,51 @@ class Outbox:
         return self._writes.withdraw(lambda write: id(write.future) in unwanted) == len(unwanted)
 
     def _send(self) -> None:
-        if writes := self._writes.take():
-            timeout = None if any(each.insists for each in writes) else self._timeout
-            try:
-                sent = self._client.propose_async(calls.batch([each.request for each in writes]), timeout)
-            except Exception as error:
-                (sent := Future()).set_exception(error)
-            sent.when_done(partial(self._answered, writes))
+        writes = self._writes.take()
+        if not writes:
+            return
+        if self._to_send_alone:
+            self._to_send_alone -= 1
+            self._writes.put_back(writes[1:])
+            writes = writes[:1]
+        request = calls.batch([each.request for each in writes])
+        if self._has_receipts():
+            self._number += 1
+            request |= {"op": "send", "sender": self._sender, "number": self._number}
+        self._propose(_Batch(writes, request))
 
-    def _answered(self, writes: list[_Write], sent: Future) -> None:
-        if (error := sent.exception()) is None:
-            outcomes = list(map(calls.outcome, sent.result()))
+    def _propose(self, batch: _Batch) -> None:
+        try:
+            sent = self._client.propose_async(batch.request, None)
+        except Exception as error:
+            (sent := Future()).set_exception(set_executed(error, False))
+        sent.when_done(partial(self._answered, batch))
+
+    def _answered(self, batch: _Batch, sent: Future) -> None:
+        writes = batch.writes
+        error = sent.exception()
+        if error is None:
+            self._settle(writes, list(map(calls.outcome, sent.result())))
+            self._send()
+            return
+        if batch.is_in_doubt and isinstance(error, RaftplugError):
+            error = unconfirmed(error, "an earlier attempt may have been executed")
+        executed = was_executed(error)
+        may_pass = isinstance(error, ClusterError | SessionExpired)
+        if executed is None and may_pass:
+            self._pause(partial(self._repeat, batch, error))
+            return
+        if executed is False and may_pass:
+            self._settle(writes, [RETRY if each.insists else error for each in writes])
+        elif executed is False and len(writes) > 1:  # One write that cannot be encoded must not fail the others.
+            self._to_send_alone = len(writes)
+            self._writes.put_back(writes)
         else:
-            may_pass = isinstance(error, ClusterError | SessionExpired)
-            outcomes = [RETRY if may_pass and each.insists else error for each in writes]
+            self._settle(writes, [error] * len(writes))
+        self._pause(self._paused)
+
+    def _settle(self, writes: list[_Write], outcomes: list[Any]) -> None:
+        """End each write with its result or error, or queue it again if its outcome is RETRY."""
         again = []
         for write, outcome in zip(writes, outcomes, strict=True):
             if outcome is RETRY:
@@ -70,10 +119,20 @@ class Outbox:
             else:
                 write.future.set_result(outcome)
         self._writes.put_back(again)
-        if error is None:
-            self._send()
-        else:
-            self._client.sleep_async(calls.PAUSE_S, interruptible=True).when_done(self._paused)
+
+    def _pause(self, then: Callable[[Future], None]) -> None:
+        """Call `then` with a pause, which has failed if the client is closed or its cluster was replaced."""
+        self._client.sleep_async(calls.PAUSE_S, interruptible=True).when_done(then)
+
+    def _repeat(self, batch: _Batch, error: BaseException, pause: Future) -> None:
+        """Send a batch again whose outcome is unknown."""
+        if pause.exception():
+            self._settle(batch.writes, [error] * len(batch.writes))
+            self._paused(pause)
+            return
+        if "sender" not in batch.request:
+            _logger.warning("%d writes may be stored twice; upgrade all nodes: %s", len(batch.writes), error)
+        self._propose(batch._replace(is_in_doubt=True))
 
     def _paused(self, pause: Future) -> None:
         if (closed := pause.exception()) is None:

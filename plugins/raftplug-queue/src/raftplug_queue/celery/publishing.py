@@ -18,8 +18,9 @@ from uuid import uuid4
 from kombu.exceptions import OperationalError
 from kombu.utils import json
 
-from raftplug import Future
+from raftplug import Future, was_executed
 from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, TooLarge
+from raftplug.outcomes import set_executed
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import parts, sendings, worker
 from raftplug_queue.celery.broker import Broker
@@ -45,6 +46,7 @@ class _Here:
 
     pending: list[_Pending] | None = None  # Within `together`, from its second message on.
     is_together = False
+    has_sent = False  # Whether a message of the present `together` may be stored.
     chord: tuple[Broker, str, Iterator[int]] | None = None
 
 
@@ -68,16 +70,27 @@ def together(send: Callable[[], Any]) -> Any:
         return send()
     try:
         here.is_together = True
+        here.has_sent = False
         result = send()
         try:
             _settle(0)
             return result
         except ClusterError as error:
             raise OperationalError(f"some of the tasks were not confirmed, and may still run: {error}") from error
+    except Exception as error:
+        if here.has_sent:
+            mark_as_partial(error)
+        raise
     finally:
         pending, here.pending, here.is_together = here.pending or [], None, False
         for broker in {each.broker for each in pending}:
             broker.outbox.withdraw([each.future for each in pending])
+
+
+def mark_as_partial(error: BaseException) -> None:
+    """Record on the error of one message that others of the same call may be stored."""
+    if was_executed(error) is not None:
+        set_executed(error, None).add_note("other messages of this call may have been stored")
 
 
 def _settle(left: int) -> None:
@@ -155,14 +168,16 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
         elif is_task and options.confirms_later and not (broker.is_refusing or worker.is_worker()):
             _send_unconfirmed(broker, request, check)
         elif here.pending is not None:
-            here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
-            if len(here.pending) > _window(request):
+            # Wait first: kombu repeats this message after an error, so it must not be on its way by then.
+            if len(here.pending) >= _window(request):
                 _settle(_window(request) // 2)
+            here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
         else:
-            check(broker.write(request))
+            check(parts.write(broker, request, body, room))
             broker.is_refusing = False
             if here.is_together:
                 here.pending = []
+        here.has_sent = True
     except RaftplugError as error:
         if not isinstance(error, ClusterError):
             if "staged" in request:
@@ -227,6 +242,7 @@ class Batch:
     def __init__(self, channel: Any, max_size: int) -> None:
         self.channel, self._max_size = channel, max_size
         self._messages: list[Callable[[], None]] = []
+        self._has_sent = False
 
     def publish(self, message: dict[str, Any], **options: Any) -> None:
         self._messages.append(partial(self.channel.basic_publish, message, **options))
@@ -237,8 +253,13 @@ class Batch:
         messages, self._messages = self._messages, []
         try:
             together(lambda: [send() for send in messages])
-        except ClusterError as error:  # Not a connection error, for which kombu would repeat only the last message.
-            raise OperationalError(f"some of the messages were not confirmed: {error}") from error
+        except Exception as error:
+            if self._has_sent:
+                mark_as_partial(error)
+            if isinstance(error, ClusterError):  # For a connection error, kombu would repeat only the last message.
+                raise OperationalError(f"some of the messages were not confirmed: {error}") from error
+            raise
+        self._has_sent = self._has_sent or bool(messages)
 
     def discard(self) -> None:
         self._messages.clear()

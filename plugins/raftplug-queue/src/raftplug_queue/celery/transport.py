@@ -13,8 +13,8 @@ from typing import Any, Final
 from kombu.transport import virtual
 
 import raftplug
-from raftplug.errors import ClusterError
-from raftplug_queue.celery import tools
+from raftplug.errors import ClusterError, Unavailable
+from raftplug_queue.celery import publishing, tools
 from raftplug_queue.celery.broker import broker_of
 from raftplug_queue.celery.channel import Channel, Declared
 from raftplug_queue.celery.options import options_of
@@ -61,6 +61,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
         self.hub: Any = None
         self._bell: _Bell | None = None
         self._turn = 0
+        self._closings = 0  # A count, since kombu may connect a closed transport again.
         client.cycle = None  # All servers are used at once, so kombu must not switch between them.
         tools.introduce()
 
@@ -79,6 +80,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
+        self._closings += 1
+        if self._bell is not None and self._bell.pid == os.getpid():
+            self._bell.ring()
         self.unregister_from_event_loop(connection, self.hub)
         super().close_connection(connection)
 
@@ -104,9 +108,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
             channel.pump()
 
     def _deliver_one(self) -> bool:
-        for _ in self.channels:
+        channels = list(self.channels)  # Another thread may close one.
+        for _ in channels:
             self._turn += 1
-            if self.channels[self._turn % len(self.channels)].deliver():
+            if channels[self._turn % len(channels)].deliver():
                 return True
         return False
 
@@ -118,9 +123,18 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
                 self.bell().ring()
                 return
 
+    def _has_consumers(self) -> bool:
+        return any(channel.has_consumers() for channel in list(self.channels))
+
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until = math.inf if timeout is None else monotonic() + timeout
+        closings = self._closings
+        needs_consumer = timeout is None and self._has_consumers()
         while not self._deliver_one():
+            if self._closings != closings:
+                raise Unavailable("the connection was closed")
+            if needs_consumer and not self._has_consumers():
+                raise Unavailable("the connection's last consumer was cancelled")
             self._pump()
             if (left := until - monotonic()) <= 0:
                 raise TimeoutError
@@ -145,4 +159,5 @@ def confirm(app: Any) -> None:
         broker.outcome(future)
     refusal, broker.refusal = broker.refusal, None
     if refusal is not None:
+        publishing.mark_as_partial(refusal)
         raise refusal

@@ -6,6 +6,8 @@ state.py     the part of the state that queries read
 store.py     jobs and tubes (named queues), with their indexes
 holders.py   workers' leases, and the reservations, waiters and tubes that belong to them
 routes.py    bindings from exchanges to tubes
+expiries.py  tubes that are deleted when nobody uses them
+receipts.py  the outcomes of each publisher's last batch, which make its retries harmless
 values.py    task results and the parts of large messages, which expire
 chords.py    Celery's chords: a callback runs once all tasks of a group have a result
 room.py      which messages may exceed the quota

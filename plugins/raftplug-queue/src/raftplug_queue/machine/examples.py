@@ -78,6 +78,9 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
     if queue.agreed > 2:
         requests["delete"] = pick((held, {**held, "lease": 9, "late": True}))  # Lease 9 is never granted.
         requests["open"] = {"key": pick("kl"), "sending": pick("st"), "ttl": delay}
+    if queue.agreed > 3:
+        requests["bind"] |= {"if_empty": pick((True, False))}
+        requests["send"] = {"requests": [{"op": "put", **requests["put"]}], "sender": pick((1, 2)), "number": id}
     # These come more often, since they create the jobs, reservations and leases that the others act on.
     frequent = ["put", "reserve", "reserve", "grant"] * 3
     op = pick([*requests, *frequent])

@@ -11,6 +11,7 @@ Each client has a *lease*, which expires unless the client renews it.  These bel
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -52,6 +53,9 @@ class Holder:
 class Holders:
     """All leases, with indexes of what they hold.
 
+    Args:
+        on_leave: called with a tube that has lost a waiter, a consumer or a pin.
+
     Attributes:
         leases: those that have not ended, with their deadlines.
         by_lease: what each lease holds.  One that has ended stays here until its jobs and pins are released, which
@@ -62,7 +66,8 @@ class Holders:
         pins, consumers: by tube, how many it has.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_leave: Callable[[str], None]) -> None:
+        self._on_leave = on_leave
         self.leases = Leases()
         self.by_lease: dict[int, Holder] = {}
         self.ended: list[int] = []
@@ -115,6 +120,7 @@ class Holders:
         self.consumers.update(tubes)
         for tube in before:
             self.consumers[tube] -= 1
+            self._on_leave(tube)
             if not self.consumers[tube]:
                 del self.consumers[tube]
 
@@ -137,6 +143,7 @@ class Holders:
         self._links -= len(tubes)
         for tube in tubes:
             del self.lines[tube][lease, ticket]
+            self._on_leave(tube)
             if not self.lines[tube]:
                 del self.lines[tube]
         at.touch(topic(lease, ticket))
@@ -153,6 +160,7 @@ class Holders:
         if tube in holder.pins:
             holder.pins.remove(tube)
             self.pins[tube] -= 1
+            self._on_leave(tube)
             self._links -= 1
             if not self.pins[tube]:
                 del self.pins[tube]

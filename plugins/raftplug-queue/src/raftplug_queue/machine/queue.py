@@ -36,13 +36,16 @@ from sortedcontainers import SortedList
 from raftplug import ApplyContext, Gauge, StateMachine
 from raftplug.errors import QuotaExceeded
 from raftplug.kit.batching import apply_each
+from raftplug.kit.ops import Ops
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
 from raftplug_queue.machine import examples, load, requests, values, views
 from raftplug_queue.machine.chords import member_key
+from raftplug_queue.machine.expiries import Expiry
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder
 from raftplug_queue.machine.requests import BURIED, DELAYED, MAX_U32, READY, RESERVED, SECOND, STATES, TTR_S
-from raftplug_queue.machine.room import limit_of
+from raftplug_queue.machine.room import CONTROL, WORK, limit_of
+from raftplug_queue.machine.routes import Binding, binding_cost
 from raftplug_queue.machine.state import QueueState
 from raftplug_queue.machine.store import HELD_BACK, ID_BITS, IN_PARTS, ONCE, UNSTARTED, Record, Tube, cost
 
@@ -64,7 +67,7 @@ class WorkQueue(QueueState, StateMachine):
     """
 
     stable_transitions = True
-    version = 3
+    version = 4
 
     def __init__(self) -> None:
         self._clear()
@@ -74,11 +77,10 @@ class WorkQueue(QueueState, StateMachine):
         self._pauses = SortedList()  # Pairs of the time at which a pause ends, and the tube's name.
         # Both are ordered sets: the order of a `set` of strings would differ between replicas.
         self._tubes_to_dispatch: dict[str, None] = {}  # Tubes that may have both a ready job and a waiter.
-        self._tubes_to_purge: dict[str, None] = {}  # Temporary tubes whose jobs are being deleted.
-        # The present log entry: its steps so far, the bytes of the jobs in its result, and its logged time.
+        self._tubes_to_purge: dict[str, None] = {}  # Ended tubes whose jobs are being deleted.
+        # The present log entry: its steps so far, and the bytes of the jobs in its result.
         self._work = 0
         self._result_bytes = 0
-        self._now = 0
 
     def upgraded(self, at: ApplyContext) -> None:
         self.agreed = at.version
@@ -99,14 +101,23 @@ class WorkQueue(QueueState, StateMachine):
         return result
 
     def _on_batch(self, at: ApplyContext, **fields: list[Any]) -> list[list[Any]]:
+        return self._apply_batch(at, fields["requests"], requests.BATCHED[self.agreed])
+
+    def _on_send(self, at: ApplyContext, sender: int, number: int, **fields: list[Any]) -> list[list[Any]]:
+        """Execute a numbered batch.  If it is a repetition, return the outcomes that it had the first time."""
+        outcomes = self.receipts.outcomes(sender, number)
+        if outcomes is None:
+            outcomes = self._apply_batch(at, fields["requests"], requests.SENT)
+            self.receipts.record(sender, number, outcomes)
+        return outcomes
+
+    def _apply_batch(self, at: ApplyContext, batch: list[Any], allowed: Ops) -> list[list[Any]]:
         """Execute several requests, and return the outcome of each.
 
         Once the entry has used up its budget, the other requests get an empty outcome: they were not executed.
         """
-        batch = fields["requests"]
-        parse = requests.BATCHED[self.agreed].parse
         within_budget = takewhile(lambda _: self._work < _MAX_WORK and self._result_bytes < _RESULT_BYTES, batch)
-        outcomes = apply_each(lambda request: self._apply(parse(request), at), within_budget, _REFUSALS)
+        outcomes = apply_each(lambda request: self._apply(allowed.parse(request), at), within_budget, _REFUSALS)
         return outcomes + [[] for _ in batch[len(outcomes) :]]
 
     # -- moving a job ----------------------------------------------------------------------------------------------
@@ -122,6 +133,7 @@ class WorkQueue(QueueState, StateMachine):
             if not held[job.ticket]:
                 del held[job.ticket]
             job.lease = job.ticket = 0
+            self._note_use(job.tube)
         elif job.state == BURIED:
             job.tries = 0  # A kicked job gets all its attempts again.
 
@@ -186,6 +198,7 @@ class WorkQueue(QueueState, StateMachine):
         tube = self.store.tubes[job.tube]
         tube.deletes += 1
         if not tube.jobs:
+            self._note_use(job.tube)  # Its jobs may have kept it from expiring.
             self._drop_if_unused(job.tube)
 
     # -- producers -------------------------------------------------------------------------------------------------
@@ -241,6 +254,8 @@ class WorkQueue(QueueState, StateMachine):
             limit = self.routes.temporary.get(job.tube)  # None for a durable tube, and 0 for one without a limit.
             if limit and len(ready_ids) > limit:
                 self._remove(self.store.at(ready_ids[0]))
+                if self.agreed > 3:
+                    self.dropped += 1
         return len(tubes)
 
     def _admit(
@@ -289,6 +304,8 @@ class WorkQueue(QueueState, StateMachine):
         quota = at.max_state_bytes
         if quota and self.size + size > limit_of(quota, room, transient):
             what = "jobs and results (see `raftplug queue stats`)" if self.values.size else "jobs"
+            if self.agreed > 3 and self.routes.size:
+                what = "jobs, results and bindings (see `raftplug queue stats`)"
             raise QuotaExceeded(f"the queue is full: its {what} would exceed max_state_bytes ({quota:,})")
 
     def _require_tubes(self, names: list[str], spare: int = 0) -> None:
@@ -419,6 +436,8 @@ class WorkQueue(QueueState, StateMachine):
         """
         if self._is_ticket_used(lease, ticket):
             return None
+        for name in tubes:
+            self._note_use(name)
         # True is the bit UNTIMED.  It must stay a bool: snapshots and digests encode a waiter's mode with its type.
         mode: int = untimed
         if lazy:
@@ -712,6 +731,7 @@ class WorkQueue(QueueState, StateMachine):
         limit: int,
         ttl: int = 0,
         keeps_jobs: bool = False,
+        if_empty: bool = False,
     ) -> int:
         """Bind a tube to an exchange, and return the number of its ready jobs.
 
@@ -721,18 +741,16 @@ class WorkQueue(QueueState, StateMachine):
         - With a lease, a new tube is *temporary*: it ends with its last pin, and its jobs are deleted.  It holds at
           most `limit` ready jobs, each for at most `ttl`; 0 is no limit.
         - With a lease and `keeps_jobs`, it ends once it has neither a pin nor a job.
+        - From version 4 on, a tube that is not temporary is deleted once it was unused for `ttl`: with its jobs, or
+          with `if_empty` only while it has none.
         """
         routes = self.routes
         holder = self.holders.living(lease) if lease else None
         self.holders.require_room(1 if lease else 0)
         exists = tube in self.store.tubes or tube in routes.of_tube
         is_new = not exists or tube in self._tubes_to_purge
-        binding = (exchange, kind, pattern)
-        if self.agreed == 1:
-            routes.bind(tube, binding)
-        else:
-            routes.bind(tube, binding, is_idle=self._is_idle, spare=_SPARE_NAMES if lease else 0)
-            at.touch(views.bound_topic(exchange))
+        was_bound = tube in routes.of_tube
+        self._add_binding(at, tube, (exchange, kind, pattern), has_lease=holder is not None)
         self._tubes_to_purge.pop(tube, None)
         if holder is None or keeps_jobs:
             # This client relies on the tube's jobs, so the end of another client's lease must not delete them.
@@ -747,7 +765,34 @@ class WorkQueue(QueueState, StateMachine):
                 routes.temporary[tube] = limit
                 if ttl:
                     routes.ttls[tube] = ttl
+            elif self.agreed > 3 and not was_bound and tube not in routes.temporary:
+                # A job has come before the declaration.  It stays, but must not make the binding a durable one.
+                routes.auto_delete[tube] = None
+        if self.agreed > 3 and tube not in routes.temporary:
+            if ttl:
+                self.expiries.set(tube, Expiry(ttl, if_empty, at.time_us + ttl))
+            elif not exchange:  # The latest declaration counts.  A further binding is no declaration.
+                self.expiries.remove(tube)
         return len(self.store.tubes[tube].ready) if tube in self.store.tubes else 0
+
+    def _add_binding(self, at: ApplyContext, tube: str, binding: Binding, has_lease: bool) -> None:
+        """Add a binding unless it exists, or raise QuotaExceeded."""
+        if self.agreed == 1:
+            self.routes.bind(tube, binding)
+            return
+        spare = _SPARE_NAMES if has_lease else 0
+        if self.agreed < 4:
+            self.routes.bind(tube, binding, is_idle=self._is_idle, spare=spare)
+        elif binding not in self.routes.of_tube.get(tube, ()):
+            # A worker declares its queues at its start, and must be able to start in order to empty a full queue.
+            self._require_bytes(at, binding_cost(tube, binding), CONTROL if has_lease else WORK)
+            try:
+                self.routes.bind(tube, binding, spare=spare)
+            except QuotaExceeded as error:
+                remedy = "find unused queues with `raftplug queue bindings`, and `raftplug queue delete` them"
+                raise QuotaExceeded(f"{error}: {remedy}") from None
+        exchange, _, _ = binding
+        at.touch(views.bound_topic(exchange))
 
     def _on_unbind(self, at: ApplyContext, tube: str, exchange: str, kind: str, pattern: str) -> None:
         self.routes.unbind(tube, (exchange, kind, pattern))
@@ -755,15 +800,33 @@ class WorkQueue(QueueState, StateMachine):
 
     def _on_unbind_all(self, at: ApplyContext, tube: str) -> None:
         self.routes.unbind_all(tube)
+        self.expiries.remove(tube)
         self._drop_if_unused(tube)
+
+    def _expire(self, at: ApplyContext, name: str) -> None:
+        """Delete a tube whose timer has ended, unless it is in use.  Later steps delete its jobs."""
+        if self._has_clients(name):
+            return
+        tube = self.store.tubes.get(name)
+        if tube is not None and tube.jobs:
+            has_reserved_jobs = tube.jobs > sum(map(len, tube.indexes))
+            if has_reserved_jobs or self.expiries.of_tube[name].if_empty:
+                return
+            self._tubes_to_purge[name] = None
+        self._work += len(self.routes.of_tube.get(name, ()))
+        self._on_unbind_all(at, name)
 
     def _is_idle(self, name: str) -> bool:
         """Return whether a tube has no job, pin, consumer or waiter."""
         tube = self.store.tubes.get(name)
         if tube is not None and tube.jobs:
             return False
+        return not self._has_clients(name)
+
+    def _has_clients(self, name: str) -> bool:
+        """Return whether a tube has a pin, a consumer or a waiter."""
         holders = self.holders
-        return not (name in holders.pins or name in holders.consumers or name in holders.lines)
+        return name in holders.pins or name in holders.consumers or name in holders.lines
 
     def _drop_if_unused(self, name: str) -> None:
         """Drop a tube that is empty and that nothing else keeps, so that unused names do not fill the limits."""
@@ -773,6 +836,8 @@ class WorkQueue(QueueState, StateMachine):
         if name in self.routes.auto_delete and name not in self.holders.pins:
             del self.routes.auto_delete[name]
             self.routes.unbind_all(name)
+        if name not in self.routes.of_tube:
+            self.expiries.remove(name)
         if tube is not None and not tube.is_kept and not self.is_used(name):
             self._resume(tube)
             del self.store.tubes[name]
@@ -785,7 +850,8 @@ class WorkQueue(QueueState, StateMachine):
         # An index entry has its time above the job's id.
         timer = self.store.timers[0] >> ID_BITS if self.store.timers else None
         pause = self._pauses[0][0] if self._pauses else None
-        return min(filter(None, (timer, pause, self.holders.leases.due(), self.values.due())), default=None)
+        times = (timer, pause, self.holders.leases.due(), self.values.due(), self.expiries.due())
+        return min(filter(None, times), default=None)
 
     def tick(self, at: ApplyContext) -> None:
         self._now = at.time_us
@@ -821,6 +887,10 @@ class WorkQueue(QueueState, StateMachine):
         if expiry and expiry <= at.time_us:
             self.values.expire_one()
             return True
+        expiry = self.expiries.due()
+        if expiry and expiry <= at.time_us:
+            self._expire(at, self.expiries.stop_next())
+            return True
         return False
 
     def _time_out(self, job: Record) -> None:
@@ -837,6 +907,7 @@ class WorkQueue(QueueState, StateMachine):
 
     def restored(self, at: ApplyContext) -> None:
         """Skip the job ids that clients may remember, and revoke all leases, which are stale after a restore."""
+        self._now = at.time_us
         self.last_id = max(self.last_id, at.serial)
         for lease in list(self.holders.leases):
             self.holders.leases.revoke(lease)
@@ -855,7 +926,7 @@ class WorkQueue(QueueState, StateMachine):
         return views.gauges(self)
 
     def _snapshot_header(self) -> list[Any]:
-        """Return the first record of a snapshot: everything but the values and the jobs."""
+        """Return the first record of a snapshot: everything but the receipts, the values and the jobs."""
         counters = [getattr(self, name) for name in _SAVED_COUNTERS]
         tubes = [[name, *(getattr(tube, field) for field in Tube.SAVED)] for name, tube in self.store.tubes.items()]
         header: list[Any] = [
@@ -869,17 +940,23 @@ class WorkQueue(QueueState, StateMachine):
         if self.agreed > 1:  # Until then, a replica that knows only version 1 may have to load the snapshot.
             header += [self.holders.capture_consumers(), dict(self.routes.ttls), list(self.routes.auto_delete)]
             header += [self.values.serial, len(self.values)]
+        if self.agreed > 3:
+            header += [self.expiries.capture(), self.dropped, len(self.receipts)]
         return header
 
     def digest(self) -> bytes:
-        return digest_of(hashed(self.store.checksum + self.values.checksum, self._snapshot_header()))
+        checksum = self.store.checksum + self.values.checksum + self.receipts.checksum
+        return digest_of(hashed(checksum, self._snapshot_header()))
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
-        return write_stream(self.agreed, chain([self._snapshot_header()], self.values.capture(), self.store.capture()))
+        records = chain([self._snapshot_header()], self.receipts.capture(), self.values.capture(), self.store.capture())
+        return write_stream(self.agreed, records)
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterable[bytes]) -> None:
         layout, records = read_stream(pieces, "queue", newest=self.version)
-        counters, tubes, holders, routes, to_dispatch, to_purge, *since_version_2 = next(records)
+        counters, tubes, holders, routes, to_dispatch, to_purge, *added = next(records)
+        since_version_2 = added[:5]
+        since_version_4 = added[5:]
         self._clear()
         self.agreed = layout
         for name, value in zip(_SAVED_COUNTERS, counters, strict=True):
@@ -899,6 +976,10 @@ class WorkQueue(QueueState, StateMachine):
         self.values.serial = serial
         for consumer in consumers:
             self.holders.consume(*consumer)
+        expiries, self.dropped, receipt_count = since_version_4 or ([], 0, 0)
+        self.expiries.load(expiries)
+        for record in islice(records, receipt_count):
+            self.receipts.load(*record)
         for record in islice(records, value_count):
             self.values.load(*record)
         for record in records:

@@ -13,6 +13,7 @@ a replica with older code would refuse what the others execute.
 - Version 1 is that of release 0.2.0.
 - Version 2 adds results, chords and messages in parts, and frees unused names at the limits.
 - Version 3 adds `open`, and lets a worker whose lease has ended finish its job.
+- Version 4 adds `send` and tubes that expire.  Bindings count towards the quota, and none is evicted.
 """
 
 from __future__ import annotations
@@ -160,12 +161,20 @@ _VERSION_3: Final[dict[str, dict[str, Check]]] = _VERSION_2 | {
     "delete": {**_VERSION_1["delete"], "late": _FLAG},
     "open": {"key": _name, "sending": _name, "ttl": _TTL, "room": _ROOM},
 }
+_VERSION_4: Final[dict[str, dict[str, Check]]] = _VERSION_3 | {"bind": {**_VERSION_3["bind"], "if_empty": _FLAG}}
 
-_TABLES: Final = {1: _VERSION_1, 2: _VERSION_2, 3: _VERSION_3}
+_TABLES: Final = {1: _VERSION_1, 2: _VERSION_2, 3: _VERSION_3, 4: _VERSION_4}
+_BATCH: Final[dict[str, Check]] = {"requests": _list(anything, MAX_BATCH)}
+_SEND: Final[dict[str, Check]] = {**_BATCH, "sender": whole, "number": whole}
 BATCHED: Final = {version: Ops(table) for version, table in _TABLES.items()}
-"""By version, the operations that a batch may contain: all but `batch` itself."""
+"""By version, the operations that a batch may contain: all but `batch` and `send`."""
+SENT: Final = Ops(
+    {op: _VERSION_4[op] for op in ("put", "publish", "stage", "set", "forget", "join", "open", "resize", "finish")}
+)
+"""The operations that `send` may contain.  Their results are small enough for a receipt."""
 TRANSITIONS: Final = {
-    version: Ops({**table, "batch": {"requests": _list(anything, MAX_BATCH)}}) for version, table in _TABLES.items()
+    version: Ops(table | {"batch": _BATCH} | ({"send": _SEND} if version > 3 else {}))
+    for version, table in _TABLES.items()
 }
 """By version, the operations that a log entry may contain."""
 QUERIES: Final = Ops(

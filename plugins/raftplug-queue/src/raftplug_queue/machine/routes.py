@@ -18,6 +18,12 @@ MAX_FANOUT: Final = 2_000
 """The most bindings in one slot, which bounds the work of routing one message."""
 Binding = tuple[str, str, str]
 """Exchange, kind and pattern."""
+_BINDING_BYTES: Final = 400  # What the quota charges beside the names.
+
+
+def binding_cost(tube: str, binding: Binding) -> int:
+    """Return the bytes of the quota that a binding takes."""
+    return _BINDING_BYTES + len(tube) + sum(map(len, binding))
 
 
 def matches(pattern: str, key: str) -> bool:
@@ -62,6 +68,7 @@ class Routes:
         ttls: how long a job may stay ready in a temporary tube, where that is limited.
         auto_delete: an ordered set of the tubes that end once they have neither a pin nor a job.
         exchanges: the number of bindings of each exchange that has any.
+        size: the bytes of the quota that the bindings take.
     """
 
     def __init__(self) -> None:
@@ -72,12 +79,16 @@ class Routes:
         self.exchanges: Counter[str] = Counter()
         self._slots: dict[tuple[str, str | None], set[tuple[str, Binding]]] = {}
         self._count = 0
+        self.size = 0
+
+    def __len__(self) -> int:
+        return self._count
 
     def bind(self, tube: str, binding: Binding, is_idle: Callable[[str], bool] | None = None, spare: int = 0) -> None:
         """Add a binding, unless it exists.  Raise QuotaExceeded if there is no room for it.
 
-        At the limit, a tube for which `is_idle` holds may lose its bindings to make room.  If none can, `spare` more
-        bindings are allowed.
+        `spare` bindings are allowed beyond the limit.  Only versions 2 and 3 of the machine pass `is_idle`: a tube for
+        which it holds may lose its bindings to make room.
         """
         if binding in self.of_tube.get(tube, ()):
             return
@@ -102,7 +113,6 @@ class Routes:
 
         A publisher notices that a binding is gone only if its message reaches no tube at all.  Otherwise this tube's
         copy would be lost silently.  That can still happen if the same exchange has topic or fanout bindings too.
-        Counting those would change what logged entries do, and so needs a new version of the machine.
         """
         return all(
             kind == "direct" and len(self._slots[exchange, pattern]) == 1
@@ -115,6 +125,7 @@ class Routes:
         self.of_tube.setdefault(tube, set()).add(binding)
         self._slots.setdefault(_slot(*binding), set()).add((tube, binding))
         self._count += 1
+        self.size += binding_cost(tube, binding)
 
     def unbind(self, tube: str, binding: Binding) -> None:
         """Remove a binding, if it exists."""
@@ -125,6 +136,7 @@ class Routes:
         self.of_tube[tube].remove(binding)
         self._slots[slot].remove((tube, binding))
         self._count -= 1
+        self.size -= binding_cost(tube, binding)
         self.exchanges[exchange] -= 1
         if not self.exchanges[exchange]:
             del self.exchanges[exchange]

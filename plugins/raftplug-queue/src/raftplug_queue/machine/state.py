@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from raftplug_queue.machine import values
 from raftplug_queue.machine.chords import Chords
+from raftplug_queue.machine.expiries import Expiries
 from raftplug_queue.machine.holders import Holders
+from raftplug_queue.machine.receipts import Receipts
 from raftplug_queue.machine.routes import Routes
 from raftplug_queue.machine.store import Store
 
@@ -19,18 +21,23 @@ class QueueState:
         store: the jobs, and the *tubes*, which are named queues.
         holders: the workers' leases, and what each holds.  A lease *pins* a tube to keep it while it is empty.
         routes: the bindings from exchanges to tubes.
+        expiries: the timers of the tubes that are deleted when nobody uses them.
+        receipts: the outcomes of each publisher's last batch.
         values: task results, and the parts of large messages.
         chords: Celery's chords, which are stored in `values`.
         agreed: the version of the machine that the whole group runs.
         last_id: the id of the newest job.
         total, timeouts, burials: how many jobs were ever put, ran out of time, and were buried.
+        dropped: how many messages were dropped from temporary tubes at their length limit.
         wall_offset: the wall clock minus the logged time, at the last transition.  It converts times for display.
         is_draining: whether new tasks are refused.
     """
 
     def _clear(self) -> None:
         self.store = Store()
-        self.holders = Holders()
+        self.holders = Holders(on_leave=self._note_use)
+        self.expiries = Expiries()
+        self.receipts = Receipts()
         self.routes = Routes()
         self.values = values.Values()
         self.chords = Chords(self.values)
@@ -39,13 +46,19 @@ class QueueState:
         self.total = 0
         self.timeouts = 0
         self.burials = 0
+        self.dropped = 0
         self.wall_offset = 0
         self.is_draining = False
+        self._now = 0  # The logged time of the present entry.
+
+    def _note_use(self, tube: str) -> None:
+        self.expiries.restart(tube, self._now)
 
     @property
     def size(self) -> int:
         """The bytes of the quota that are used."""
-        return self.store.size + self.values.size
+        bindings = self.routes.size if self.agreed > 3 else 0
+        return self.store.size + self.values.size + bindings
 
     def is_used(self, tube: str) -> bool:
         """Return whether a tube exists even without jobs: it is the default one, a client pins it, or it is bound."""

@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 from raftplug import ApplyContext
 from raftplug_queue.machine.requests import MAX_VALUE, SECOND
 
+PARTS_EXPIRED: Final = "the parts that were sent before have expired"
 _VALUE_BYTES: Final = 400  # What the quota charges beside key and data.
 _STAGED_US: Final = 3600 * SECOND  # Then unclaimed parts expire, since their sender may have died.
 
@@ -110,7 +111,7 @@ class Values:
         """Return the parts that were staged under a key.  The key "" gives a value without parts."""
         value = self.get(key) if key else Value()
         if value is None or type(value.note) is not int:
-            raise ValueError("the parts that were sent before have expired")
+            raise ValueError(PARTS_EXPIRED)
         return value
 
     def assembled(self, staged: str, data: bytes) -> Value:

@@ -133,15 +133,20 @@ def usage(queue: QueueState) -> list[list[Any]]:
     temporary = [tubes[name] for name in queue.routes.temporary if name in tubes]
     temporary_jobs = sum(tube.jobs for tube in temporary)
     temporary_bytes = sum(tube.size for tube in temporary)
-    return [
+    rows: list[list[Any]] = [
         ["jobs", all_jobs - temporary_jobs, queue.store.size - temporary_bytes],
         ["temporary", temporary_jobs, temporary_bytes],
         ["results", len(queue.values), queue.values.size],
     ]
+    if queue.agreed > 3 and queue.routes.size:
+        rows.append(["bindings", len(queue.routes), queue.routes.size])
+    return rows
 
 
 def is_ready(queue: QueueState, tubes: list[str]) -> bool:
-    """Return whether `reserve` would get a job from these tubes."""
+    """Return whether `reserve` would get a job from these tubes, or is needed to keep one of them from expiring."""
+    if any(name in queue.expiries.of_tube for name in tubes):
+        return True
     watched = (queue.store.tubes.get(name, _EMPTY) for name in tubes)
     return any(tube.ready and not tube.paused_until for tube in watched)
 
@@ -158,6 +163,8 @@ def declared(
     if lease:
         is_pinned = lease in holders.leases and tube in holders.by_lease[lease].pins
         has_lifetime = is_pinned and (tube in routes.auto_delete or not keeps_jobs)
+    elif tube in queue.expiries.of_tube:
+        has_lifetime = False  # Each declaration restarts its timer.
     else:
         has_lifetime = tube not in routes.temporary and tube not in routes.auto_delete
     has_binding = (exchange, kind, pattern) in routes.of_tube.get(tube, ())
@@ -224,6 +231,7 @@ def members(queue: QueueState, key: str, first: str) -> list[Any] | None:
 def gauges(queue: QueueState) -> Iterator[Gauge]:
     """Yield the use of the quota, and the depth and age of the fullest tubes that are not temporary."""
     yield Gauge("queue_draining", int(queue.is_draining), help="1 while new jobs are refused.")
+    yield Gauge("queue_dropped_jobs", queue.dropped, help="Messages that full temporary queues have dropped.")
     for kind, _, size in usage(queue):
         yield Gauge("queue_used_bytes", size, {"kind": kind}, "The part of the quota that is used.")
     lasting = (tube for tube in queue.store.tubes.values() if tube.name not in queue.routes.temporary)

@@ -1,0 +1,144 @@
+"""What a publisher stores, and what its errors say, when answers are late or lost."""
+
+import copy
+import queue
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import queue_tasks
+from kombu import Connection, Exchange, Queue
+from raftplug_queue import Draining, JobLost, NoJob
+from raftplug_queue.celery import publishing
+from raftplug_queue.celery.broker import broker_of
+from raftplug_queue.celery.outbox import Outbox
+
+from raftplug import Future, was_executed
+from raftplug.errors import InvalidArgument, InvalidTransition, OutcomeUnknown, Unavailable
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def connection(cluster):
+    with Connection(cluster.url, transport=queue_tasks.TRANSPORT, transport_options={"timeout": 60}) as connection:
+        connection.connect()
+        wait_until(lambda: broker_of(connection.transport.options.place).has_version(4), "the newest version")
+        yield connection
+
+
+@pytest.fixture
+def broker(connection):
+    return broker_of(connection.transport.options.place)
+
+
+def hold_next_write(monkeypatch, client):
+    """Return a queue that gets the next transition, unsent, and the future that its sender waits for."""
+    held = queue.SimpleQueue()
+    propose = client.propose_async
+
+    def hold(request, timeout):
+        if request["op"] != "send":
+            return propose(request, timeout)
+        monkeypatch.setattr(client, "propose_async", propose)
+        held.put((request, future := Future()))
+        return future
+
+    monkeypatch.setattr(client, "propose_async", hold)
+    return held
+
+
+def put(tube):
+    return {"op": "put", "tube": tube, "body": b""}
+
+
+@pytest.mark.parametrize("insists", [False, True])
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_write_that_outlasts_its_session_is_stored_once(broker, jobs, monkeypatch, insists, has_arrived):
+    held = hold_next_write(monkeypatch, broker.client)
+    written = broker.outbox.submit(put(jobs.tube), insists)
+    request, answer = held.get(timeout=60)
+    if has_arrived:
+        broker.client.propose(request, 60)
+    answer.set_exception(OutcomeUnknown("the group forgot the session"))
+    assert written.result(60) == jobs.peek().id and jobs.stats().ready == 1
+
+
+def test_an_invalid_write_fails_no_other_of_its_batch(broker, jobs, monkeypatch):
+    outbox = Outbox(broker.client, lambda: True)
+    held = hold_next_write(monkeypatch, broker.client)
+    outbox.submit(put(jobs.tube), False)
+    _, answer = held.get(timeout=60)
+    first, invalid, last = (outbox.submit(put(tube), False) for tube in (jobs.tube, "\ud800", jobs.tube))
+    answer.set_result([[0]])
+    assert first.result(60) < last.result(60) and isinstance(invalid.exception(), InvalidTransition)
+
+
+def test_a_large_task_that_has_run_before_its_retry_is_not_stored_again(connection, broker, jobs, monkeypatch):
+    channel = connection.default_channel
+    message = channel.prepare_message(bytes(broker.client.settings.max_transition_bytes), headers={"task": "t"})
+    with monkeypatch.context() as outage:
+        outage.setattr(broker, "_wait", lambda future, *_: "no answer" if future.result(60) else "")
+        with pytest.raises(OutcomeUnknown):
+            channel.basic_publish(message, "", jobs.tube)
+        with pytest.raises(Unavailable) as reconnecting:
+            broker.connect()
+    assert was_executed(reconnecting.value) is None and jobs.purge() == 1
+    channel.basic_publish(message, "", jobs.tube)
+    assert jobs.stats().ready == 0
+
+
+@pytest.mark.parametrize("position", [1, -1])
+def test_parts_that_expire_during_an_outage_are_sent_again(connection, broker, jobs, monkeypatch, position):
+    write = broker.write
+
+    def write_late(request):
+        if request.get("number", -1) == position:
+            monkeypatch.setattr(broker, "write", write)
+            write({"op": "forget", "key": request.get("staged") or request["key"]})
+        return write(request)
+
+    monkeypatch.setattr(broker, "write", write_late)
+    body = bytes(broker.client.settings.max_transition_bytes)
+    connection.Producer().publish(body, jobs.tube)
+    assert broker.write == write and jobs.stats().ready == 1
+    assert connection.default_channel.basic_get(jobs.tube, no_ack=True).body == body
+
+
+@pytest.mark.parametrize(("stored", "executed"), [(0, False), (1, None)])
+def test_a_refusal_says_whether_part_of_the_call_was_stored(connection, jobs, stored, executed):
+    with pytest.raises(InvalidArgument) as raised:
+        publishing.together(lambda: [connection.Producer().publish(1, key) for key in [jobs.tube] * stored + ["\n"]])
+    assert was_executed(raised.value) is executed and jobs.stats().ready == stored
+
+
+@pytest.mark.parametrize("kind", [Draining, JobLost, NoJob])
+def test_the_queues_own_errors_were_not_executed(kind):
+    error = copy.copy(kind("why"))
+    assert was_executed(error) is False and str(error) == "why"
+
+
+def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
+    for name, expires in ((jobs.tube, None), ("brief", None), ("brief", 0.05), ("name.dq2", None)):
+        Queue(name, Exchange("orders"), name, expires=expires)(connection).declare()
+    wait_until(lambda: "brief" not in [row[0] for row in jobs.bindings()], "the expiry")
+    assert (jobs.tube, "orders", "direct", jobs.tube) in jobs.bindings()
+    jobs.put("a job")
+    assert jobs.delete_tube() == 1 and jobs.tube not in [row[0] for row in jobs.bindings()]
+
+
+def test_a_deleted_exclusive_queue_leaves_nothing_behind(cluster, connection, jobs):
+    private = Queue(jobs.tube, exclusive=True)(connection)
+    private.declare()
+    private.delete()
+    assert cluster.client.read({"op": "tube", "tube": jobs.tube}) is None
+
+
+@pytest.mark.parametrize("what", ["connection", "channel", "consumer"])
+def test_closing_ends_the_thread_that_waits_for_a_message(connection, jobs, what):
+    consumer = connection.SimpleQueue(jobs.tube)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(consumer.get)
+        wait_until(lambda: jobs.stats().waiting, "the consumer")
+        {"connection": connection, "channel": consumer.channel, "consumer": consumer}[what].close()
+        assert isinstance(waiting.exception(60), Unavailable)
