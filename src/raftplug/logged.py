@@ -126,7 +126,7 @@ def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: 
     """Schedule a method of the object to run once, atomically, after `delay` of logged time.  Return the timer's id.
 
     The timer is a part of the state.  If the method raises, its changes are undone, and the timer is kept until it
-    is retried or discarded: see `Outbox.failed_timers`.
+    is retried, discarded, or dropped for the budget of failed timers: see `Outbox.failed_timers`.
 
     Args:
         delay: seconds, or a timedelta.

@@ -25,7 +25,8 @@ _BATCH: Final = 128
 _BATCH_BYTES: Final = 128 << 10
 _RETRY_S: Final = 0.25
 _DRAIN_S: Final = 3.0
-_READS_LAST_STATEMENT: Final = re.compile(r"\b(?:last_insert_rowid|changes)\s*\(\s*\)", re.IGNORECASE)
+_SPANS_STATEMENTS: Final = re.compile(r"\b(?:last_insert_rowid|changes)\s*\(\s*\)|\bdeferrable\b", re.IGNORECASE)
+_ANY_DEFERRED: Final = "SELECT 1 FROM sqlite_schema WHERE sql LIKE '%initially%deferred%' LIMIT 1"
 _logger = logging.getLogger("raftplug.rqlite")
 
 
@@ -77,7 +78,19 @@ class Queue:
     async def _drain(self) -> None:
         while batch := self._writes.take():
             self._bytes -= sum(write.size for write in batch)
-            await self._write(batch)
+            if len(batch) > 1 and await self._may_defer_checks():
+                for write in batch:
+                    await self._write([write])
+            else:
+                await self._write(batch)
+
+    async def _may_defer_checks(self) -> bool:
+        """Return whether a foreign key may be checked only at the commit, where one request could mend another."""
+        try:
+            result = await self._database().query(_ANY_DEFERRED)
+        except Exception:  # Separate calls are always right, and report the error if it lasts.
+            return True
+        return "error" in result or bool(result["rows"])
 
     async def _write(self, batch: list[_Write]) -> None:
         """Execute requests in order, so that none fails because of the others.
@@ -122,4 +135,4 @@ def _is_temporary(error: Exception) -> bool:
 
 def _needs_own_call(sql: str) -> bool:
     """Return whether a statement sets or reads what the statements of one call share."""
-    return bool(scripts.pragma(sql) or _READS_LAST_STATEMENT.search(sql))
+    return bool(scripts.pragma(sql) or _SPANS_STATEMENTS.search(sql))
