@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raftplug._base.ids import Id, listed
 from raftplug.node.registry import deciding
 from raftplug.node.registry.initial_members import unreported_members
-from raftplug.node.registry.known_groups import KnownGroups
+from raftplug.node.registry.known_groups import MOST_GROUPS, KnownGroups
 from raftplug.wire.description import GroupEntry, description_of
 
 if TYPE_CHECKING:
@@ -65,6 +65,8 @@ def why_waiting(known: KnownGroups, group: str) -> str | None:
         return None
     if known.entry(group).is_founded:
         return None if known.is_memberless(group) else "its founders elect their first leader"
+    if group not in known.entries and len(known.entries) >= MOST_GROUPS:
+        return f"a cluster lists at most {MOST_GROUPS:,} groups, including removed ones"
 
     holder = known.drivers.get(known.first_groups[0]) if known.first_groups else None
     if holder is None:

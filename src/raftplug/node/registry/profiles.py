@@ -151,6 +151,8 @@ class Profiles:
         self._latest: dict[Id, _Version] = {}  # Including this node's.
         self._number = 0  # Of the own profile.
         self._deliveries: dict[Id, _Delivery] = {}
+        self._round = 0  # Counts the calls of `tell`.
+        self._reached_in: dict[Id, int] = {}  # For each other node in `_latest`, the last round that included it.
 
     def of(self, id: Id) -> Profile | None:
         """Return the profile of a node's latest process; None if that has not sent one."""
@@ -178,7 +180,10 @@ class Profiles:
             reachable: the nodes to consider.
             unheard: also send it to nodes that were never heard.  Nodes that share no group have no other contact.
         """
+        self._round += 1
         for id in reachable:
+            if id in self._reached_in:
+                self._reached_in[id] = self._round
             nonce = self._nonce_of(id)
             if not nonce and not unheard:
                 continue
@@ -210,10 +215,15 @@ class Profiles:
         latest = self._latest.get(source)
         if latest is not None and latest.nonce == nonce and latest.number >= number:
             return False  # It was repeated, or overtaken.
-        if latest is None and len(self._latest) >= _MOST_NODES:
-            return False
         profile = Profile.from_plain(data)
         if profile is None:
             return False
         self._latest[source] = _Version(nonce, number, profile)
+        self._reached_in[source] = self._round
+        if len(self._latest) > _MOST_NODES:
+            # Ids come and go as machines are replaced.
+            longest_gone = min(self._reached_in, key=self._reached_in.__getitem__)
+            del self._reached_in[longest_gone]
+            del self._latest[longest_gone]
+            self._deliveries.pop(longest_gone, None)
         return True

@@ -1,0 +1,15 @@
+"""The profiles of nodes that are gone make room for those of new ones."""
+
+from raftplug.node.registry import profiles
+from raftplug.node.registry.profiles import Profile, Profiles
+
+
+def test_a_new_node_displaces_the_one_that_is_gone_longest(monkeypatch):
+    monkeypatch.setattr(profiles, "_MOST_NODES", 4)
+    profile = Profile("cluster", False, [], {}, (), ())
+    known = Profiles("own", lambda id: 1, lambda id, note: None)
+    known.set_own(profile)
+    for id in ("steady", *range(10)):
+        assert known.receive(id, ["profile", 1, profile.plain()])
+        known.tell(["steady", id])
+    assert [id for id in ("own", "steady", *range(10)) if known.of(id)] == ["own", "steady", 8, 9]
