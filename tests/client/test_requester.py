@@ -705,6 +705,16 @@ def test_a_named_watermark_never_passes_what_the_caller_may_come_back_with() -> 
     assert wire.take(GATHER_US / SECOND)[0][3][:3] == [SESSION, 2, 2]
 
 
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_a_trimmed_result_is_none_unless_this_call_has_lost_it(is_retry: bool) -> None:
+    wire = Wire(name="job")
+    future, target, counter = wire.proposed(sequence=5)
+    if is_retry:
+        ((target, counter, _, _),) = wire.take(2)
+    wire.requester.on_reply(target, counter, ALREADY, b"")
+    assert isinstance(error_of(future), OutcomeUnknown) if is_retry else future.result(0) is None
+
+
 def test_a_named_session_that_expired_is_not_opened_again_behind_the_callers_back() -> None:
     wire = Wire(name="job")
     first = wire.propose(1, sequence=1)

@@ -2,7 +2,8 @@
 
 A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
 adds SESSION_CLOSE entries, epochs, logged limits, and snapshot layout 3.  Protocol 3 adds SEAL entries and layout 4.
-Protocols 4 to 6 each begin new rules for `Replicated` classes; only groups that run such a class move to them.
+Protocols 4 to 6 each begin new rules for `Replicated` classes; groups that run such a class move to them at once.
+Protocol 6 also adds trims of named sessions; other groups move to it when they first need one.
 
 The entry that begins a version is one of `FENCES`.  Epochs and limits are a TICK with the highest possible machine
 version.
@@ -28,6 +29,7 @@ KEEPS_VALUES: Final = 5
 BOUNDS_FAILED_TIMERS: Final = 6
 CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES, BOUNDS_FAILED_TIMERS)
 """The versions that begin new rules for `Replicated` classes, in ascending order."""
+TRIMS_SESSIONS: Final = 6
 COMPARES_CLOCKS: Final = 5
 """A process of this version answers notes about its wall clock.  No entry depends on that."""
 NO_MACHINE_VERSION: Final = (1 << 32) - 1

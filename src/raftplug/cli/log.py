@@ -95,6 +95,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug._base.protocol import FENCES, Protocol, StateLimits
     from raftplug._machine.apply_context import Tick, shape_in
     from raftplug.core import decode_open, decode_transition
+    from raftplug.core.trimmed import Trim
     from raftplug.replica.agreement.entries import Seal
     from raftplug.replica.skips import decision_in
 
@@ -104,6 +105,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
         if kind == constants.SESSION_OPEN:
             return "session", decode_open(payload)[1] or None
         if kind == constants.SESSION_CLOSE:
+            if (trim := Trim.in_close(payload)) is not None:
+                return "session-trim", trim.session
             return "session-close", int.from_bytes(payload, "little")
         if kind == constants.TICK:
             if (limits := StateLimits.in_tick(payload)) is not None:

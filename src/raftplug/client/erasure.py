@@ -171,7 +171,7 @@ def _search_sessions(table: list[Any], remnants: Remnants) -> list[int]:
     """
     now_us, anonymous, named, *_ = table
     closable = []
-    for session, name, used_us, _watermark, results in [*anonymous, *named]:
+    for session, name, used_us, _watermark, results, *_trimmed in [*anonymous, *named]:
         values = [name.encode(), *(value for _sequence, _code, value in results)]
         if not any(map(remnants.are_in, values)):
             continue

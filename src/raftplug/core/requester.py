@@ -517,7 +517,10 @@ class Requester:
         newest = call.state == _FLYING and call.open[-1] == counter
         del self._counters[counter]
         call.open = tuple([each for each in call.open if each != counter])
-        if code == ALREADY and call.kind == _PROPOSE:
+        if code == ALREADY and call.kind == _PROPOSE and value is not None and call.unsettled():
+            # An earlier attempt of this very call may have had the result, so None must not pass for it.
+            self._give_up(call, "the group no longer keeps the result")
+        elif code == ALREADY and call.kind == _PROPOSE:
             self._finish(call, None, None)
         elif code == SESSION_EXPIRED and call.kind == _PROPOSE:
             self._on_session_expired(call, _text(value, "it was idle for too long"), newest)

@@ -4,6 +4,7 @@ A client that got no answer asks again, perhaps another leader.  Every replica a
 transition that is already in it is answered from it and not executed again (Ongaro 2014 §6.3).  The table keeps the
 *set* of executed sequences from the client's watermark on, never a maximum: a client has many transitions on their way,
 and a retried lower one must not be swallowed by a higher one that came first.
+A gap holds the watermark of a named session back; `trimmed.py` says how such a session stays bounded.
 
 The table is a pure function of the log.  It has no clock: its time is the highest that an entry has carried.  The
 limits are part of the replicated state, too: replicas that disagree on them diverge.  So those of one session are
@@ -45,6 +46,7 @@ from raftplug._machine.apply_context import NO_TICK, Tick
 from raftplug._util.foreign import type_name
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
+from raftplug.core.trimmed import Trim, Trimmed
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
 
 _SEQUENCE_BYTES: Final = 100
@@ -180,6 +182,7 @@ class _Session:
     watermark: int = cython.declare(cython.longlong, visibility="public")
     results: dict[int, tuple[int, bytes | None]] = cython.declare(dict, visibility="public")
     size: int = cython.declare(cython.longlong, visibility="public")
+    trimmed: Any = cython.declare(object, visibility="public")
 
     def __init__(self, name: str, used_us: cython.longlong) -> None:
         self.name = name
@@ -187,6 +190,15 @@ class _Session:
         self.watermark = 0  # Every sequence below it is finished for the client; watermark <= every key of results.
         self.results = {}
         self.size = 0  # The summed length of the results, and of those that count yet: see `Sessions._later`.
+        self.trimmed = None  # A `Trimmed`, from the first trim on.
+
+    def ranges(self) -> int:
+        """How many ranges of trimmed sequences it keeps."""
+        return len(self.trimmed or ())
+
+    def weight(self) -> int:
+        """The bytes that it adds to `Sessions.size`."""
+        return self.size + (len(self.results) + self.ranges()) * _SEQUENCE_BYTES
 
     @cython.cfunc
     def raise_watermark(self, below: cython.longlong) -> list[tuple[int, tuple[int, bytes | None]]]:
@@ -212,12 +224,14 @@ class Sessions:
         tick: of the last TICK entry; its time is never below that of an earlier one.
         protocol: the group's protocol version and epoch.
         state_limits: the last logged ones.
+        evicted_names: of the named sessions that the last `open` has dropped before their time.
     """
 
     now_us: int = cython.declare(cython.longlong, visibility="readonly")
     tick: Tick = cython.declare(object, visibility="public")
     protocol: Protocol = cython.declare(object, visibility="public")
     state_limits: StateLimits = cython.declare(object, visibility="public")
+    evicted_names: list[str] = cython.declare(list, visibility="readonly")
     _max_sessions: cython.longlong
     _max_results: cython.longlong
     _bounds: Any
@@ -238,11 +252,12 @@ class Sessions:
         self.tick = NO_TICK
         self.protocol = FIRST
         self.state_limits = StateLimits()
+        self.evicted_names = []
         self._max_sessions = MAX_SESSIONS if max_sessions is None else max_sessions
         self._max_results = max_results
         self._bounds = None  # Of the last opening.
         self._bytes = 0  # Of all results, as `_Session.size`.
-        self._sequences = 0  # Always the number of results of all sessions, those under way too.
+        self._sequences = 0  # Always the number of results of all sessions, those under way too, and of their ranges.
         self._admitted = 0  # How many transitions were let through …
         self._recorded = 0  # … and have their result.
         # Number of admissions, session and freed bytes, in this order: these count until the admissions are recorded.
@@ -278,6 +293,7 @@ class Sessions:
         """
         self._advance(time_us)
         self._expire()
+        self.evicted_names = []
         if bounds is not None:
             self._bounds = bounds
         if name and name in self._names:
@@ -304,6 +320,44 @@ class Sessions:
         """Apply a SESSION_CLOSE entry: a session with a name stays.  Nothing may be under way."""
         if session in self._anonymous:
             self._drop(session)
+
+    def trim(self, trim: Trim) -> None:
+        """Apply a `Trim` entry.  Nothing may be under way."""
+        found: _Session = self._named.get(trim.session)
+        if found is None:
+            return
+        lowest = sorted(found.results)[: max(0, len(found.results) - trim.results)]
+        self._free(trim.session, found, [(sequence, found.results.pop(sequence)) for sequence in lowest])
+        earlier = Trimmed() if found.trimmed is None else found.trimmed
+        found.trimmed = earlier.extended(lowest, trim.ranges)
+        self._sequences += len(found.trimmed) - len(earlier)
+
+    @cython.ccall
+    def is_crowded(self, session: object) -> cython.bint:
+        """Whether a trim may be needed before this session's next transition.
+
+        The leader calls this and `plan_trim` while another thread may apply entries.  A stale answer is harmless.
+        """
+        return bool(self._names) and (self._is_nearly_full(session) or 2 * self.size() > self._limits()[1])
+
+    def plan_trim(self, session: int) -> Trim | None:
+        """Return the trim that halves this session if it is nearly full, or else the largest named one.
+
+        None if even that is within its share of the table.
+        """
+        found = self._named.get(session)
+        if found is not None and self._is_nearly_full(session):
+            return Trim(session, len(found.results) // 2, self._max_results)
+        share = self._limits()[1] // (4 * max(1, len(self)))
+        heaviest = max(share, 2 * _SEQUENCE_BYTES)
+        trim = None
+        for other in list(self._names.values()):
+            found = self._named.get(other)
+            if found is not None and found.weight() > heaviest:
+                heaviest = found.weight()
+                ranges = max(1, found.ranges() // 2, share // _SEQUENCE_BYTES)
+                trim = Trim(other, len(found.results) // 2, min(ranges, self._max_results))
+        return trim
 
     def execute(
         self,
@@ -356,9 +410,9 @@ class Sessions:
 
         Returns: None if the transition is new: execute it and `record` its result.  `UNDER_WAY` itself if one that was
             admitted has no result yet: record that first, and ask again.  Else it must not be executed, and this is
-            the answer: (OK or FAILED, the result it had), (UNKNOWN, b"") if that was not kept, (ALREADY, None) if it
-            is below the watermark, (SESSION_EXPIRED, None), or (REFUSED_OVERLOADED, None) if the session keeps too
-            many results.
+            the answer: (OK or FAILED, the result it had), (UNKNOWN, b"") if that was not kept or the sequence is
+            forgotten, (ALREADY, None) if it is below the watermark, (ALREADY, b"") if its result was trimmed,
+            (SESSION_EXPIRED, None), or (REFUSED_OVERLOADED, None) if the session keeps too many results.
         """
         timeout_us: cython.longlong = SESSION_TIMEOUT_US
         table: Any = self._anonymous
@@ -382,6 +436,11 @@ class Sessions:
         result: tuple[int, bytes | None] | None = found.results.get(sequence)
         if result is not None:
             return result
+        if found.trimmed is not None:
+            if sequence in found.trimmed:
+                return ALREADY, b""
+            if sequence < found.trimmed.horizon:
+                return UNKNOWN, b""
         if len(found.results) >= self._max_results or self._sequences * _SEQUENCE_BYTES >= self._limits()[1]:
             return REFUSED_OVERLOADED, None
         found.results[sequence] = UNDER_WAY
@@ -467,6 +526,7 @@ class Sessions:
                             [sequence, *found.results[sequence]] if with_results else sequence
                             for sequence in sorted(found.results)
                         ],
+                        *([] if found.trimmed is None else [found.trimmed.plain()]),
                     ]
                     for session, found in table.items()
                 ]
@@ -520,7 +580,7 @@ class Sessions:
             self.tick = Tick(time_us, _number(wall_us), seed, _number(version))
         for table, rows in ((self._anonymous, anonymous), (self._named, named)):
             last_us = 0
-            for session, name, used_us, watermark, results in rows:
+            for session, name, used_us, watermark, results, *trimmed in rows:
                 if not isinstance(name, str) or bool(name) is not (table is self._named) or name in self._names:
                     raise ValueError
                 if session in self or not last_us <= _number(used_us) <= self.now_us:
@@ -533,6 +593,9 @@ class Sessions:
                         raise ValueError
                     loaded.results[sequence] = (code, value)
                     loaded.size += len(value)
+                if trimmed:
+                    loaded.trimmed = Trimmed.from_plain(*trimmed)
+                    self._sequences += loaded.ranges()
                 self._bytes += loaded.size
                 self._sequences += len(loaded.results)
                 table[_number(session)] = loaded
@@ -556,10 +619,13 @@ class Sessions:
         dropped = self._anonymous.pop(session, None) or self._named.pop(session)
         if dropped.name:
             del self._names[dropped.name]
+        self._sequences -= dropped.ranges()
         self._free(session, dropped, list(dropped.results.items()))
 
     def _evict(self, session: int, why: str) -> None:
         """Drop a session that could have been used on, to make room."""
+        if session in self._named:
+            self.evicted_names.append(self._named[session].name)
         self._evicted[session] = why
         if len(self._evicted) > _EVICTED:
             self._evicted.popitem(last=False)
@@ -571,6 +637,15 @@ class Sessions:
             for session, found in table.items():
                 yield found.used_us, session
                 break
+
+    @cython.cfunc
+    def _is_nearly_full(self, session: object) -> cython.bint:
+        """Whether a named session is near one of its own bounds.  The margin is for the transitions on their way."""
+        found: _Session = self._named.get(session)
+        if found is None:
+            return False
+        most_bytes: cython.longlong = min(MAX_RESULT_BYTES, self._limits()[1] // 4)
+        return 20 * len(found.results) >= 19 * self._max_results or 4 * found.size > 3 * most_bytes
 
     def _limits(self) -> Bounds:
         return self._bounds or (self._max_sessions, MAX_SESSION_BYTES)

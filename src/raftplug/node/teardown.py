@@ -2,7 +2,7 @@
 
 A clean stop begins in the thread that calls `Node.stop`, while the loop still runs:
 
-1. `hand_over` passes each leadership to another node.
+1. `hand_over` has the time logged, and passes each leadership to another node.
 2. `save` has the loop make a final snapshot of each group (`shutdown`).
 
 Then the loop ends, as it also does after a fatal error:
@@ -18,12 +18,15 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
+from raftplug._base.constants import HIGHEST
 from raftplug._base.ids import listed
+from raftplug._base.operations import CloseSession
 from raftplug._util import threads
 from raftplug._util.foreign import described, notes_of, text_of, type_name
 from raftplug._util.threads import Worker
+from raftplug.core import Future
 from raftplug.errors import InvariantViolated, RaftplugError
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
@@ -37,6 +40,24 @@ _POLL_S: Final = 0.002
 _POLL_S_PER_GROUP: Final = 0.00002  # A step of `Shutdown` examines every group, so many groups need longer pauses.
 _MARGIN_S: Final = 1  # Added to the limits of `Shutdown`, so that it gives up first, and can say why.
 _REDIRECT_S: Final = 0.1  # After a hand-over, requests that still arrive are answered with the new leader's id.
+
+
+def _save_time(loop: NodeLoop, driver: Driver) -> Future[Any] | None:
+    """Have a group log its time.  Return the request to the leader, if that is another node."""
+    if driver.ticks is None:
+        return None
+    if driver.leader == driver.id:
+        loop.mark_ready(driver)
+        driver.ticks.save()
+        return None
+    if not driver.raft.quiesced:
+        return None
+    # If the whole cluster stops, the leader may have no quorum when its own turn comes.  Leaders of every release log
+    # the time before a proposal, and closing a session that does not exist is one without any other effect.
+    loop.mark_ready(driver)
+    request: Future[Any] = Future()
+    driver.requester.ask(CloseSession(HIGHEST), request, loop.now + 1000 * driver.settings.election_timeout_ms)
+    return request
 
 
 class Teardown:
@@ -64,10 +85,13 @@ class Teardown:
             return
         clock = runtime.clock
         transferring: list[Driver] = []
+        requests: list[Future[Any]] = []
         has_begun = clock.event()
 
         def begin_transfers() -> None:
             for driver in loop.drivers.values():
+                if (request := _save_time(loop, driver)) is not None:
+                    requests.append(request)
                 with contextlib.suppress(RaftplugError):  # The replica does not lead, or has no successor.
                     if driver.leader == runtime.id:
                         loop.mark_ready(driver)
@@ -80,6 +104,8 @@ class Teardown:
         deadline = clock.monotonic() + timeout_s
         has_begun.wait(timeout_s)
         while clock.monotonic() < deadline and any(driver.leader in (None, runtime.id) for driver in transferring):
+            clock.sleep(_POLL_S)
+        while clock.monotonic() < deadline and not all(request.done() for request in requests):
             clock.sleep(_POLL_S)
         if transferring:
             clock.sleep(_REDIRECT_S)

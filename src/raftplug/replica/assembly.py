@@ -32,6 +32,7 @@ from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
 from raftplug.replica.failure import Failure
 from raftplug.replica.file_check import FileCheck
+from raftplug.replica.leader.trims import Trims
 from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.replica.members.directory_ids import DirectoryIds
 from raftplug.replica.members.membership import Membership
@@ -287,6 +288,9 @@ def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> Non
     context.results.on_damage = driver.failure.stop
     driver.requests = context.core.Requests(
         context,
+        applier=driver.applier,
+        trims=Trims(context, driver.applier, driver.upgrades),
+        ticks=driver.ticks,
         leadership=driver.leadership,
         membership=driver.membership,
         proposals=driver.proposals,

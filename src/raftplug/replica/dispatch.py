@@ -53,9 +53,12 @@ from raftplug.errors import ChangeRefused, MalformedMessage, NotLeader, Overload
 
 if not cython.compiled:
     from raftplug.core import Raft, decode, encode_open, encode_transition
+    from raftplug.replica.apply.applier import Applier
     from raftplug.replica.environment import Context, Send
     from raftplug.replica.execution import Execution
     from raftplug.replica.leader.leadership import Leadership
+    from raftplug.replica.leader.ticks import Ticks
+    from raftplug.replica.leader.trims import Trims
     from raftplug.replica.leader.upgrades import Upgrades
     from raftplug.replica.members.membership import Membership
     from raftplug.replica.replica_status import ReplicaStatus
@@ -70,6 +73,8 @@ _FAST_REQUESTS: Final = frozenset(("propose", "read", "open", "index"))
 """The requests that a leader can serve in a fast turn: they give no other part than the rules work to do."""
 _UNSERVABLE_STATUSES: Final = (Status.UNLOADED, Status.DIVERGED, Status.BLOCKED)
 """The statuses in which a replica lacks the code or the state to go on."""
+_BYTES_PER_NAME: Final = 2048
+"""The share of `Settings.max_session_bytes` that allows one named session."""
 _LONGEST_HOLD_MS: Final = 600_000
 """The limit on a waiting query, so that those of dead clients go away.  A live client asks again long before."""
 
@@ -86,6 +91,8 @@ class Requests:
     Args:
         context: what the parts of a replica share.
         leadership, membership, proposals, reads, execution, compaction, waits, upgrades: the parts that do the work.
+        applier, trims: have the table of sessions, and make room in it.
+        ticks: logs the time before a transfer; None if the state machine uses no time.
         status: returns the answer to ShowStatus.
         erase: returns the answer to Erase, given its index and the applied one.
 
@@ -111,6 +118,9 @@ class Requests:
     _compaction: Compaction
     _waits: Waits
     _upgrades: Upgrades
+    _applier: Applier
+    _trims: Trims
+    _ticks: Ticks | None
     _status: Callable[[], dict[str, Any]]
     _erase: Callable[[int, int], str | None]
 
@@ -125,6 +135,9 @@ class Requests:
         compaction: Compaction,
         waits: Waits,
         upgrades: Upgrades,
+        applier: Applier,
+        trims: Trims,
+        ticks: Ticks | None,
         status: Callable[[], dict[str, Any]],
         erase: Callable[[int, int], str | None],
     ) -> None:
@@ -146,6 +159,9 @@ class Requests:
         self._compaction = compaction
         self._waits = waits
         self._upgrades = upgrades
+        self._applier = applier
+        self._trims = trims
+        self._ticks = ticks
         self._status = status
         self._erase = erase
 
@@ -244,6 +260,8 @@ class Requests:
                 caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
                 return
             leadership.require_proposals()
+            if self._applier.sessions.is_crowded(session):
+                self._trims.make_room(session)
             payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)
             self._proposals.append(SESSION_TRANSITION, payload, caller)
         elif type(operation) is Ask:
@@ -252,7 +270,10 @@ class Requests:
         elif type(operation) is OpenSession:
             leadership.require_proposals()
             # The limits travel in the entry, since replicas with other settings must keep the same sessions.
-            payload = encode_open(leadership.logged_us(), operation.name or "", self._session_limits)
+            most_sessions, most_bytes = self._session_limits
+            if operation.name:  # An evicted name loses its protection from duplicates, so names may use the budget.
+                most_sessions = max(most_sessions, most_bytes // _BYTES_PER_NAME)
+            payload = encode_open(leadership.logged_us(), operation.name or "", (most_sessions, most_bytes))
             self._proposals.append(SESSION_OPEN, payload, caller)
         elif type(operation) is CloseSession:
             session = operation.session
@@ -280,6 +301,8 @@ class Requests:
             leadership.require()
             # The request names the state that ShowLeadership reported, so a duplicate cannot move leadership again.
             if (term, transfers) == (self._raft.term, leadership.transfers):
+                if self._ticks is not None:
+                    self._ticks.save()
                 caller.reply(OK, leadership.transfer(target))
             else:
                 caller.reply(MOVED, "leadership has moved, or was asked to move, since the request")

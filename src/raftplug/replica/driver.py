@@ -263,6 +263,8 @@ class Driver:
     @cython.ccall
     def set_time(self, now: cython.longlong) -> None:
         """Set the time of this turn, µs; call it before `receive`."""
+        if self.raft.quiesced and self.raft.role == FOLLOWER and self.ticks is not None:
+            self.leadership.note_rest(self.quiescence.contact())
         self.raft.set_time(now)
         self.quiescence.refresh_contacts()
 

@@ -7,6 +7,22 @@ REQUESTER = "core/requester.py"
 
 MUTANTS = (
     Mutant(
+        "a trimmed sequence is executed again",
+        SESSIONS,
+        "Sessions.admit",
+        "if sequence in found.trimmed:",
+        "if False:",
+        tests=("tests/core/test_trimmed.py",),
+    ),
+    Mutant(
+        "a sequence below the horizon is executed again",
+        SESSIONS,
+        "Sessions.admit",
+        "if sequence < found.trimmed.horizon:",
+        "if False:",
+        tests=("tests/core/test_trimmed.py",),
+    ),
+    Mutant(
         "duplicate remembered by a maximum",
         SESSIONS,
         "Sessions.admit",

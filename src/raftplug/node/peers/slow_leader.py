@@ -127,6 +127,8 @@ class SlowLeader:
         # Groups get different successors, and each attempt another one: a candidate may be unable to win.
         successor = candidates[(group_number(driver.group) + attempts.number) % len(candidates)]
         _logger.warning("group %s: the disk of this node is slow: it hands leadership to %s", driver.group, successor)
+        if driver.ticks is not None:
+            driver.ticks.save()
         raft.transfer(successor)
         self._successors[driver] = successor
         # Leadership may come back, for example while only this node has the code that the group needs.

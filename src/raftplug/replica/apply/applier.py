@@ -58,6 +58,7 @@ from raftplug._machine.apply_context import ApplyContext, Tick, Topic, shape_in
 from raftplug._machine.state_machine import Abilities, TransitionState, abilities
 from raftplug._util.foreign import is_interrupt, log_raised, short, text_of, type_name
 from raftplug.core import _cy as cython
+from raftplug.core.trimmed import Trim
 from raftplug.errors import InvalidTransition, MachineFailed, MalformedMessage, TransitionFailed
 from raftplug.storage.interface import WITNESS
 
@@ -546,10 +547,18 @@ class Applier:
             return self._submit(payload, None)
         if kind == SESSION_OPEN:
             self._flush_batch()  # To make room, it may end a session that has a queued transition.
-            return OK, self.sessions.open(index, *decode_open(payload), decode_bounds(payload))
+            session = self.sessions.open(index, *decode_open(payload), decode_bounds(payload))
+            for name in self.sessions.evicted_names:
+                text = "group %s forgets session %r, whose sequences can now run again: raise max_session_bytes"
+                _logger.warning(text, self._group, name)
+            return OK, session
         if kind == SESSION_CLOSE:
             self._flush_batch()
-            self.sessions.close(int.from_bytes(payload, "little"))
+            trim = Trim.in_close(payload)
+            if trim is None:
+                self.sessions.close(int.from_bytes(payload, "little"))
+            else:
+                self.sessions.trim(trim)
         elif kind == TICK:
             self._take_tick(index, payload)
         elif kind == CONFIGURATION and payload in FENCES:

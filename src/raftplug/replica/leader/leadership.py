@@ -5,7 +5,8 @@ not be known to be wrong.  Proposals also need code that may execute them, and a
 
 **Logged time.**  State machines and sessions have no clock, since all replicas must compute the same.  They use the
 time that the leader writes into entries.  A new leader continues from the last time in its log, by its own monotonic
-clock.  So logged time never runs backwards, and stands still while the group has no leader.
+clock.  So logged time never runs backwards, and stands still while the group has no leader.  A quiesced group may log
+nothing for weeks, so a new leader adds the time for which it has seen the group rest since the last entry.
 """
 
 from collections.abc import Callable
@@ -57,6 +58,9 @@ class Leadership:
     _term: cython.longlong  # The term to which `elected_us` belongs.
     _cluster_id_term: cython.longlong  # The cluster is known to have an id in this term, which saves asking again.
     _logged_at_election_us: cython.longlong
+    _rest_position: tuple[int, int]  # The term and last index at which this follower was last quiesced,
+    _rest_began_us: cython.longlong  # since when,
+    _rested_us: cython.longlong  # and for how long its leader was heard after that.
     _logs_time: cython.bint
     _time_to_log: Callable[[], int | None]
     _wall_read_at: cython.longlong
@@ -75,6 +79,9 @@ class Leadership:
         self._term = 0
         self._cluster_id_term = -1
         self._logged_at_election_us = 0
+        self._rest_position = 0, 0
+        self._rest_began_us = 0
+        self._rested_us = 0
         self._logs_time = applier.abilities.has_time
         self._time_to_log = context.environment.wall_us
         if context.node.time_to_log is not None:
@@ -157,11 +164,31 @@ class Leadership:
             # an earlier election, all the time since then would pass at once, and end every session.
             self._term = raft.term
             self.elected_us = raft.now
-            self._logged_at_election_us = self._applier.sessions.now_us
+            self._logged_at_election_us = self._applier.sessions.now_us + self._unlogged_us()
         elapsed_us = raft.now - self.elected_us
         # Entries that this replica had not applied when it was elected may carry a later time.
         self._logged_at_election_us = max(self._logged_at_election_us, self._applier.sessions.now_us - elapsed_us)
         return self._logged_at_election_us + elapsed_us
+
+    def note_rest(self, contact_us: int) -> None:
+        """As a quiesced follower, note when the leader was last heard.  Call it before the turn's time is set."""
+        raft = self._raft
+        position = raft.term, raft.log.last_index
+        if position != self._rest_position:
+            self._rest_position = position
+            self._rest_began_us = raft.now
+        self._rested_us = max(0, contact_us - self._rest_began_us)
+
+    def _unlogged_us(self) -> int:
+        """Return for how long the previous leader is known to have led after its last entry."""
+        raft = self._raft
+        _, index = self._rest_position
+        if not raft.log.base_index <= index < raft.log.last_index or raft.log.term_at(index + 1) != raft.term:
+            return 0  # Other entries have followed the rest, and their time may include it.
+        _, due = self._applier.deadline
+        if self._applier.sessions.now_us + self._rested_us >= due:
+            return 0  # A working leader would have logged that deadline.  It was suspended: see `leave_out`.
+        return self._rested_us
 
     def leave_out(self, paused_us: int) -> None:
         """Exclude a pause of this process from logged time: nobody could renew a lease meanwhile."""

@@ -8,9 +8,11 @@ a random seed, and the version of the state machine.  The leader appends one:
 * before proposals, if the last tick is older than `Settings.tick_ms`;
 * when a *deadline* of the state (in logged time) or an *alarm* (by the wall clock) is reached;
 * now and then while a deadline is pending.  The next leader continues from the last logged time, so without these
-  ticks, frequent elections could keep a deadline from ever passing.
+  ticks, frequent elections could keep a deadline from ever passing;
+* every few minutes while the group is awake for other reasons, and before it hands over or stops.
 
-An idle group without deadlines has no ticks.  Nor has a leader whose wall clock is in doubt: see
+A quiesced group without deadlines has no ticks, or thousands of them would fill a node with their logs; its followers
+measure the time instead (`Leadership.note_rest`).  Nor has a leader whose wall clock is in doubt: see
 `raftplug.node.peers.timekeeper`.
 
 A tick also carries the *schema* of a `Replicated` class (its attributes and their defaults) if the state lacks it or
@@ -41,9 +43,11 @@ Otherwise a machine that never clears a deadline would flood the log.
 """
 _OVERDUE_PAUSE_US: Final = 100_000  # Between two ticks then.
 
-# These three space the ticks that only save the time: see `Ticks._due`.
+# These space the ticks that only save the time: see `Ticks._due`.
 _SHORTEST_SAVE_US: Final = 250_000
 _USUAL_SAVE_US: Final = 1_000_000
+_LONGEST_SAVE_US: Final = 180_000_000
+_SAVE_GRID_US: Final = 60_000_000
 _SAVE_DIVISOR: Final = 8
 
 
@@ -127,6 +131,13 @@ class Ticks:
                 self._overdue_ticks = 0
             self._append()
 
+    def save(self) -> None:
+        """Log the time for the next leader, if this replica may, unless its last tick is recent."""
+        if self._raft.transferee is not None or not self._leadership.takes_proposals():
+            return
+        if self._leadership.logged_us() - self._time_us >= _USUAL_SAVE_US:
+            self._append()
+
     @cython.ccall
     def deadline(self) -> cython.longlong:
         """Return when the next tick is due if there is no proposal, in µs of the monotonic clock."""
@@ -149,8 +160,10 @@ class Ticks:
         if as_of_index < self._index:
             return NEVER  # The last tick is not applied yet, and may clear this deadline.
         alarm: cython.longlong = NEVER if self._applier.alarm == NEVER else self._alarm()
-        if due == NEVER:
+        if due == NEVER and (raft.quiesced or not saves_time):
             return alarm
+        if due == NEVER:
+            return min(alarm, self._latest_save())
         if self._overdue_ticks >= _MOST_OVERDUE_TICKS:
             due = max(due, self._time_us + _OVERDUE_PAUSE_US)
         if saves_time:
@@ -161,7 +174,17 @@ class Ticks:
             pause_us = min(by_term_us, by_deadline_us)
             due = min(due, self._time_us + pause_us)
         left_us = due - self._leadership.logged_us()
-        return min(alarm, max(0, raft.now + left_us))
+        latest: cython.longlong = self._latest_save() if saves_time else NEVER
+        return min(alarm, latest, max(0, raft.now + left_us))
+
+    @cython.cfunc
+    def _latest_save(self) -> cython.longlong:
+        """Return when the last tick is too old, in µs of the monotonic clock.
+
+        It is rounded down, so that the groups of a node share their wake-ups and the node can rest in between.
+        """
+        due: cython.longlong = self._raft.now + self._time_us + _LONGEST_SAVE_US - self._leadership.logged_us()
+        return max(0, due - due % _SAVE_GRID_US)
 
     @cython.cfunc
     def _alarm(self) -> cython.longlong:

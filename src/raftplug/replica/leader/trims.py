@@ -1,0 +1,46 @@
+"""A leader's entries that keep named sessions within their bounds: see `raftplug.core.trimmed`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftplug._base.constants import SESSION_CLOSE
+from raftplug._base.protocol import TRIMS_SESSIONS
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.environment import Context
+from raftplug.replica.leader.upgrades import Upgrades
+
+_PAUSE_US: Final = 100_000  # After an attempt in vain, which may have examined every session.
+
+
+class Trims:
+    """Appends a `Trim` when the table of sessions needs one.  Only the loop's thread uses it.
+
+    Args:
+        context: what the parts of a replica share.
+        applier: has the table.
+        upgrades: raises the protocol version before the first trim.
+    """
+
+    def __init__(self, context: Context, applier: Applier, upgrades: Upgrades) -> None:
+        self._raft = context.raft
+        self._applier = applier
+        self._upgrades = upgrades
+        self._logged = 0, 0  # The term and index of the last trim that this replica appended.
+        self._paused_until = 0
+
+    def make_room(self, session: int) -> None:
+        """Trim this session, or the largest one.  Call it before a proposal if `Sessions.is_crowded`.
+
+        Raises:
+            NotLeader: nothing was appended.
+        """
+        raft = self._raft
+        is_last_unapplied = self._logged > (raft.term, self._applier.applied)
+        if is_last_unapplied or raft.now < self._paused_until:
+            return
+        trim = self._applier.sessions.plan_trim(session)
+        if trim is not None and self._upgrades.reach(TRIMS_SESSIONS):
+            self._logged = raft.term, raft.propose(SESSION_CLOSE, trim.encode())
+        else:
+            self._paused_until = raft.now + _PAUSE_US
