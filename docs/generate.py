@@ -449,7 +449,7 @@ def limits() -> Iterator[str]:
             ("writes, and reads, in flight per process and group", f"{constants.WINDOW:,}", "they queue"),
             ("idle time of an anonymous session", f"{constants.SESSION_TIMEOUT_US // hour_us} h", "it expires"),
             ("idle time of a named session", f"{constants.NAMED_SESSION_TIMEOUT_US // hour_us} h", "it expires"),
-            ("results kept per session", f"{constants.MAX_RESULTS:,}", "transitions are refused"),
+            ("results kept per session", f"{constants.MAX_RESULTS:,}", "see [Sessions](#sessions)"),
             ("size of those results", amount(constants.MAX_RESULT_BYTES, "bytes"), "a retry gets `OutcomeUnknown`"),
         ],
     )

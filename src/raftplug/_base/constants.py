@@ -84,7 +84,8 @@ MAX_SESSION_BYTES: Final = 256 << 20
 """Bytes of the results of all sessions, likewise: one beyond it is not kept, and an opening beyond three quarters of it
 drops the least recently used sessions until there is room."""
 MAX_RESULTS: Final = 100_000
-"""Executed sequences that one session keeps; beyond it transitions are refused, until the watermark rises."""
+"""Executed sequences that one session keeps; beyond it transitions are refused, until the watermark rises or the
+leader trims the session."""
 MAX_RESULT_BYTES: Final = 64 << 20
 """Bytes of results that one session keeps, and a quarter of the table's at most; one beyond it is not kept, and UNKNOWN
 is the answer to a client that asks for it again."""

@@ -101,8 +101,9 @@ class Settings:
     """Maximum size of a leader's uncommitted entries. Further proposals are rejected with `Overloaded`. The same
     bound applies to each of a group's pending reads, waiting queries, and requests held during an election."""
     max_sessions: int = 10_000
-    """Maximum number of named sessions per group, and separately of anonymous ones. The least recently used session is
-    evicted. The leader's value is logged and applies on every replica."""
+    """Maximum number of anonymous sessions per group, and separately of named ones, unless `max_session_bytes` allows
+    more names at 2 KiB each. The least recently used session is evicted, a named one with a warning in the nodes' logs.
+    The leader's value is logged and applies on every replica."""
     max_session_bytes: int = 256 << 20
     """Maximum size of the results that a group caches to answer retries, counting 100 bytes of overhead for each. The
     leader's value applies on every replica."""

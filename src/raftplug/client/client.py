@@ -93,7 +93,7 @@ class Client(forks.OfOneProcess):
         key: the cluster key, as for `Node`; None reads RAFTPLUG_CLUSTER_KEY.
         session: a name under which this process, or a later one, can repeat writes whose outcome it does not know.
             Every write then has a `sequence`, from 1 on, and is executed once for each name and sequence.  The group
-            forgets a name after seven days without a write, or when 10,000 other sessions were used since.
+            forgets a name after seven days without a write, or beyond `Settings.max_sessions`.  Gaps are allowed.
         plugins: the source of the transport; by default the installed plugins.
 
     Raises:
