@@ -27,7 +27,7 @@ from raftplug_sqlite.errors import checked as checked
 from raftplug_sqlite.foreign_keys import plan
 from raftplug_sqlite.leases import LEASE_S, Lease
 from raftplug_sqlite.pages import Pages, Progress
-from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, failure, last_after, nothing
+from raftplug_sqlite.results import MAX_STAGED_BYTES, MAX_STEPS, Result, failure, last_after, nothing
 from raftplug_sqlite.values import inlined
 
 __all__ = ["AsyncDatabase", "Database", "TransactionEnded"]
@@ -343,6 +343,8 @@ class _Calls(Pages):
         self._unsaved, enforced = None, self._enforced if self._ticket else set()
         usual = all(enforced or wanted or [after is not False])
         call: Result = {"op": "execute", "statements": statements, "steps": self.steps}
+        if more and self.steps < MAX_STEPS:  # Each row of `executemany` is a statement, and brings its own steps.
+            call["steps"] = min(self.steps * (1 + len(more)), MAX_STEPS)
         if self.last:
             call["last"] = self.last
         if not atomic:

@@ -20,6 +20,7 @@ from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode, alters
+from raftplug_sqlite.results import MAX_STEPS as MAX_STEPS
 from raftplug_sqlite.results import NotReadOnly, Refused, Result, failure, nothing
 from raftplug_sqlite.syntax import CHANGING, verb_of
 
@@ -28,7 +29,6 @@ Collect = Callable[[Iterable[Any], Result], None]
 REVISION = 3
 MAX_ROW_BYTES = 2 << 20
 MAX_RESULT_BYTES = 4 << 20
-MAX_STEPS = 2_000_000_000
 STRIDE = 1000
 """Steps between two calls of the progress handler."""
 _MAX_RESULT_ROW_BYTES = 64 << 20  # In memory, before its size can be checked.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import math
 import re
 import sqlite3
 import zlib
@@ -25,6 +26,7 @@ MAGIC: Final = b"SQLite format 3\0"
 _GZIP: Final = b"\x1f\x8b"
 _BATCH_BYTES: Final = 64 << 10
 _BATCH: Final = 500
+_SHARED_LIMITS: Final = ("InterruptError", "TooBigError")  # The errors for the steps and the returned rows of a call.
 _SKIPPED: Final = re.compile(  # What dumps say about the local file and the planner's statistics, and not about data.
     r"""(?:PRAGMA\s+(?:main\.)?(?:encoding|writable_schema)
     |ANALYZE|VACUUM(?=\s*;?\s*\Z)|INSERT\s+INTO\s+"?sqlite_stat\d
@@ -108,15 +110,28 @@ def _copy(path: Path, target: Path) -> Path:
     return target
 
 
-def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int:
+def _run(database: Database, file: IO[bytes], report: Callable[[], None], alone_from: float = math.inf) -> int:
+    """Run SQL text in one transaction, and return the number of its statements.
+
+    The statements of a batch share the limits of one call.  To exceed those may end the transaction, so the load then
+    starts over, and sends each statement alone from the line of that batch on.
+    """
+
+    def share(statement: scripts.Statement) -> int:
+        return len(statement.sql) if statement.line < alone_from else _BATCH_BYTES + 1
+
+    failed_line = None
     count = 0
     database.begin(foreign_keys=False)
     try:
-        for batch in batches(_effective(scripts.read(file)), lambda each: len(each.sql), _BATCH, _BATCH_BYTES):
+        for batch in batches(_effective(scripts.read(file)), share, _BATCH, _BATCH_BYTES):
             try:
                 results = database.execute([scripts.with_bound_blobs(each.sql) for each in batch])
             except TooLarge as large:
                 raise TooLarge(f"line {batch[0].line}: {large}; nothing was loaded") from None
+            if len(batch) > 1 and results[-1].get("error") in _SHARED_LIMITS:
+                failed_line = batch[0].line
+                break
             if "error" in results[-1]:
                 line = batch[len(results) - 1].line
                 error = sqlite3.DatabaseError(f"line {line}: {results[-1]['message']}; nothing was loaded")
@@ -129,6 +144,10 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
         database.rollback()
         set_executed(error, False)  # Without the commit, nothing is stored.
         raise
+    if failed_line is not None:
+        database.rollback()
+        file.seek(0)
+        return _run(database, file, report, alone_from=failed_line)
     database.commit()
     return count
 

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 Result = dict[str, Any]
+MAX_STEPS = 2_000_000_000
+"""Of one call."""
 MAX_STAGED_BYTES = 16 << 20
 """Of a call that is too large for one entry, and travels in parts."""
 

@@ -1,0 +1,74 @@
+"""A statement that succeeds alone also succeeds when the client sends it together with others."""
+
+import asyncio
+import sqlite3
+
+import pytest
+from raftplug_sqlite.client import AsyncDatabase, Database
+from raftplug_sqlite.loads import load
+from raftplug_sqlite.rqlite.queued import Queue
+
+STEPS = 50_000
+COUNT = "(with r(n) as (select 1 union all select n + 1 from r limit {}) select count(*) from r)"
+COSTLY = f"update t set a = a + {COUNT.format(1_000)}"  # About a third of the steps.
+TOO_COSTLY = f"update t set a = a + {COUNT.format(100_000)}"
+
+
+def queued(database, statements):
+    """Queue each statement as a request, all at once, and return the positions of those that fail."""
+
+    async def main():
+        queue = Queue(database)
+        return await asyncio.gather(*[queue.put([(sql, [])], False)[1] for sql in statements])
+
+    return [position for position, errors in enumerate(asyncio.run(main())) if errors]
+
+
+@pytest.mark.parametrize(
+    ("statements", "failed", "value"),
+    [
+        ([COSTLY] * 6 + [TOO_COSTLY, "update t set a = -a", "insert into t select a from t", COSTLY], [6, 8], -5_001),
+        (["update t set a = a + 1 returning zeroblob(1500000)"] * 4, [], 5),
+        (["update t set a = 2", "update t set a = a + changes()"], [], 2),
+    ],
+    ids=["steps", "rows", "changes"],
+)
+def test_queued_requests_have_the_outcomes_that_they_have_alone(three, open_one, statements, failed, value):
+    assert queued(lambda: AsyncDatabase(three.client, steps=STEPS), statements) == failed
+    assert open_one().execute("select a from t").fetchall() == [(value,)]
+
+
+def test_a_deferred_foreign_key_is_checked_for_each_queued_request(three, open_one):
+    open_one().executescript("create table c(a references t(a) deferrable initially deferred)")
+    assert queued(lambda: AsyncDatabase(three.client), ["insert into c values(2)", "insert into t values(2)"]) == [0]
+
+
+def test_a_queued_request_outlasts_a_transaction_that_exceeds_its_timeout(three, open_one, monkeypatch):
+    other = open_one()
+    other.execute("update t set a = 5")
+    await_turn = AsyncDatabase._await_turn
+
+    def without_patience(self, answer, *_):
+        try:
+            return (yield from await_turn(self, answer, deadline=0))
+        finally:
+            other.commit()
+
+    monkeypatch.setattr(AsyncDatabase, "_await_turn", without_patience)
+    assert queued(lambda: AsyncDatabase(three.client), [COSTLY]) == []
+    assert other.execute("select a from t").fetchall() == [(1_005,)]
+
+
+def test_each_statement_of_a_load_has_its_own_steps(three, open_one, tmp_path):
+    database = Database(three.client, steps=STEPS)
+    script = tmp_path / "script.sql"
+    script.write_text(f"{COSTLY};\n" * 6)
+    assert load(database, script, replace=False)["statements"] == 6
+    script.write_text(f"{COSTLY};\n" * 6 + f"{TOO_COSTLY};")
+    with pytest.raises(sqlite3.DatabaseError, match=r"line 7: .* limit of steps"):
+        load(database, script, replace=False)
+    assert open_one().execute("select a from t").fetchall() == [(6_001,)]
+
+
+def test_each_row_of_executemany_adds_to_the_steps_of_its_group(open_one):
+    assert open_one(steps=STEPS).executemany(COSTLY + " + ?", [(0,)] * 10).rowcount == 10
