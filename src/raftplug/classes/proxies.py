@@ -32,6 +32,7 @@ from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.classes.proxy_methods import ORIGIN, Method, no_method
 from raftplug.classes.proxy_requests import Calls as Calls
 from raftplug.classes.proxy_requests import Route
+from raftplug.core.stop_signal import StopSignal
 from raftplug.errors import (
     InvalidArgument,
     QueryFailed,
@@ -362,17 +363,32 @@ class Changes(Iterator[R], AsyncIterator[R]):
         self._request = request
         self._timeout = timeout
         self._seen = b""  # The digest of the last answer.  No digest is empty, so the first answer comes at once.
+        self._stop = StopSignal()
+
+    def _next_reply(self) -> Steps[Any]:
+        return self._stop.run(_waiting(self._calls, self._request, self._seen, self._timeout))
+
+    _reply = sync(_next_reply)
+    _reply_async = coroutine(_next_reply)
 
     def __next__(self) -> R:
-        reply = _wait(self._calls, self._request, self._seen, self._timeout)
+        reply = self._reply()
         return self._take(reply, StopIteration)
 
     async def __anext__(self) -> R:
-        reply = await _wait_async(self._calls, self._request, self._seen, self._timeout)
+        reply = await self._reply_async()
         return self._take(reply, StopAsyncIteration)
 
+    def close(self) -> None:
+        """End the iteration, also one that waits in another thread or task.  The client stays open."""
+        self._stop.set()
+
+    async def aclose(self) -> None:
+        """As `close`, for `contextlib.aclosing`."""
+        self.close()
+
     def _take(self, reply: Any, end: type[Exception]) -> R:
-        if reply is None:  # The timeout has passed without a change.
+        if reply is None:  # The timeout has passed without a change, or the watch was closed.
             raise end
         self._seen, answer = reply
         return answer  # type: ignore[no-any-return]
@@ -385,7 +401,7 @@ def watch(method: Callable[[*Ts], R], /, *args: *Ts, timeout: float | None = Non
 def watch(method: Any, /, *args: *Ts, timeout: float | None = None) -> Any:
     """Iterate over the results of a read method: first the current one, then each change.
 
-    A slow consumer gets the newest answer, and skips those between.
+    A slow consumer gets the newest answer, and skips those between.  Any thread may `close` the iterator.
 
     Args:
         method: a proxy's method, as in `for count in raftplug.watch(stock.count, "apples")`.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._base.operations import Await
 from raftplug.core import Future, decode
+from raftplug.core.stop_signal import abandoned
 from raftplug.errors import MalformedMessage, RaftplugError, Unavailable
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class Waiting:
             self._future.set_exception(MalformedMessage("a malformed reply"))
             return
         self._seen, self._answer = seen, value
-        if is_final or loop.now >= self._deadline:
+        if is_final or loop.now >= self._deadline or self._future in abandoned:
             self._future.set_result(value)
         else:
             self.ask()

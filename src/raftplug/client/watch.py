@@ -7,6 +7,7 @@ from typing import Any
 
 from raftplug._util.foreign import short
 from raftplug.core import Future
+from raftplug.core.stop_signal import StopSignal, abandon
 from raftplug.errors import InvalidArgument
 
 
@@ -31,6 +32,7 @@ class Watch:
         self.cursor = cursor
         self._wait = wait
         self._query = dict(query)
+        self._stop = StopSignal()
 
     def __iter__(self) -> Watch:
         return self
@@ -39,11 +41,18 @@ class Watch:
         """Wait for the next answer, and return its changes.
 
         Raises:
-            StopIteration: there was none within the timeout.
+            StopIteration: there was none within the timeout, or the watch was closed.
             QueryFailed: the state machine raised, for example since it keeps no changes from this position on.
             Unavailable: the client was closed.
         """
-        answer = self._ask().result()
+        if self._stop.is_set:
+            raise StopIteration
+        request = self._ask()
+        try:
+            self._stop.or_done(request).result()
+        finally:
+            abandon(request)
+        answer = None if self._stop.is_set else request.result()
         if answer is None:
             raise StopIteration
         return self._take(answer)
@@ -53,10 +62,25 @@ class Watch:
 
     async def __anext__(self) -> Any:
         """As `__next__`, but raises StopAsyncIteration."""
-        answer = await self._ask()
+        if self._stop.is_set:
+            raise StopAsyncIteration
+        request = self._ask()
+        try:
+            await self._stop.or_done(request)
+        finally:
+            abandon(request)
+        answer = None if self._stop.is_set else request.result()
         if answer is None:
             raise StopAsyncIteration
         return self._take(answer)
+
+    def close(self) -> None:
+        """End the iteration, also one that waits in another thread or task.  The client stays open."""
+        self._stop.set()
+
+    async def aclose(self) -> None:
+        """As `close`, for `contextlib.aclosing`."""
+        self.close()
 
     def _ask(self) -> Future:
         return self._wait({**self._query, "cursor": self.cursor})

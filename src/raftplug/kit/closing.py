@@ -6,7 +6,8 @@ A call that is cancelled often leaves a repair behind, which nobody waits for::
         finish_before_close(client, client.propose_async({"op": "release", "ticket": ticket}))
         raise
 
-To end a lease together with its client, see `raftplug.kit.keepalive.Hold`.
+To end a lease together with its client, see `raftplug.kit.keepalive.Hold`.  To let another thread close a
+watch, run its steps through a `StopSignal`.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from raftplug._util.exits import at_exit, cancel_at_exit
 from raftplug.client.client import Client
 from raftplug.client.connection import runner_of
 from raftplug.core import Future
+from raftplug.core.stop_signal import StopSignal
 
-__all__ = ["at_exit", "cancel_at_exit", "finish_before_close", "is_closing"]
+__all__ = ["StopSignal", "at_exit", "cancel_at_exit", "finish_before_close", "is_closing"]
 
 T = TypeVar("T")
 

@@ -21,6 +21,7 @@ from raftplug._machine.apply_context import Topic
 from raftplug._machine.failures import error_of
 from raftplug._machine.state_machine import Wait
 from raftplug.core import Future, decode
+from raftplug.core.stop_signal import abandoned
 from raftplug.errors import NotLeader, Overloaded, QueryFailed, RaftplugError, Unavailable
 from raftplug.replica.apply import results
 from raftplug.replica.environment import Context
@@ -70,6 +71,10 @@ class LocalCaller:
     def refuse(self, error: RaftplugError) -> None:
         """Fail the future."""
         self._future.set_exception(error)
+
+    def is_abandoned(self) -> bool:
+        """Whether its watch was closed."""
+        return self._future in abandoned
 
 
 class WaitingClient:
@@ -179,6 +184,8 @@ class Waits:
         Raises:
             Overloaded: too many wait already.
         """
+        if abandoned and (self.count >= self._max_waiting or self._bytes > self._max_bytes):
+            self._drop_abandoned()
         if self.count >= self._max_waiting:
             raise Overloaded(f"{self.count} queries wait on this node already: try again later")
         if self._bytes > self._max_bytes:
@@ -230,6 +237,19 @@ class Waits:
             self._refuse(self._unpark(query), refusal())
 
     # -- inside ------------------------------------------------------------------------------------------------------
+
+    def _drop_abandoned(self) -> None:
+        """Free the places of this process's closed watches.  Those of clients have deadlines, and need no help."""
+        for query in list(self._parked.values()):
+            gone = {each for each in query.callers if isinstance(each[2], LocalCaller) and each[2].is_abandoned()}
+            if not gone:
+                continue
+            query.callers = sorted(set(query.callers) - gone)
+            if query.callers:
+                self._set_expiry(query)
+            else:
+                self._unpark(query.encoded)
+            self._refuse(_Query(query.encoded, sorted(gone)), Unavailable("the watch was closed"))
 
     def _run(self, query: _Query, consistency: str) -> None:
         """Run a query as a read."""
