@@ -47,6 +47,7 @@ OF_DICT = {
     "values": lambda it: list(it.dict.values()),
     "copy": lambda it: it.dict.copy(),
     "clear": lambda it: it.dict.clear(),
+    "drop": lambda it: it.dict.drop(),
     "setdefault": lambda it: it.dict.setdefault("a", 1),
     "pop": lambda it: it.dict.pop("a", None),
     "popitem": lambda it: (it.dict.__setitem__("b", 1), it.dict.popitem()),

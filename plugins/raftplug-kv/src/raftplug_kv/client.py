@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -24,7 +24,7 @@ from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
 from raftplug_kv.store import prefix_end as prefix_end
 from raftplug_kv.together import batched
-from raftplug_kv.watching import Changes, Watching, returns_async_generator, starting
+from raftplug_kv.watching import AsyncChanges, Changes, Watching, returns_async_generator, starting
 
 __all__ = [
     "ALL",
@@ -245,8 +245,9 @@ class _Calls:
                 # The grant was delayed, so the owner's deadline may be near or past.
             ):
                 sent = clock(self._client)
-                if not (yield from self._renew(lease)):
-                    continue
+                with may_take_effect("a lease was granted, and ends with its TTL"):
+                    if not (yield from self._renew(lease)):
+                        continue
             try:
                 lease.keep(self._client, sent)
             except BaseException:  # From a signal: the caller never gets the lease, so it could not stop it.
@@ -410,8 +411,10 @@ class KV(_Calls, FormerMachine):
         timeout: float | None = None,
         *,
         require_leader: bool = False,
-    ) -> Iterator[Event]:
+    ) -> Changes[Event]:
         """Iterate over the changes of a key or a range, exactly once and in order, also across node failures.
+
+        Any thread may `close` the iterator.
 
         Args:
             key, range_end: the key, or the range [key, range_end).
@@ -434,7 +437,7 @@ class KV(_Calls, FormerMachine):
         timeout: float | None = None,
         *,
         require_leader: bool = False,
-    ) -> Iterator[tuple[int, list[Event]]]:
+    ) -> Changes[tuple[int, list[Event]]]:
         """Like `watch`, but yield each revision with all of its events.
 
         Store the revision together with your results.  A watch that resumes at the next revision then has no gaps or
@@ -449,13 +452,13 @@ class KV(_Calls, FormerMachine):
         return watching
 
 
-async def _async_revisions(watching: Watching) -> AsyncIterator[tuple[int, list[Event]]]:
+async def _async_revisions(watching: Watching) -> AsyncGenerator[tuple[int, list[Event]], None]:
     while await watching.fill_async():
         yield _take_revision(watching)
 
 
-async def _async_events(revisions: AsyncIterator[tuple[int, list[Event]]]) -> AsyncIterator[Event]:
-    async for _, events in revisions:
+async def _async_events(watching: Watching) -> AsyncGenerator[Event, None]:
+    async for _, events in _async_revisions(watching):
         for event in events:
             yield event
 
@@ -504,12 +507,13 @@ class AsyncKV(_Calls):
         timeout: float | None = None,
         *,
         require_leader: bool = False,
-    ) -> AsyncIterator[Event]:
+    ) -> AsyncChanges[Event]:
         """As `KV.watch`, for `async for`.
 
         The call does not wait.  The watch starts within a round trip, and before any later write of this client.
         """
-        return _async_events(self.watch_revisions(key, range_end, revision, timeout, require_leader=require_leader))
+        watching = self._begin(key, range_end, revision, timeout, require_leader)
+        return AsyncChanges(watching, _async_events(watching))
 
     @returns_async_generator(_async_revisions)
     def watch_revisions(
@@ -520,14 +524,18 @@ class AsyncKV(_Calls):
         timeout: float | None = None,
         *,
         require_leader: bool = False,
-    ) -> AsyncIterator[tuple[int, list[Event]]]:
+    ) -> AsyncChanges[tuple[int, list[Event]]]:
         """As `KV.watch_revisions`, for `async for`."""
-        watching = self._watch(key, range_end, revision, timeout, require_leader)
+        watching = self._begin(key, range_end, revision, timeout, require_leader)
+        return AsyncChanges(watching, _async_revisions(watching))
+
+    def _begin(self, key: bytes, end: bytes, revision: int, timeout: float | None, require_leader: bool) -> Watching:
+        watching = self._watch(key, end, revision, timeout, require_leader)
         if not revision and watching.first is not None:
             pending = self._starting
             pending[watching.first] = os.getpid()
             watching.first.when_done(lambda first: pending.pop(first, None))
-        return _async_revisions(watching)
+        return watching
 
 
 def _kvs(found: list[Any]) -> list[KeyValue]:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+from raftplug.kit.keepalive import clock
 from raftplug.kit.mirror import read_only
-from raftplug.outcomes import may_take_effect
+from raftplug.outcomes import may_take_effect, was_executed
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, KeyValue, compare, delete, get, put, take_event
 from raftplug_kv.encoding import decoded, encoded, from_text, utf8
@@ -26,13 +26,14 @@ _MISSING: Final[Any] = object()
 _MOST_REMEMBERED: Final = 4_096
 _PART_ITEMS: Final = 5_000  # Of an update that has to be split; more would hold up other writes.
 _RETRY_S: Final = 1.0  # While the group is at a version that records no prefixes, or is full.
+_RECHECK_S: Final = 60.0  # Another client may drop the record of a dict that this one goes on using.
 _record_at: WeakKeyDictionary[Client, dict[bytes, float]] = WeakKeyDictionary()
 
 
 class DistributedDict(MutableMapping[str, Any]):
     """A dict with text as keys and plain data as values.  Threads may share it.
 
-    Every method is atomic, except an `update` that exceeds `max_transition_bytes`.
+    Every method is atomic, except `drop` and an `update` that exceeds `max_transition_bytes`.
 
     Use `copy()` for a consistent copy: `dict(d)` reads one key after another.  Reading a value that is not msgpack
     raises `InvalidValue`.
@@ -94,6 +95,16 @@ class DistributedDict(MutableMapping[str, Any]):
         """Delete all items."""
         self._kv.delete(*self._range)
 
+    def drop(self) -> None:
+        """Delete all items, and then the record of the prefix, so that the dict no longer counts towards the quota.
+
+        Using the dict again records it again.
+        """
+        self.clear()
+        self._record_at.clear()  # The record may also have covered dicts with longer prefixes.
+        with may_take_effect("the items were deleted"), suppress(Unsupported):
+            self._kv.change({"op": "dict", "prefix": self._prefix, "remove": True})
+
     def setdefault(self, key: str, default: Any = None) -> Any:
         """Store `default` if the key is absent, and return the key's value.  Only one concurrent caller stores it."""
         name = self._key(key)
@@ -129,22 +140,23 @@ class DistributedDict(MutableMapping[str, Any]):
         Raises:
             TooLarge: one item exceeds the limit, or all together do and `split_updates` is false.
             Unconfirmed: the group became unavailable after a part was stored.  Repeat the call.
+            QuotaExceeded: the state is full.  `raftplug.was_executed` is None if earlier parts were stored.
         """
         items = dict(other.copy() if isinstance(other, DistributedDict) else other, **items)
         pairs = [[self._key(key), encoded(value)] for key, value in items.items()]
         parts, stored = [pairs] if pairs else [], 0
         while parts:
             part = parts.pop()
-            try:
-                with may_take_effect(f"the first {stored} items were stored") if stored else nullcontext():
+            with may_take_effect(f"the first {stored} items were stored") if stored else nullcontext():
+                try:
                     self._put_all(part)
-            except TooLarge as error:
-                if error.executed or len(part) == 1 or not self._can_split(part):
-                    raise
-                size = min(_PART_ITEMS, (len(part) + 1) // 2)
-                parts += [part[start : start + size] for start in range(0, len(part), size)][::-1]
-            else:
-                stored += len(part)
+                except TooLarge as error:
+                    if was_executed(error) is not False or len(part) == 1 or not self._can_split(part):
+                        raise
+                    size = min(_PART_ITEMS, (len(part) + 1) // 2)
+                    parts += [part[start : start + size] for start in range(0, len(part), size)][::-1]
+                else:
+                    stored += len(part)
 
     def _can_split(self, pairs: list[list[bytes]]) -> bool:
         return self._split_updates and all(len(key) + len(value) < self._max_bytes for key, value in pairs)
@@ -176,7 +188,7 @@ class DistributedDict(MutableMapping[str, Any]):
             if self._if_unchanged(found, put(self._key(key), encoded(value))):
                 return value
 
-    def watch(self, timeout: float | None = None, *, require_leader: bool = False) -> Iterator[tuple[str, Any]]:
+    def watch(self, timeout: float | None = None, *, require_leader: bool = False) -> Changes[tuple[str, Any]]:
         """Iterate over the changes after this call: the key, and its new value, or None if it was deleted.
 
         The arguments are those of `KV.watch`.  Iteration can continue after an `InvalidValue`.
@@ -211,14 +223,14 @@ class DistributedDict(MutableMapping[str, Any]):
 
     def _writer(self) -> KV:
         """The store, once it has recorded the prefix, so that `raftplug kv` encodes the values under it."""
-        if self._record_at.get(self._prefix, -math.inf) <= time.monotonic():
+        if self._record_at.get(self._prefix, -math.inf) <= clock(self._client):
             if len(self._record_at) >= _MOST_REMEMBERED:
                 self._record_at.clear()
             try:
                 self._catalog.record(self._prefix)
-                self._record_at[self._prefix] = math.inf
+                self._record_at[self._prefix] = clock(self._client) + _RECHECK_S
             except (Unsupported, QuotaExceeded):
-                self._record_at[self._prefix] = time.monotonic() + _RETRY_S
+                self._record_at[self._prefix] = clock(self._client) + _RETRY_S
         return self._kv
 
     def _reader(self) -> KV:

@@ -12,7 +12,7 @@ from raftplug_kv.quota import KEY_BYTES
 from raftplug_kv.store import ALL, Store, prefix_end
 
 MOST_PREFIX_BYTES: Final = 1_024
-_SPARE: Final = 1_024  # Prefixes without keys that are always tolerated.
+_SPARE: Final = 1_024  # Prefixes without keys that `drop_empty` tolerates.
 
 
 class Formats:
@@ -31,14 +31,17 @@ class Formats:
         self.size = sum(len(prefix) + KEY_BYTES for prefix in self.prefixes)
         self._prune_at = prune_at
 
-    def add(self, prefix: bytes, store: Store) -> None:
-        """Record a dict.  Empty dicts are dropped whenever the number of records has doubled."""
-        if prefix in self.prefixes:
-            return
+    def drop_empty(self, store: Store) -> None:
+        """Before machine version 4: drop the records of empty dicts if the number of records has doubled."""
         if len(self.prefixes) >= self._prune_at:
             for each in [each for each in self.prefixes if not store.count(each or ALL, prefix_end(each))]:
                 self.remove(each)
             self._prune_at = 2 * len(self.prefixes) + _SPARE
+
+    def add(self, prefix: bytes) -> None:
+        """Record a dict."""
+        if prefix in self.prefixes:
+            return
         self.prefixes.add(prefix)
         self.digest += hashed(prefix, None)
         self.size += len(prefix) + KEY_BYTES

@@ -13,6 +13,7 @@ The memory is freed in small steps (*sweeps*), by later writes and by `tick`, so
 **Versions.**  `_version` is the version of this machine that the whole group runs.  A rule that a later version added
 tests it, so that old entries replay as they first ran, and so that replicas agree during a rolling upgrade.  Version 2
 adds the quota and the limits on history and on the work of a request.  Version 3 adds faster puts and snapshots.
+Version 4 keeps the records of empty dicts.
 """
 
 from __future__ import annotations
@@ -60,10 +61,9 @@ _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys ar
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
 _TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
-_TRANSITIONS_BY_VERSION: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_2 | {"lease_keepalive_all"}}
-_METHODS: Final = {
-    op: sys.intern(f"_{op}") for op in _TRANSITIONS_BY_VERSION[3]
-}  # Only interned names hit the method cache.
+_TRANSITIONS_3: Final = _TRANSITIONS_2 | {"lease_keepalive_all"}
+_TRANSITIONS_BY_VERSION: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_3, 4: _TRANSITIONS_3}
+_METHODS: Final = {op: sys.intern(f"_{op}") for op in _TRANSITIONS_3}  # Only interned names hit the method cache.
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
@@ -80,7 +80,7 @@ class Machine(StateMachine):
     """
 
     stable_transitions = True
-    version = 3
+    version = 4
 
     def __init__(self) -> None:
         self._values = Values()
@@ -280,7 +280,9 @@ class Machine(StateMachine):
             self._formats.remove(prefix)
         elif prefix not in self._formats.prefixes:
             self._admit(len(prefix) + quota.KEY_BYTES, at)
-            self._formats.add(prefix, self._store)
+            if self._version < 4:
+                self._formats.drop_empty(self._store)
+            self._formats.add(prefix)
         return {"revision": self._store.revision}
 
     def _put_all(self, request: Request, at: ApplyContext) -> Request:

@@ -9,6 +9,7 @@ from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TooLarg
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
+from raftplug.outcomes import executed_as
 from raftplug_kv._compat import lacks_request
 from raftplug_kv.errors import KVError, NotInRange, Unsupported
 
@@ -37,5 +38,6 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
         if type(answer) is list if is_list else type(answer) is dict and "revision" in answer:
             return answer
         problem = f"it answered {short(answer)}"
-    yield from require_machine(client, "kv", "Machine")
-    raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")
+    with executed_as(None):  # Another state machine has run the request, and may have changed anything.
+        yield from require_machine(client, "kv", "Machine")
+        raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")

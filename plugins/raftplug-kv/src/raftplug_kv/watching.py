@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, TypeVar, cast
@@ -13,6 +13,7 @@ from raftplug import Client, Future
 from raftplug.arguments import seconds
 from raftplug.errors import QueryFailed, RaftplugError, TooLarge
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.closing import StopSignal
 from raftplug.kit.keepalive import clock
 from raftplug_kv._compat import lacks_fragments
 from raftplug_kv.replies import OWN_ERRORS, checked
@@ -46,6 +47,7 @@ class Watching:
     Attributes:
         events: those that have arrived; whole revisions after `fill`.
         taken: how many of them the caller has got.
+        stop: set when the watch is closed.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Watching:
             timeout = None if idle is None else max(idle, timeout)
         self.events: list[Any] = []
         self.taken = 0
+        self.stop = StopSignal()
         self._last: Request = {}  # The last answer.
         self._is_large = False  # Whether the next answer was refused for its size.
         if query["cursor"]:  # Else the first answer has no events, and must not be delayed by a refusal.
@@ -68,12 +71,14 @@ class Watching:
         self.first: Future | None = client.read_async(query, timeout=timeout)
 
     def _fill(self) -> Steps[bool]:
-        """Wait until there are events to take.  Returns False after the idle timeout."""
+        """Wait until there are events to take.  Returns False after the idle timeout, or once it is closed."""
+        if self.stop.is_set:
+            return False
         if self.taken and self.taken == len(self.events):
             self.events, self.taken, self._is_large = [], 0, False
         while not self.events or self._last.get("fragment"):
             try:
-                if not (yield from self._fragment()):
+                if not (yield from self.stop.run(self._fragment())):
                     return False
             except (QueryFailed, TooLarge) as error:
                 is_large = isinstance(error, TooLarge) or error.kind == "ResponseTooLarge"
@@ -123,6 +128,7 @@ class Changes(Iterator[T]):
     def __init__(self, watching: Watching, take: Callable[[Watching], T]) -> None:
         self._watching: Watching | None = watching
         self._take = take
+        self._stop = watching.stop
 
     def __next__(self) -> T:
         try:
@@ -140,8 +146,35 @@ class Changes(Iterator[T]):
             raise
 
     def close(self) -> None:
-        """End the iteration."""
+        """End the iteration, also one that waits in another thread or task.  The client stays open."""
+        self._stop.set()
         self._watching = None
+
+
+class AsyncChanges(AsyncGenerator[T, None]):
+    """The asynchronous generator of a watch.  Unlike a plain one, it can be closed while a task waits for it."""
+
+    def __init__(self, watching: Watching, generator: AsyncGenerator[T, None]) -> None:
+        self._stop = watching.stop
+        self._generator = generator
+
+    async def asend(self, value: None) -> T:
+        """Wait for the next change."""
+        if self._stop.is_set:
+            raise StopAsyncIteration
+        return await self._generator.asend(value)
+
+    async def athrow(self, *error: Any) -> T:
+        """Raise an exception in the generator."""
+        return await self._generator.athrow(*error)
+
+    def close(self) -> None:
+        """End the iteration, also one that waits in another thread or task.  The client stays open."""
+        self._stop.set()
+
+    async def aclose(self) -> None:
+        """As `close`, for `contextlib.aclosing`."""
+        self.close()
 
 
 class _Eager(partial[Any]):

@@ -18,7 +18,8 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import CallerError, NotLeader, Overloaded, RaftplugError, Unavailable
+from raftplug.errors import CallerError, RaftplugError
+from raftplug.outcomes import was_executed
 from raftplug_kv.demo.history import History, Read, Write
 
 _RECORDS: Final = 1000
@@ -216,13 +217,13 @@ def end_write(history: History, write: Write, answered: Future[Any]) -> bool:
     """
     try:
         result = answered.result()
-    except (NotLeader, Overloaded, Unavailable):
-        history.refuse(write)
-        return False
     except CallerError:
         raise
-    except RaftplugError:
-        history.give_up(write)
+    except RaftplugError as error:
+        if was_executed(error) is False:
+            history.refuse(write)
+        else:
+            history.give_up(write)
         return False
     history.acknowledge(write, result)
     return True

@@ -1,0 +1,98 @@
+"""Dicts last until they are dropped, and watches until they are closed."""
+
+import asyncio
+
+import pytest
+from raftplug_kv import KV, AsyncKV, DistributedDict, Machine
+from raftplug_kv.catalog import Catalog
+
+from raftplug import ApplyContext, Settings, was_executed
+from raftplug.errors import QuotaExceeded
+from raftplug.testing import VirtualCluster
+
+QUERY = {"op": "watch", "key": b"quiet"}
+
+
+@pytest.fixture
+def virtual():
+    settings = Settings(max_transition_bytes=64 << 10, max_state_bytes=1 << 20)
+    with VirtualCluster(Machine, settings=settings) as cluster:
+        KV(cluster.client).revision()
+        yield cluster
+
+
+@pytest.mark.parametrize(("version", "kept"), [(3, 76), (4, 1_100)])
+def test_only_old_logs_forget_empty_dicts(version, kept):
+    machine = Machine()
+    at = ApplyContext()
+    at.version = version
+    machine.upgraded(at)
+    for number in range(1_100):
+        machine.apply_at({"op": "dict", "prefix": b"%d/" % number}, at)
+    assert len(machine.query({"op": "dicts"})["items"]) == kept
+
+
+def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
+    kv = KV(virtual.client)
+    flags = DistributedDict(virtual.client, "flags/")
+    flags["beta"] = True
+    flags.drop()
+    assert not kv.prefix(b"") and not list(Catalog(kv).dicts())
+    for _ in range(2):
+        assert flags.get("beta") is None and list(Catalog(kv).dicts()) == [b"flags/"]
+        kv.change({"op": "dict", "prefix": b"flags/", "remove": True})
+        virtual.sleep(61)
+
+
+def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):
+    items = DistributedDict(virtual.client, "items/")
+    for prefix, answer in (("first", None), ("second", False)):
+        before = len(items)
+        with pytest.raises(QuotaExceeded) as caught:
+            items.update({f"{prefix}{number}": bytes(40_000) for number in range(40)})
+        assert was_executed(caught.value) is answer
+        assert (len(items) > before) is (answer is None)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda client: KV(client).watch(b"quiet"),
+        lambda client: KV(client).watch_revisions(b"quiet"),
+        lambda client: DistributedDict(client, "quiet/").watch(),
+        lambda client: client.watch(QUERY, [2]),
+    ],
+)
+def test_closing_a_watch_ends_its_thread_and_its_query(virtual, make):
+    watch = make(virtual.client)
+    seen = virtual.spawn(list, watch)
+    virtual.sleep(1)
+    assert not seen.done()
+    watch.close()
+    assert seen.result(0.1) == [] == list(watch)
+    virtual.sleep(5)
+    assert virtual.client._loop.waiting == 0
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda client: AsyncKV(client).watch(b"quiet"),
+        lambda client: AsyncKV(client).watch_revisions(b"quiet"),
+        lambda client: client.watch(QUERY, [2]),
+    ],
+)
+@pytest.mark.parametrize("by_thread", [False, True])
+def test_closing_a_watch_ends_the_task_that_waits_for_it(virtual, make, by_thread):
+    async def run():
+        watch = make(virtual.client)
+        seen = asyncio.ensure_future(anext(watch, "ended"))
+        await virtual.client.sleep_async(1)
+        assert not seen.done()
+        if by_thread:
+            virtual.spawn(watch.close)
+        else:
+            await watch.aclose()
+        assert await seen == "ended"
+
+    virtual.run(run())
