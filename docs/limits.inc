@@ -73,6 +73,11 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | limit | value | beyond it |
 | --- | --- | --- |
 | history | see [Compaction](../kv.md#compaction) | compacted |
+| keys, leases and [records of dicts](../kv.md#distributeddict) | `max_state_bytes` | `QuotaExceeded`; none is evicted |
+| recorded prefix of a dict | 1,024 bytes | the record covers all keys that begin with those bytes |
+| summary of compacted changes | 2,048 key ranges | ranges are merged, so a watch that lags may fail; it skips no event |
+| batch of concurrent requests | 64 requests, 256 KiB; 1 MiB of answers; 25,000 scanned keys | the rest is sent separately |
+| mirror | `max_bytes` | look-ups raise `TooLarge` until keys are deleted |
 | `KV.range`, `prefix`, watches, commands | none | pages of 1 MiB |
 | response to one `range` request, txn or `prev_kv` | 8 MiB | `TooLarge` |
 | filters of a watch in etcd's API | 10,000 | `InvalidArgument` |
@@ -85,6 +90,11 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | limit | value | beyond it |
 | --- | --- | --- |
 | TTL | 24 h | refused |
+| locks, counters, groups and items | `max_state_bytes` | `QuotaExceeded`; none is evicted, and [each can be deleted](../primitives.md#queues-maps-and-counters) |
+| one write beyond `max_transition_bytes` | 250,000 items, 64 MiB | `TooLarge` |
+| unfinished writes in parts | 256 MiB | new ones wait for 60 s, then raise `Overloaded` |
+| pause between two parts | 30 s | the parts are dropped, and their client starts again |
+| lost, unreleased acquisitions of ended threads or tasks | 64 per object | the oldest count as released |
 | listing of a map, set, members or locks | none | pages of 512 KiB or 4,000 rows |
 | unfinished listings per node | 256, 64 MiB | the least recently read restarts |
 

@@ -1,7 +1,5 @@
 """A call that a signal's exception ends, at any function entry, leaves nothing behind and harms no later call."""
 
-import os
-
 import pytest
 from raftplug_primitives import (
     Barrier,
@@ -21,6 +19,7 @@ from raftplug_primitives import (
     Set,
     Value,
 )
+from raftplug_primitives.callers import process_identity
 
 from raftplug.testing import VirtualCluster
 from support.interruptions import TimeLimit, attempts
@@ -186,7 +185,7 @@ def test_an_interrupted_call_harms_no_later_one(cluster, name):
 def test_an_interrupted_block_of_tooz_ends(cluster):
     coordination = pytest.importorskip("tooz.coordination")
     coordinator = coordination.get_coordinator("raftplug+redis://unused", b"member")
-    coordinator._client, coordinator._pid = cluster.client, os.getpid()
+    coordinator._client, coordinator._process = cluster.client, process_identity()
     lock, seen = coordinator.get_lock(b"a"), Lock(cluster.client, "a")
     for attempt in attempts([TimeLimit]):
         with attempt, lock:

@@ -72,6 +72,7 @@ class Hold:
     __slots__ = (
         "__weakref__",
         "_clock",
+        "_generation",
         "anchor",
         "deadline",
         "id",
@@ -95,15 +96,18 @@ class Hold:
         self.anchor: Callable[[], object] | None = None
         self.on_close: Any = None
         self.pid = os.getpid()
+        forks.notice()
+        self._generation = forks.generation
         self._clock: Callable[[], float] = clock
 
     def is_held(self) -> bool:
         """Whether the client may rely on the lease.  Always False in a forked child."""
-        return bool(self.token) and not self.lost.done() and self._clock() < self.deadline and os.getpid() == self.pid
+        return bool(self.token) and not self.lost.done() and self._clock() < self.deadline and not self.is_inherited()
 
     def is_inherited(self) -> bool:
         """Whether the lease belongs to a process that this one was forked from."""
-        return os.getpid() != self.pid
+        forks.notice()  # The process id cannot tell: a child in another namespace may have the same one.
+        return forks.generation != self._generation
 
     def require_own(self, what: str) -> None:
         """Raise InvalidArgument if the lease is inherited; `what` names it, such as "this lock"."""

@@ -15,7 +15,9 @@ from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.guards import guarded
+from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import seconds_of
+from raftplug_primitives.callers import noting_caller
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.maps import Items
 from raftplug_primitives.requests import answered, bounded, end_of, left_until, limit_of, waited
@@ -129,7 +131,8 @@ class _Meeting(Contender):
             # The next clients may have entered already.  They have another token.
             return all(holder["token"] != token for holder in holders)
 
-        return (yield from _wait_for(self._client, query, have_left, until, limit))
+        with may_take_effect("this client has left"):
+            return (yield from _wait_for(self._client, query, have_left, until, limit))
 
 
 class DoubleBarrier(_Meeting):
@@ -150,7 +153,7 @@ class AsyncDoubleBarrier(_Meeting):
 
     _is_async = True
 
-    enter = guarded(coroutine(_Meeting._enter), Contender._plan_taking)
+    enter = noting_caller(guarded(coroutine(_Meeting._enter), Contender._plan_taking))
     leave = guarded(coroutine(_Meeting._leave), Contender._plan_release)
 
 

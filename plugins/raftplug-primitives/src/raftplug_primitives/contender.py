@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import threading
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -28,8 +28,9 @@ from raftplug.facade import Steps
 from raftplug.kit.closing import finish_before_close, is_closing
 from raftplug.kit.guards import Repair
 from raftplug.kit.keepalive import clock, keepalive
-from raftplug.outcomes import may_take_effect
+from raftplug.outcomes import may_take_effect, set_executed
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
+from raftplug_primitives.callers import Owner, lineage_of, process_identity
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
 from raftplug_primitives.requests import (
     REQUEST_S,
@@ -43,12 +44,13 @@ from raftplug_primitives.requests import (
     read,
     waited,
 )
-from raftplug_primitives.tickets import Owner, Ticket, renew_tickets
+from raftplug_primitives.tickets import Ticket, candidates, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
 
 _ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
 _RETRY_S: Final = 0.2
+_MOST_UNCLAIMED: Final = 64  # Lost tickets of ended threads or tasks that are kept until someone releases them.
 _LEAST_S: Final = 1.0  # For a request that does not wait: a brief wait for the lock must not make it fail.
 _TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
 
@@ -70,7 +72,7 @@ class Holder(NamedTuple):
 class Contender:
     """Contends for one resource.  Threads or tasks may share the object: each acquisition takes its own ticket.
 
-    Methods act on the caller's own acquisition; if it has none, on the object's latest one.
+    Methods act on the caller's own acquisition; if it has none, on another of the object, and on a lost one first.
 
     A ticket in the resource's queue has a lease of `ttl` seconds, which the client renews in its own thread.
 
@@ -122,7 +124,7 @@ class Contender:
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
-        self._taking: dict[int, object] = {}  # By process: the call in which a single participant waits.
+        self._taking: dict[str, object] = {}  # By process: the call in which a single participant waits.
         self._is_cancelled = False
 
     # -- without I/O -----------------------------------------------------------------------------------------------
@@ -170,6 +172,9 @@ class Contender:
                 return asyncio.current_task() or threading.current_thread()
         return threading.current_thread()
 
+    def _lineage(self) -> list[Owner]:
+        return lineage_of(self._caller(), self)
+
     def _own(self, tickets: list[Ticket]) -> Ticket | None:
         """The caller's latest ticket."""
         caller = self._caller()
@@ -179,11 +184,9 @@ class Contender:
         return None
 
     def _meant(self, tickets: list[Ticket]) -> Ticket | None:
-        """The caller's latest ticket, or else the latest of all."""
-        tickets = tickets.copy()
-        if len(tickets) > 1:
-            return self._own(tickets) or tickets[-1]
-        return tickets[0] if tickets else None
+        """The ticket on which the caller acts."""
+        found = candidates(tickets.copy(), self._lineage())
+        return found[-1] if found else None
 
     @property
     def _hold(self) -> Ticket | None:
@@ -193,6 +196,7 @@ class Contender:
         hold = self._hold
         if hold is None:
             raise NotHeld(self.name)
+        hold.claim(self._lineage())
         return hold
 
     def _releasable(self) -> Ticket | None:
@@ -214,7 +218,27 @@ class Contender:
             return False
         if hold.is_held():  # Otherwise the keepalive still has to complete `lost`.
             self._keepalive.remove(hold)
+        else:
+            self._deny_others(hold)
         return True
+
+    def _deny_others(self, lost: Ticket) -> None:
+        """Keep the user of a lost ticket from those of its successors, also after it has released its own."""
+        user = lost.user()
+        if user is not None and not self._is_single:
+            for other in (*self._waiting, *self._granted):
+                other.deny(user)
+
+    def _forget_replaced(self) -> None:
+        """Forget each lost ticket whose user has a later one."""
+        later: Counter[Owner | None] = Counter()
+        for old in self._granted[::-1]:
+            user = old.user()
+            is_replaced = later[user] >= (_MOST_UNCLAIMED if user is None else 1)
+            is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
+            if is_replaced and not is_counted and not old.is_held():
+                self._forget(old)
+            later[user] += 1
 
     # -- plans for `guarded`: each notes how often a ticket is to be listed after an interrupted call ---------------
 
@@ -301,7 +325,7 @@ class Contender:
         self._keepalive.shorten(hold, ttl, sent)
         is_there = yield self._client.propose_async({"op": "extend", "ticket": hold.id, "ttl": ttl}, hold.ttl)
         if not is_there or not hold.is_held():
-            raise LockLost(self.name, hold.token)
+            raise set_executed(LockLost(self.name, hold.token), bool(is_there))
         self._keepalive.extend(hold, ttl, sent)
 
     def _holders(self) -> Steps[list[Holder]]:
@@ -348,31 +372,30 @@ class Contender:
             if timeout is None and self._kind == "lock" and self._limit and own is not None and own.is_held():
                 raise InvalidArgument(f"deadlock: the caller already holds {self.name!r}; use an RLock")
             return (yield from self._contend(end_of(self._client, timeout)))
-        pid, call = os.getpid(), object()
+        process = process_identity()
+        call = object()
         try:
-            if self.is_held() or self._taking.setdefault(pid, call) is not call:
+            if self.is_held() or self._taking.setdefault(process, call) is not call:
                 raise InvalidArgument(
                     f"this object holds {self.name!r} already, or waits for it: use one per participant"
                 )
             return (yield from self._contend(end_of(self._client, timeout)))
         finally:
-            if pid in self._taking and self._taking[pid] is call:  # No call, at which a signal could interrupt.
-                del self._taking[pid]
+            if process in self._taking and self._taking[process] is call:  # No call, at which a signal could interrupt.
+                del self._taking[process]
 
     def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
-        caller, limit = self._caller(), limit_of(self._client, until)
+        limit = limit_of(self._client, until)
         for old in self._granted.copy():
-            is_replaced = self._is_single or old.owner is caller or old.is_orphan()
-            is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
-            if is_replaced and not is_counted and not old.is_held():
+            if old.is_inherited() or (self._is_single and not old.is_held()):
                 self._forget(old)
         while not self._is_cancelled:
-            hold = Ticket(self._ttl, caller)
+            hold = Ticket(self._ttl, *self._lineage())
             self._waiting.append(hold)
             try:
                 answer = yield from self._wait(hold, until, limit)
-            except _TRANSIENT as error:
+            except _TRANSIENT as error:  # The ticket was withdrawn, so it does not matter whether it was made.
                 if clock(self._client) >= until:
                     raise
                 yield self._client.sleep_async(_RETRY_S, interruptible=True)  # Raises if waiting is pointless.
@@ -383,6 +406,8 @@ class Contender:
                     self._granted.append(hold)
                 self._waiting.remove(hold)
             if hold.token:
+                if len(self._granted) > 1:
+                    self._forget_replaced()
                 return hold
             if answer is not None and not self._is_cancelled:
                 return answer
@@ -451,8 +476,12 @@ class Contender:
         asked = self._end_ticket(hold, op, timeout)
         if op == "release":
             with may_take_effect("the lease is no longer renewed, and ends with its TTL"):
-                return bool((yield bounded(self._client, asked, limit)))
-        return bool((yield bounded(self._client, asked, limit, is_write=True)))
+                was_held = yield bounded(self._client, asked, limit)
+        else:
+            was_held = yield bounded(self._client, asked, limit, is_write=True)
+        if not was_held:
+            self._deny_others(hold)
+        return bool(was_held)
 
     def _withdraw(self, hold: Ticket, asked: Future | None, op: str = "release") -> None:
         """End a ticket, and do not wait for it.
@@ -504,7 +533,7 @@ class Reentrant(Contender):
         if own is None:
             return (yield from super()._take(timeout))
         if not own.is_held():
-            raise LockLost(self.name, own.token)
+            raise set_executed(LockLost(self.name, own.token), False)
         self._granted.append(own)
         return own
 

@@ -50,6 +50,15 @@ class _Calls:
         """Store `value` if the counter equals `expect`, and return whether it did.  Raises the errors of `add`."""
         return (yield from self._propose("counter_set", expect=expect, value=value))  # type: ignore[no-any-return]
 
+    def _delete(self) -> Steps[bool]:
+        """Delete the counter, so that it takes no space and has its default again.  Return whether it existed.
+
+        Raises:
+            UpgradePending: a member of the group runs a release that cannot do this.
+            ClusterError: as for `add`.
+        """
+        return bool((yield from proposed(self._client, {"op": "counter_delete", "name": self.name}, self._request_s)))
+
     def _propose(self, op: str, **fields: Any) -> Steps[Any]:
         transition = {"op": op, "name": self.name, "default": self._default, **fields}
         return (yield from proposed(self._client, transition, self._request_s))
@@ -65,6 +74,7 @@ class Counter(_Calls):
     add = sync(_Calls._add)
     value = sync(_Calls._value)
     compare_and_set = sync(_Calls._compare_and_set)
+    delete = sync(_Calls._delete)
 
 
 class AsyncCounter(_Calls):
@@ -73,3 +83,4 @@ class AsyncCounter(_Calls):
     add = coroutine(_Calls._add)
     value = coroutine(_Calls._value)
     compare_and_set = coroutine(_Calls._compare_and_set)
+    delete = coroutine(_Calls._delete)

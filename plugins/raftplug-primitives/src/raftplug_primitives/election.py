@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any, ParamSpec, TypeVar
 
 from raftplug import Client
@@ -63,7 +63,7 @@ class Election(_Candidate, Lock):
         with self:
             return function(*args, **kwargs)
 
-    def observe(self, timeout: float | None = None) -> Iterator[Holder | None]:
+    def observe(self, timeout: float | None = None) -> Observer[Holder | None]:
         """Iterate over the leaders: first the current one, or None, then each change.
 
         Short-lived leaders may be skipped, but never the latest.
@@ -86,7 +86,7 @@ class AsyncElection(_Candidate, AsyncLock):
         async with self:
             return await function(*args, **kwargs)
 
-    def observe(self, timeout: float | None = None) -> AsyncIterator[Holder | None]:
+    def observe(self, timeout: float | None = None) -> AsyncObserver[Holder | None]:
         """As `Election.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, lambda found: _first(holders_of(found)))
 
@@ -110,7 +110,7 @@ class Group(_Member, Lock):
     leave = guarded(sync(Contender._release), Contender._plan_release)
     members = sync(Contender._holders)
 
-    def observe(self, timeout: float | None = None) -> Iterator[list[Holder]]:
+    def observe(self, timeout: float | None = None) -> Observer[list[Holder]]:
         """Iterate over the members in the order in which they joined: first the current ones, then after each change.
 
         Rapid changes may be coalesced.
@@ -128,7 +128,7 @@ class AsyncGroup(_Member, AsyncLock):
     leave = guarded(coroutine(Contender._release), Contender._plan_release)
     members = coroutine(Contender._holders)
 
-    def observe(self, timeout: float | None = None) -> AsyncIterator[list[Holder]]:
+    def observe(self, timeout: float | None = None) -> AsyncObserver[list[Holder]]:
         """As `Group.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, holders_of)
 

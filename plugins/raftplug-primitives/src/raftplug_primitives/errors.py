@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from raftplug.errors import RaftplugError
+from raftplug.outcomes import set_executed
 
 
 class NotAcquired(RaftplugError):
@@ -21,6 +22,7 @@ class NotAcquired(RaftplugError):
         self.name = name
         self.holder = holder
         self.since = since
+        set_executed(self, False)
 
     def __str__(self) -> str:
         if self.holder is None:
@@ -55,6 +57,7 @@ class NotHeld(RaftplugError, RuntimeError):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
+        set_executed(self, False)
         self.name = name
 
     def __str__(self) -> str:

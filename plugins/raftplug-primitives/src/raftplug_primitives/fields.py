@@ -90,14 +90,15 @@ _FIELDS: Final[dict[str, dict[str, Check]]] = {
     },
 }
 TRANSITIONS: Final = Ops(_FIELDS)
-TRANSITIONS_3: Final = Ops(
-    _FIELDS
-    | {
-        "stage": {"id": whole, "start": whole, "room": whole, "write": anything},
-        "commit": {"id": whole, "count": whole},
-    }
-)
-"""From version 3 of the machine on."""
+_FIELDS_3: Final[dict[str, dict[str, Check]]] = {
+    **_FIELDS,
+    "stage": {"id": whole, "start": whole, "room": whole, "write": anything},
+    "commit": {"id": whole, "count": whole},
+}
+TRANSITIONS_3: Final = Ops(_FIELDS_3)
+"""Of version 3 of the machine."""
+TRANSITIONS_4: Final = Ops({**_FIELDS_3, "counter_delete": {"name": _text}, "queue_clear": {"name": _text}})
+"""From version 4 on."""
 QUERIES: Final = Ops(
     {
         "ticket": {"ticket": whole},

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+from functools import cache
 from typing import Any
 
 from raftplug import Client
@@ -11,9 +11,16 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
 from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, holder_of, seconds_of, ttl_of
+from raftplug_primitives.callers import process_identity
 from raftplug_primitives.errors import NotHeld
 from raftplug_primitives.fields import lease_ticket
 from raftplug_primitives.requests import REQUEST_S, proposed, read
+
+
+@cache
+def _default_holder(process: str) -> str:
+    """Cached, so that a process keeps its leases if its host is renamed."""
+    return f"{holder_of(None)}:{process}"
 
 
 class _Lease:
@@ -23,7 +30,8 @@ class _Lease:
         client: a client of a group that runs the state machine "primitives".
         name: the lease's name.
         ttl: how long it lasts after each `obtain`; 1 to 86,400 seconds.
-        holder: the holder's name, by default the host and process id.  Objects with the same name share the lease.
+        holder: the holder's name; objects with the same one share the lease.  The default is unique to this process:
+            its host name, its id and a random part.
         timeout: the timeout of each request, in seconds; None means no limit.
 
     Raises:
@@ -47,11 +55,13 @@ class _Lease:
         self._given_holder = None if holder is None else holder_of(holder)
         self._token = 0
         self._deadline = 0.0
-        self._pid = os.getpid()
+        self._process = process_identity()
 
     @property
     def _holder(self) -> str:
-        return holder_of(self._given_holder)  # The default names the process, which a fork changes.
+        if self._given_holder is not None:
+            return self._given_holder
+        return _default_holder(process_identity())
 
     @property
     def _ticket(self) -> int:
@@ -59,7 +69,7 @@ class _Lease:
 
     def is_held(self) -> bool:
         """Whether the holder certainly has the lease.  It sends no request."""
-        return bool(self._token) and clock(self._client) < self._deadline and os.getpid() == self._pid
+        return bool(self._token) and clock(self._client) < self._deadline and process_identity() == self._process
 
     @property
     def token(self) -> int:
@@ -108,7 +118,7 @@ class _Lease:
                     continue
         self._token = answer["token"] or 0
         self._deadline = sent + BELIEF * self._ttl
-        self._pid = os.getpid()
+        self._process = process_identity()
         return self.is_held()
 
     def _release(self) -> Steps[bool]:
@@ -117,7 +127,7 @@ class _Lease:
         Raises:
             ClusterError: the group cannot be reached; the lease expires after its TTL.
         """
-        if self._token and self._pid != os.getpid():  # It was obtained before a fork, and is the parent's.
+        if self._token and self._process != process_identity():  # It was obtained before a fork, and is the parent's.
             return False
         self._token = 0
         return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s))  # type: ignore[no-any-return]

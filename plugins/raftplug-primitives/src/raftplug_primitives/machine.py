@@ -19,7 +19,16 @@ from raftplug import ApplyContext, Snapshot, StateMachine, Wait
 from raftplug.errors import QuotaExceeded
 from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, size_of, write_stream
 from raftplug.leases import Leases
-from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, TRANSITIONS_3, lease_ticket, number, same_type
+from raftplug_primitives.fields import (
+    KINDS,
+    QUERIES,
+    TRANSITIONS,
+    TRANSITIONS_3,
+    TRANSITIONS_4,
+    lease_ticket,
+    number,
+    same_type,
+)
 from raftplug_primitives.items import Key, Maps, bytes_of, hashed_bytes, items_of, sum_of, weight_in
 from raftplug_primitives.pages import WHOLE, Listing, Pages
 from raftplug_primitives.snapshots import State, from_records, to_plain, to_records
@@ -41,6 +50,7 @@ _Changed = int | str  # A ticket or a counter.
 _Item = tuple[int, int, int, Any]  # Of a queue: priority, index of the entry that put it, place among those, value.
 _TICKET_BYTES: Final = 48  # Counted for the numbers of a ticket.
 _COUNTER_BYTES: Final = 10  # Counted beside its name.
+_CLEARED_ITEMS: Final = 5_000  # By one entry: each is hashed, and more would hold up other writes.
 _FIELDS: Final = ("resource", "limit", "holder", "value", "index", "token", "since", "item")  # Of a ticket.
 _fields: Final = attrgetter(*_FIELDS)
 
@@ -154,7 +164,8 @@ class Primitives(StateMachine):
     """Locks, elections, queues, maps and more; docs/internals/requests.md lists the transitions and queries."""
 
     stable_transitions = True
-    version = 3  # Version 2 numbers its snapshot layout, and streams it.  Version 3 stages large writes.
+    # Version 2 numbers its snapshot layout, and streams it; 3 stages large writes; 4 deletes counters and queues.
+    version = 4
 
     def __init__(self) -> None:
         self._layout = 1
@@ -181,7 +192,8 @@ class Primitives(StateMachine):
             QuotaExceeded: it would grow the state beyond `at.max_state_bytes`; nothing was changed.
         """
         self._index = at.index
-        fields = (TRANSITIONS if at.version < 3 else TRANSITIONS_3).parse(transition)
+        known = TRANSITIONS if at.version < 3 else TRANSITIONS_3 if at.version == 3 else TRANSITIONS_4
+        fields = known.parse(transition)
         return getattr(self, "_" + fields.pop("op"))(at, **fields)
 
     def _acquire(
@@ -277,6 +289,27 @@ class Primitives(StateMachine):
             return False
         self._set_counter(name, value, at)
         return True
+
+    def _counter_delete(self, at: ApplyContext, name: str) -> bool:
+        """Delete a counter.  Returns whether it was there."""
+        if name not in self._counters:
+            return False
+        self._sum.note(name)
+        del self._counters[name]
+        self._size -= size_of(name) + _COUNTER_BYTES
+        return True
+
+    def _queue_clear(self, at: ApplyContext, name: str) -> int:
+        """Remove the first items of a queue that no ticket holds.  Returns how many are left."""
+        items = self._queue("queue", name).items
+        if not items:
+            return 0
+        for _ in range(min(len(items), _CLEARED_ITEMS)):
+            item = heapq.heappop(items)
+            self._sum.remove(item)
+            self._size -= size_of(item)
+        self._grant(("queue", name), at)  # It forgets an unused queue.
+        return len(items)
 
     def _put(self, at: ApplyContext, name: str, values: list[Any], priority: int) -> None:
         """Put items into a queue, all or none."""
@@ -644,6 +677,7 @@ class Primitives(StateMachine):
                 {"op": "break", "kind": kind, "name": name},
                 *[{"op": "group_create", "name": name}, {"op": "group_delete", "name": name}],
                 {"op": "join", "name": name, "ticket": ticket, "ttl": 2, "holder": random.choice("hi"), "value": None},
+                {"op": random.choice(("counter_delete", "queue_clear")), "name": name},
                 {"op": "update", "ticket": tickets[0], "value": [ticket]},
                 {"op": "counter_add", "name": name, "amount": random.randrange(9), "default": 0},
                 {"op": "counter_set", "name": name, "expect": self._counters.get(name), "value": 7, "default": 0},

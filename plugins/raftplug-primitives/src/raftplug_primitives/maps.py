@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Final
 
 from raftplug import Client
 from raftplug.errors import QueryFailed, TooLarge
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.outcomes import set_executed, was_executed
 from raftplug_primitives.arguments import Duration, check_place, seconds_of
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
@@ -61,7 +62,7 @@ class Items:
             return True, {}
         if answer is None:
             assert owner is not None
-            raise LockLost(owner.name, owner.token)
+            raise set_executed(LockLost(owner.name, owner.token), False)
         is_done, before = answer
         return is_done, dict(before)
 
@@ -69,7 +70,7 @@ class Items:
         try:
             yield from self._store(put, owner=owner)
         except TooLarge as error:
-            if not error.executed:  # Otherwise only the replaced values did not fit into the reply.
+            if not was_executed(error):  # Otherwise only the replaced values did not fit into the reply.
                 raise
 
     def _clear(self) -> Steps[None]:
@@ -245,7 +246,7 @@ class Map(_Map, _Collection):
         """Return the items of a consistent copy."""
         return self.copy().items()
 
-    def observe(self, timeout: float | None = None) -> Iterator[dict[Key, Any]]:
+    def observe(self, timeout: float | None = None) -> Observer[dict[Key, Any]]:
         """Iterate over copies of the map: first the current one, then one after each change.
 
         Rapid changes may be coalesced, but the latest state is always delivered.
@@ -268,7 +269,7 @@ class AsyncMap(_Map, _AsyncCollection):
     copy = coroutine(_Map._copy)
     popitem = coroutine(Items._popitem)
 
-    def observe(self, timeout: float | None = None) -> AsyncIterator[dict[Key, Any]]:
+    def observe(self, timeout: float | None = None) -> AsyncObserver[dict[Key, Any]]:
         """As `Map.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, dict)
 
@@ -334,7 +335,7 @@ class Set(_Set, _Collection):
     def __iter__(self) -> Iterator[Key]:
         return iter(self.copy())
 
-    def observe(self, timeout: float | None = None) -> Iterator[set[Key]]:
+    def observe(self, timeout: float | None = None) -> Observer[set[Key]]:
         """Iterate over copies of the set, as `Map.observe`."""
         return Observer(self._client, self._query(), timeout, lambda found: set(dict(found))).started()
 
@@ -349,7 +350,7 @@ class AsyncSet(_Set, _AsyncCollection):
     remove = coroutine(_Set._remove)
     pop = coroutine(_Set._pop)
 
-    def observe(self, timeout: float | None = None) -> AsyncIterator[set[Key]]:
+    def observe(self, timeout: float | None = None) -> AsyncObserver[set[Key]]:
         """As `Set.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, lambda found: set(dict(found)))
 
@@ -392,7 +393,7 @@ class Value(_Value):
     set = sync(_Value._set)
     compare_and_set = sync(_Value._compare_and_set)
 
-    def observe(self, timeout: float | None = None) -> Iterator[Any]:
+    def observe(self, timeout: float | None = None) -> Observer[Any]:
         """Iterate over the values: first the current one, or None, then each change, as `Map.observe`."""
         return Observer(self._client, self._query(), timeout, lambda found: _only(dict(found))).started()
 
@@ -404,7 +405,7 @@ class AsyncValue(_Value):
     set = coroutine(_Value._set)
     compare_and_set = coroutine(_Value._compare_and_set)
 
-    def observe(self, timeout: float | None = None) -> AsyncIterator[Any]:
+    def observe(self, timeout: float | None = None) -> AsyncObserver[Any]:
         """As `Value.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, lambda found: _only(dict(found)))
 

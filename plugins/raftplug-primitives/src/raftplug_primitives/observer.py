@@ -8,6 +8,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from raftplug import Client, Future
 from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.closing import StopSignal
 from raftplug_primitives.arguments import seconds_of
 from raftplug_primitives.requests import (
     REQUEST_S,
@@ -41,7 +42,7 @@ class _Observer(Generic[T]):
         self._timeout = seconds_of(timeout)
         self._page_s = REQUEST_S if timeout is None else self._timeout or TRY_S
         self._convert = convert
-        self._is_closed = False
+        self._stop = StopSignal()
         self._has_pages = True  # A node of release 0.1 has none.
         self._asked: Future | None = self._ask(end_of(self._client, self._timeout))
 
@@ -50,20 +51,28 @@ class _Observer(Generic[T]):
         asked = self._client.wait_async(query, min(_CONTACT_S, left_until(self._client, until)))
         return bounded(self._client, asked, limit_of(self._client, until))
 
+    def close(self) -> None:
+        """End the iteration, also one that waits in another thread or task.  The client stays open."""
+        self._stop.set()
+
+    def _answer(self, until: float) -> Steps[Any]:
+        """The cursor and the state after one wait; None if nothing has changed."""
+        asked = self._asked or self._ask(until)
+        self._asked = None
+        if self._has_pages:
+            try:
+                return (yield from completed(self._client, self._query, (yield asked), self._page_s))
+            except QueryFailed:
+                self._has_pages = False
+                asked = self._ask(until)
+        self._has_pages = True  # The node may be upgraded by the next time.
+        return (yield from answered(self._client, asked))
+
     def _advance(self) -> Steps[list[T]]:
-        """A list with the next state; empty after the timeout."""
+        """A list with the next state; empty after the timeout or `close`."""
         until = end_of(self._client, self._timeout)
-        while not self._is_closed:
-            asked, self._asked = self._asked or self._ask(until), None
-            if self._has_pages:
-                try:
-                    answer = yield from completed(self._client, self._query, (yield asked), self._page_s)
-                except QueryFailed:
-                    self._has_pages = False
-                    continue
-            else:
-                self._has_pages = True  # The node may be upgraded by the next time.
-                answer = yield from answered(self._client, asked)
+        while not self._stop.is_set:
+            answer = yield from self._stop.run(self._answer(until))
             if answer is not None:
                 found = self._convert(answer[1])
                 self._query["cursor"] = answer[0]  # Last, so that an interrupted call skips no state.
@@ -91,10 +100,6 @@ class Observer(_Observer[T]):
         found: list[T] = _advance(self)
         return next(iter(found))
 
-    def close(self) -> None:
-        """End the iteration."""
-        self._is_closed = True
-
 
 class AsyncObserver(_Observer[T]):
     """For `async for`."""
@@ -109,8 +114,8 @@ class AsyncObserver(_Observer[T]):
         return found[0]
 
     async def aclose(self) -> None:
-        """End the iteration."""
-        self._is_closed = True
+        """As `close`, for `contextlib.aclosing`."""
+        self.close()
 
 
 _advance = sync(_Observer[Any]._advance)

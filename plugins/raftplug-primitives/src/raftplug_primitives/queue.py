@@ -14,11 +14,13 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.closing import finish_before_close
 from raftplug.kit.guards import Repair, guarded
 from raftplug.kit.keepalive import clock
+from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
+from raftplug_primitives.callers import noting_caller
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.parts import written
-from raftplug_primitives.requests import REQUEST_S, TRY_S, bounded, end_of, limit_of, read
-from raftplug_primitives.tickets import Ticket
+from raftplug_primitives.requests import REQUEST_S, TRY_S, bounded, end_of, limit_of, proposed, read
+from raftplug_primitives.tickets import Ticket, candidates
 
 
 class _Calls:
@@ -57,6 +59,19 @@ class _Calls:
         transition = {"op": "put", "name": self.name, "values": list(values), "priority": priority}
         yield from written(self._client, transition, self._request_s)
 
+    def _clear(self) -> Steps[None]:
+        """Remove the items that no client holds, 5,000 at a time.  An empty queue takes no space.
+
+        Raises:
+            UpgradePending: a member of the group runs a release that cannot do this.
+            ClusterError: as for `put`.
+        """
+        transition = {"op": "queue_clear", "name": self.name}
+        left = yield from proposed(self._client, transition, self._request_s)
+        with may_take_effect("some items were removed"):
+            while left:
+                left = yield from proposed(self._client, transition, self._request_s)
+
     def _size(self) -> Steps[int]:
         """Return the number of items, including those that clients hold."""
         return (yield from read(self._client, {"op": "size", "name": self.name}, self._request_s))  # type: ignore[no-any-return]
@@ -76,6 +91,7 @@ class _Shared(_Calls):
     put_all = sync(_Calls._put_all)
     size = qsize = sync(_Calls._size)
     empty = sync(_Calls._empty)
+    clear = sync(_Calls._clear)
 
     get: Callable[..., Any]
 
@@ -94,6 +110,7 @@ class _AsyncShared(_Calls):
     put_all = coroutine(_Calls._put_all)
     size = qsize = coroutine(_Calls._size)
     empty = coroutine(_Calls._empty)
+    clear = coroutine(_Calls._clear)
 
 
 class _LockedItem(Contender, _Calls):
@@ -132,7 +149,8 @@ class _LockedItem(Contender, _Calls):
         return self._plan_release(op="consume")
 
     def _consumable(self) -> Ticket | None:
-        if sum(not each.is_inherited() for each in self._granted.copy()) > 1 and self._own(self._granted) is None:
+        held = [each for each in candidates(self._granted.copy(), self._lineage()) if each.is_held()]
+        if len(held) > 1 and self._own(self._granted) is None:
             raise InvalidArgument(f"several items of {self.name!r} are held: call consume where you called get")
         return self._hold
 
@@ -161,7 +179,7 @@ class AsyncLockingQueue(_LockedItem, _AsyncShared):
 
     _is_async = True
 
-    get = guarded(coroutine(_LockedItem._get), Contender._plan_taking)
+    get = noting_caller(guarded(coroutine(_LockedItem._get), Contender._plan_taking))
     consume = guarded(coroutine(_LockedItem._consume), _LockedItem._plan_consume)
     release = guarded(coroutine(Contender._release), Contender._plan_release)
     extend = coroutine(Contender._extend)

@@ -16,10 +16,12 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
     Unconfirmed,
+    UpgradePending,
 )
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
+from raftplug_primitives._compat import lacks_operation
 from raftplug_primitives.pages import WHOLE
 
 REQUEST_S: Final = 10.0
@@ -49,6 +51,8 @@ def proposed(client: Client, transition: dict[str, Any], timeout: float | None) 
     except QuotaExceeded:
         raise
     except TransitionFailed as error:
+        if lacks_operation(error.message):
+            raise UpgradePending(f"{transition['op']} needs a newer raftplug-primitives on every member") from None
         raise InvalidArgument(error.message) from None
 
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import threading
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
+from raftplug_primitives.callers import Owner, has_ended
 
-Owner = threading.Thread | asyncio.Task[Any]
+_ID_BYTES: Final = 9  # Encoded.
 
 
 def new_ticket() -> int:
@@ -25,20 +25,67 @@ class Ticket(Hold):
     Attributes:
         item: the queue item that the ticket holds, if any.
         owner: the thread or task that asked for it.
+        heirs: those to whom it passes when the owner ends, the nearest first.
+        rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
     """
 
-    __slots__ = ("item", "owner")
+    __slots__ = ("heirs", "item", "owner", "rivals")
 
-    def __init__(self, ttl: float, owner: Owner) -> None:
+    def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
         super().__init__(new_ticket(), ttl)
         self.item: Any = None
         self.owner = owner
+        self.heirs = heirs
+        self.rivals: WeakSet[Owner] | None = None
+
+    def user(self) -> Owner | None:
+        """The running thread or task that has the ticket now, if that is known."""
+        for each in (self.owner, *self.heirs):
+            if not has_ended(each):
+                return each
+        return None
+
+    def claim(self, lineage: list[Owner]) -> None:
+        """Pass a held ticket whose owner has ended to a caller that works with it, so that a loss is that caller's.
+
+        It takes the ticket from nobody but its own ancestors, which keep access through `heirs`.
+        """
+        if self.is_orphan() and self.is_held() and self.user() in (None, *lineage):
+            self.heirs = tuple(lineage)
+
+    def deny(self, rival: Owner) -> None:
+        """Never let a thread or task act on this ticket in place of its user."""
+        if self.rivals is None:
+            self.rivals = WeakSet()
+        self.rivals.add(rival)
 
     def is_orphan(self) -> bool:
         """Whether its thread or task has ended."""
-        return not self.owner.is_alive() if isinstance(self.owner, threading.Thread) else self.owner.done()
+        return has_ended(self.owner)
+
+
+def candidates(tickets: list[Ticket], lineage: list[Owner]) -> list[Ticket]:
+    """The tickets that a caller may mean; the last is the one to act on.
+
+    A caller without a ticket acts for someone else, as `threading.Lock` allows.  If that may be someone who has lost
+    the resource, it gets the lost ticket: otherwise a former holder could pass for the present one.
+    """
+    tickets = [each for each in tickets if not each.is_inherited()] or tickets
+    for caller in lineage:
+        if own := [each for each in tickets if each.user() is caller]:
+            return own
+        tickets = [each for each in tickets if caller not in (each.rivals or ())]
+        if lent := [each for each in tickets if caller in each.heirs and each.is_orphan()]:
+            tickets = lent  # A task that it has started works with them.
+    unclaimed = [each for each in tickets if each.user() is None]
+    return sorted(unclaimed or tickets, key=lambda each: not each.is_held())
 
 
 def renew_tickets(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
-    """Renew tickets in one transition.  Returns those that have ended."""
-    return list((yield client.propose_async({"op": "renew", "tickets": ids}, timeout)))
+    """Renew tickets in few transitions.  Returns those that have ended."""
+    step = max(1, client.settings.max_transition_bytes // 2 // _ID_BYTES)
+    parts = [ids[start : start + step] for start in range(0, len(ids), step)]
+    ended: list[int] = []
+    for renewal in [client.propose_async({"op": "renew", "tickets": part}, timeout) for part in parts]:
+        ended += yield renewal
+    return ended

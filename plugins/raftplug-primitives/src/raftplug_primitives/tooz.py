@@ -5,7 +5,6 @@ Groups, leaders and locks are those of `Group`, `Election` and `Lock` with the s
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -18,17 +17,18 @@ from urllib.parse import SplitResult, urlencode
 from tooz import ToozError, coordination, locking, utils
 from tooz.coordination import Characteristics, CoordinatorResult
 
-from raftplug import Client
-from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, RaftplugError
+from raftplug import Client, was_executed
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError
 from raftplug.facade import sync
 from raftplug.kit.closing import finish_before_close
 from raftplug.kit.guards import Repair, guarded
 from raftplug_primitives.arguments import ttl_of
+from raftplug_primitives.callers import process_identity
 from raftplug_primitives.election import Election
 from raftplug_primitives.errors import LockLost, NotHeld
 from raftplug_primitives.locks import Lock, ReadLock, WriteLock
 from raftplug_primitives.requests import read
-from raftplug_primitives.tickets import new_ticket
+from raftplug_primitives.tickets import Ticket, candidates, new_ticket
 
 _TIMEOUT_S: Final = 30.0
 _read_now = sync(read)
@@ -66,7 +66,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         query = f"?{urlencode(options)}" if options else ""
         self._url = f"{parsed_url.scheme.removeprefix('raftplug+')}://{parsed_url.netloc}{parsed_url.path}{query}"
         self._client: Client | None = None
-        self._pid = 0  # Of the process that started it.
+        self._process = ""  # The identity of the process that started it.
         self._tickets: dict[str, int] = {}  # Of the groups that this object has joined.
         self._capabilities: dict[str, Any] = {}  # By group, for rejoining.
         self._elections: dict[bytes, Election] = {}
@@ -81,12 +81,12 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         """
         if self._client is None:
             raise ToozError("the coordinator is not started: call start()")
-        if self._pid != os.getpid():  # Its memberships and locks are the parent's.
+        if self._process != process_identity():  # Its memberships and locks are the parent's.
             raise ToozError("the coordinator belongs to the process that this one was forked from: create a new one")
         return self._client
 
     def _start(self) -> None:
-        self._pid = os.getpid()
+        self._process = process_identity()
         try:
             self._client = Client([self._url, *self._also], **self._client_options)
         except RaftplugError as error:  # tooz expects this error for an unusable URL, too.
@@ -99,7 +99,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         self._executor = ThreadPoolExecutor(1, "raftplug-tooz")
 
     def _stop(self) -> None:
-        if self._pid == os.getpid():
+        if self._process == process_identity():
             self._executor.shutdown()
         with suppress(ClusterError):  # What is left ends with its lease.
             for held in (*self._elections.values(), *self._locks):
@@ -249,7 +249,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         try:
             answer = self._propose("join", name=name, ticket=ticket, **member)
         except ToozError as error:
-            if isinstance(error.__cause__, OutcomeUnknown):  # Another try would find this member.
+            if (
+                isinstance(error.__cause__, RaftplugError) and was_executed(error) is None
+            ):  # Another try would find this member.
                 finish_before_close(self.client, self.client.propose_async({"op": "release", "ticket": ticket}))
             raise
         if answer is None:
@@ -318,13 +320,13 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 class _ToozLock(locking.Lock):  # type: ignore[misc]
     """A lock, shared or not.  Threads may use one object together.
 
-    Each `acquire` makes a `Lock`, and `release` releases the calling thread's last one, or else the last of all.
+    Each `acquire` makes a `Lock`.  The other methods choose among them as a shared `Lock` does among its tickets.
     """
 
     def __init__(self, driver: Driver, name: bytes) -> None:
         super().__init__(name)
         self._driver = driver
-        self._held: list[tuple[int, Lock]] = []
+        self._held: list[tuple[Ticket, Lock]] = []
 
     def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         """Wait for the lock.
@@ -339,41 +341,48 @@ class _ToozLock(locking.Lock):  # type: ignore[misc]
         """
         waits, timeout = utils.convert_blocking(blocking, timeout)
         lock = self._lock(ReadLock if shared else WriteLock)
-        entry = threading.get_ident(), lock
         try:
             with _errors():
                 if not lock.acquire(timeout if waits else 0):
                     return False
-            self._held.append(entry)
+            ticket = lock._held()
+            self._drop([old for each, old in self._held.copy() if each.owner is ticket.owner and not each.is_held()])
+            self._held.append((ticket, lock))
             self._driver._locks.add(lock)
         except BaseException:
-            self._drop([entry])
+            self._drop([lock])
             raise
         return True
 
     def release(self) -> bool:
         """Release the lock.  Returns False if this object does not hold it, or has lost it."""
         try:
-            thread, lock = self._meant()[-1]
-            self._held.remove((thread, lock))
+            ticket, lock = self._meant()[0]
+            self._held.remove((ticket, lock))
         except (IndexError, ValueError):
             return False
         self._driver._locks.discard(lock)
         with _errors():
-            return lock.release()
+            was_held = lock.release()
+        if not was_held:
+            for successor, _ in self._held.copy():
+                successor.deny(ticket.owner)
+        return was_held
 
     def _plan_release(self, *_: object) -> Repair:
-        return partial(self._drop, self._meant()[-1:])
+        return partial(self._drop, [lock for _, lock in self._meant()])
 
     release = guarded(release, _plan_release)
     __exit__ = guarded(locking.Lock.__exit__, _plan_release)
 
-    def _drop(self, entries: list[tuple[int, Lock]]) -> None:
-        for entry in entries:
-            with suppress(ValueError):
-                self._held.remove(entry)
-            self._driver._locks.discard(entry[1])
-            entry[1]._plan_release()()
+    def _drop(self, locks: list[Lock]) -> None:
+        for entry in self._held.copy():
+            if entry[1] in locks:
+                with suppress(ValueError):
+                    self._held.remove(entry)
+        for lock in locks:
+            self._driver._locks.discard(lock)
+            lock._plan_release()()
 
     def is_still_owner(self) -> bool:
         """Whether this object holds the lock for certain.  It sends no request."""
@@ -384,9 +393,10 @@ class _ToozLock(locking.Lock):  # type: ignore[misc]
         with _errors():
             return self._lock(Lock).break_lock()
 
-    def _meant(self) -> list[tuple[int, Lock]]:
-        held = self._held.copy()
-        return [each for each in held if each[0] == threading.get_ident()] or held
+    def _meant(self) -> list[tuple[Ticket, Lock]]:
+        """A list with the acquisition on which the caller acts, or an empty one."""
+        locks = dict(self._held.copy())
+        return [(each, locks[each]) for each in candidates(list(locks), [threading.current_thread()])[-1:]]
 
     def _lock(self, kind: type[Lock]) -> Lock:
         driver = self._driver

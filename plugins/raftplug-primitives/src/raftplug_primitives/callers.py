@@ -1,0 +1,69 @@
+"""Who calls: the identity of a process, and the tasks for which a task acts.
+
+`asyncio.gather`, `shield` and, on Python 3.11, `wait_for` run `lock.acquire()` in a task of their own, which ends at
+once.  asyncio does not tell which task started another, but a new task inherits context variables.  So each task that
+uses an object notes itself in one, and the tasks that it starts find it there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+import weakref
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
+from types import MethodType
+from typing import Any, Final, TypeVar, cast
+
+from raftplug.kit.forks import notice, on_fork
+
+Owner = threading.Thread | asyncio.Task[Any]
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+_Use = tuple[weakref.ref[Any], weakref.ref[Any]]  # An object, and a task that has used it.
+
+_MOST_USES: Final = 64  # That a context remembers.
+_uses: ContextVar[tuple[_Use, ...]] = ContextVar("raftplug_primitives_uses", default=())  # The latest first.
+_process: dict[None, str] = {}  # At most one item: `setdefault` is atomic.
+on_fork(_process.clear)
+
+
+def process_identity() -> str:
+    """Random text that no other process has.  Containers may share both a host name and a process id."""
+    notice()
+    return _process.get(None) or _process.setdefault(None, secrets.token_hex(8))
+
+
+def has_ended(owner: Owner) -> bool:
+    """Whether a thread or task has ended."""
+    return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
+
+
+def lineage_of(caller: Owner, resource: object) -> list[Owner]:
+    """Note that the caller uses an object.  Return it, and then those of its ancestor tasks that have used it too."""
+    if isinstance(caller, threading.Thread):
+        return [caller]
+    uses = _uses.get()
+    lineage = [task for used, user in uses if used() is resource and (task := user()) is not None]
+    if lineage[:1] != [caller]:
+        _uses.set(((weakref.ref(resource), weakref.ref(caller)), *uses[: _MOST_USES - 1]))
+        lineage.insert(0, caller)
+    return lineage
+
+
+class _NotingCaller(partial[Any]):
+    """A `partial`, because `inspect.iscoroutinefunction` sees through no other wrapper on Python 3.11."""
+
+    def __call__(self, resource: Any, /, *args: Any, **kwargs: Any) -> Any:
+        resource._lineage()
+        return self.func(resource, *args, **kwargs)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else MethodType(self, instance)
+
+
+def noting_caller(method: _Method) -> _Method:
+    """Make a coroutine method of a `Contender` note the task that calls it, which need not be the one that runs it."""
+    copied = (*WRAPPER_ASSIGNMENTS, "__annotations__")  # From Python 3.14 on, those of the class would show.
+    return cast("_Method", update_wrapper(_NotingCaller(method), method, copied))
