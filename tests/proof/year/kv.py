@@ -1,0 +1,128 @@
+"""kv: dicts, leases, history, and a feed that numbers its writes in a named session."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from raftplug_kv import KV, DistributedDict
+from raftplug_kv.catalog import Catalog
+from raftplug_kv.errors import NotInRange
+
+from raftplug.errors import RaftplugError
+from year.workload import DELAYS_S, Workload
+from year.world import DAY, HOUR, MAX_SESSIONS, TIMEOUT_S
+
+NAME_LASTS_S = 7 * DAY - HOUR
+SPARE_DICTS = 2
+
+
+def _append(token):
+    return {"op": "append", "key": "tokens", "value": f" {token}"}
+
+
+class Kv(Workload):
+    machine = "kv"
+    bounds: ClassVar = {
+        "raftplug_kv.formats._SPARE": SPARE_DICTS,
+        "raftplug_kv.formats.Formats.__init__.__defaults__": ((), (), SPARE_DICTS),
+        "raftplug_kv.client._FIRST_KEYS": 4,
+        "raftplug_kv.machine._SWEEP_KEYS": 8,
+    }
+
+    def __init__(self, world):
+        super().__init__(world)
+        self.feed = None
+        self.sequence = 0
+        self.last_token = None  # That the feed has written,
+        self.last_time = -NAME_LASTS_S  # and when.
+
+    def connect(self):
+        self.kv = KV(self.world.client, TIMEOUT_S)
+        self.flags = DistributedDict(self.world.client, "flags/", TIMEOUT_S)
+        assert self.flags.get("beta") is None
+
+    def close(self):
+        if self.feed:
+            self.feed.close()
+
+    def store(self, client, token, padding=""):
+        client.propose(_append(token + padding), TIMEOUT_S)
+
+    def collect(self):
+        tokens = self.world.client.read({"op": "get", "key": "tokens"}) or ""
+        if tokens:
+            self.world.client.propose({"op": "delete", "key": "tokens"})
+        return tokens.split()
+
+    def do_dicts(self):
+        for _ in range(SPARE_DICTS + 1):
+            user = DistributedDict(self.world.client, f"{self.world.new_name():_<1000}/", TIMEOUT_S)
+            user["theme"] = "dark"
+            getattr(user, "drop", user.clear)()  # Releases up to 0.6.0 cannot delete a dict.
+        self.world.reach("kv: empty dicts")
+        assert b"flags/" in Catalog(self.kv).dicts(), "a dict is forgotten"
+
+    def do_history(self):
+        first = self.kv.put(b"page/0", b"")
+        values = [self.random.randbytes(900) for _ in range(6)]
+        for number, value in enumerate(values):
+            self.kv.put(b"page/%d" % number, value)
+        assert [each.value for each in self.kv.prefix(b"page/")] == values
+        self.world.reach("kv: page of a range")
+        self.kv.delete(b"page/", b"page0")
+        self.world.write(self.write)
+        try:
+            assert self.kv.get(b"page/0", first) == b""
+        except NotInRange:
+            self.world.reach("kv: history")
+
+    def set_deadline(self):
+        key = self.world.new_name().encode()
+        ttl = self.random.choice(DELAYS_S)
+        self.kv.put(key, b"", self.kv.grant(ttl, renew=False).id)
+        self.world.expect("the end of a kv lease", ttl, lambda: self.kv.get(key) is None)
+
+    # -- the named session ---------------------------------------------------------------------------------------------
+
+    def restart_feed(self):
+        """The new process repeats the last write, if the group must still know the name."""
+        self.close()
+        self.feed = self.world.new_client(session="feed")
+        if self.world.now() < self.last_time + NAME_LASTS_S:
+            self.feed.propose(_append(self.last_token), TIMEOUT_S, sequence=self.sequence)
+        else:
+            self.world.reach("lifetime of a named session", self.last_token)
+
+    def send(self, token):
+        self.sequence += self.random.choice((1, 1, 1, 7))
+        self.last_token = token
+        self.last_time = self.world.now()
+        return self.feed.propose_async(_append(token), TIMEOUT_S, sequence=self.sequence)
+
+    def do_feed(self):
+        """Write more than the table of sessions has room for, a few at a time."""
+        self.restart_feed()
+        for _ in range(5):
+            for future in [self.send(self.world.effects.new()) for _ in range(36)]:
+                future.result()
+        self.world.reach("results of a named session")
+
+    def do_feed_outage(self):
+        self.restart_feed()
+        self.send(self.world.effects.new()).result()
+        token = self.world.effects.new()
+        with self.world.outage():
+            error = self.send(token).exception()
+        if error and self.world.now() >= self.last_time + NAME_LASTS_S:
+            self.world.effects.failed(token, error)
+        self.restart_feed()
+
+    def do_other_feeds(self):
+        """Names beyond `max_sessions` may be refused, but must not make the feed's repetition run again."""
+        self.restart_feed()
+        self.send(self.world.effects.new()).result()
+        for _ in range(MAX_SESSIONS):
+            with self.world.new_client(session=self.world.new_name()) as other:
+                self.world.write(lambda token: other.propose(_append(token), 0.2, sequence=1), RaftplugError)
+        self.world.reach("max_sessions, with names")
+        self.restart_feed()

@@ -1,0 +1,83 @@
+"""What a program may expect: how often each effect happens, and when."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+import raftplug
+from raftplug.errors import OutcomeUnknown, TransitionFailed
+
+IS_EARLIER_RELEASE = not hasattr(raftplug, "was_executed")
+"""The search also runs on 0.6.0, to show that it finds the faults of that release."""
+SLACK_S = 5
+"""For the calls that set a deadline and look at it."""
+
+
+def was_executed(error: BaseException) -> bool | None:
+    """Return what an error says about its call.  In releases up to 0.6.0, only its class tells."""
+    if not IS_EARLIER_RELEASE:
+        return raftplug.was_executed(error)
+    if isinstance(error, OutcomeUnknown) or isinstance(error.__cause__, OutcomeUnknown):
+        return None
+    return getattr(error, "executed", False)
+
+
+def _is_result(error: BaseException) -> bool:
+    """Return whether the state machine ran the call and undid it, as for a statement that fails."""
+    return isinstance(error, TransitionFailed) or hasattr(error, "sqlite_errorcode")
+
+
+class Effects:
+    """Each write stores a unique token.  This compares the tokens in the state with what their writers were told."""
+
+    def __init__(self) -> None:
+        self._errors: dict[str, BaseException | None] = {}
+        self._seen: Counter[str] = Counter()
+
+    def new(self) -> str:
+        """Return the token for a write, which counts as acknowledged unless `failed` follows."""
+        token = f"t{len(self._errors)}"
+        self._errors[token] = None
+        return token
+
+    def failed(self, token: str, error: BaseException) -> None:
+        self._errors[token] = error
+
+    def compare(self, found: Iterable[str]) -> None:
+        """Take the tokens that have appeared since the last call.  An earlier write can still turn out wrong."""
+        self._seen.update(found)
+        assert self._seen.keys() <= self._errors.keys(), "an effect has no call"
+        for token, error in self._errors.items():
+            count = self._seen[token]
+            assert count <= 1, f"an effect happens {count} times: {token}"
+            if error is None:
+                assert count, f"an acknowledged effect is lost: {token}"
+            elif was_executed(error) and _is_result(error):
+                assert not count, f"a call that raised has an effect: {token} after {error!r}"
+            else:
+                assert was_executed(error) in (None, bool(count)), f"an error lies: {count} of {token} after {error!r}"
+
+
+@dataclass
+class Deadline:
+    """Something that must happen between two virtual times."""
+
+    name: str
+    earliest: float
+    latest: float
+    has_happened: Callable[[], bool]
+
+    def check(self, now: float) -> bool:
+        """Return whether it has happened."""
+        if self.has_happened():
+            assert now > self.earliest - SLACK_S / 2, f"{self.name} is {self.earliest - now:.0f} s early"
+            return True
+        assert now < self.latest + SLACK_S, f"{self.name} is late"
+        return False
+
+    def next_check(self, now: float) -> float:
+        """Return the next time at which `check` can prove it early or late."""
+        just_before = self.earliest - SLACK_S
+        return just_before if now < just_before else self.latest + SLACK_S
