@@ -120,7 +120,13 @@ class UnsafeCode(InvalidArgument):
 
 
 class InvalidTransition(CallerError):
-    """A value is not plain data (None, bool, int, float, str, bytes, list or dict)."""
+    """A value is not plain data (None, bool, int, float, str, bytes, list or dict), or cannot be decoded.
+
+    Attributes:
+        executed: True if the transition was executed, and only its result cannot be decoded.
+    """
+
+    executed = False
 
 
 class TooLarge(CallerError):

@@ -71,6 +71,7 @@ def test_a_write_whose_result_cannot_be_decoded_was_executed(method, executed):
     newer = enum.Enum("Status", "PAID")
     with pytest.raises(errors.InvalidTransition) as raised:
         getattr(client_that_gets(Types(newer).encode(newer.PAID)), method)(1)
+    assert raised.value.executed is executed
     assert answers(raised.value) == {executed}
 
 

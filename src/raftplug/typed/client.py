@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
-from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
+from raftplug.errors import InvalidArgument, InvalidTransition, QueryFailed, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.outcomes import executed_as, set_executed, was_executed
 from raftplug.typed.exceptions import as_declared
@@ -72,8 +72,9 @@ class TypedClient:
             return self.types.decode(result)
         except Exception as error:
             set_executed(error, is_write)
-            if is_write:
-                BaseException.add_note(error, "the call was executed; only its result cannot be decoded")
+            if is_write and isinstance(error, InvalidTransition):
+                error.executed = True
+                error.add_note("the call was executed; only its result cannot be decoded")
             raise
 
     def _propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Steps[Any]:
