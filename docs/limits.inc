@@ -104,12 +104,15 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | --- | --- | --- |
 | job | `max_transition_bytes`, at most 4 MiB | refused |
 | Celery message or result, in parts | 64 MiB | refused |
-| all jobs and results | `max_state_bytes`; an eighth more for events; half more, and at least 256 MiB, for what running tasks write; another 64 MiB for commands to workers | `QuotaExceeded` |
+| all jobs, results and bindings | `max_state_bytes`; an eighth more for events; half more, and at least 256 MiB, for bindings and what running tasks write; another 64 MiB for commands to workers and bindings of temporary queues | `QuotaExceeded` |
 | name of a tube; deduplication key | 255 characters | refused |
-| tubes in use; tubes of one `reserve` | 10,000, and as many more for running tasks and commands; 1,000 | refused |
+| tubes in use; tubes of one `reserve` | 10,000, and as many more for running tasks and commands; 1,000 | empty tubes lose their counters; if there are none, refused |
 | leases, and the tubes that they wait for or keep | 100,000 together | `QuotaExceeded` |
-| bindings; those that one message is compared with | 30,000, and 10,000 more for temporary queues; 2,000 | an idle queue is forgotten, else `QuotaExceeded` |
-| unread control messages or events per queue | 10,000 | the oldest are dropped |
+| bindings; those that one message is compared with | 30,000, and 10,000 more for temporary queues; 2,000 | `QuotaExceeded`, until queues expire or `raftplug queue delete` removes some |
+| unread control messages or events per queue | 10,000 | the oldest are dropped, and counted in `dropped_jobs` |
+| receipts, one per publishing process | 16 MiB, about 70,000 | the oldest goes; if its process has also lost its session while it waited for an answer, its last batch may be stored twice |
+| parts of a message or result that is not complete | 1 h | they expire, and a publisher that still waits sends them again |
+| result of a chord's member | 7 days, or `result_expires` if longer | it expires, and the callback does not run |
 | tubes with gauges | the 190 fullest | omitted |
 | beanstalkd: bodies above 16 KiB being received | 64 MiB per node; 60 s each | `OUT_OF_MEMORY`; disconnected |
 | beanstalkd: reserved jobs per connection | 100,000 | `OUT_OF_MEMORY` |
