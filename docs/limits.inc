@@ -27,6 +27,8 @@ The log has no bound in bytes if `snapshot_entries` is set, or while a state mac
 | one `atomically` | 100 calls; 16 MiB of objects | `TooLarge`, or a failure of that kind |
 | one page of `keys` | 1,000 keys | ask for the next with `after=` |
 | objects in a node's memory | `cache_bytes` (16 MiB), and `cache_objects` if given | others are loaded from disk when used |
+| record of changed keys, for a replica that resynchronizes | a sixteenth of the file; 256 KiB to 8 MiB | that replica copies the whole state |
+| earlier edits of a class to which a return counts as a rollback | 8 | it is checked as a new edit |
 
 ## Outbox and idempotency keys
 
@@ -36,8 +38,11 @@ The log has no bound in bytes if `snapshot_entries` is set, or while a state mac
 | unacknowledged messages, each counted with 128 more bytes | `history_bytes`; up to twice that for [handlers](../side-effects.md#handlers-that-emit-messages) | `QuotaExceeded` |
 | idempotency key | 1 to 1,000 characters | `InvalidArgument` |
 | lifetime of an idempotency key | `ttl`, by default a day | a repetition runs the method again |
-| outcomes kept for idempotency keys | part of `max_state_bytes` | new keys are refused |
-| [failed timers](../side-effects.md#timers-that-fail), each counted with 400 more bytes and twice its key | part of `max_state_bytes` | all are kept; calls that grow the state are refused |
+| outcomes kept for idempotency keys | part of `max_state_bytes` | new keys are refused until others expire |
+| [failed timers](../side-effects.md#timers-that-fail), each counted with 400 more bytes and twice its key | `history_bytes`, apart from the outbox | the oldest are dropped, with the problem `timers_dropped` |
+| failed timers of one keyed object | 1 MiB, apart from its data | its oldest are dropped, with that problem |
+| pending timers | part of their object, and of `max_state_bytes` | the call that sets one is refused; `logged.cancel` makes room |
+| defaults of added fields, for older outcomes and messages | 2 MiB | the oldest are forgotten, and readers use their own defaults |
 
 ## Transports
 
@@ -157,6 +162,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | query, with its parameters | `max_transition_bytes` | DB-API runs it through the log, like a write; otherwise refused |
 | value in a result with N > 32 computed or repeated columns | 64 MiB / N | `DataError` |
 | steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
+| steps of a group of `executemany` | `steps` for each row, at most 2,000,000,000 | it is stopped and undone |
 | memory of a statement, with those that run beside it | 1 GiB | `DataError`; its transaction is rolled back |
 | statements of a call | 50,000, 16 MiB | refused |
 | statements of a transaction | 1 GiB | it is rolled back |
@@ -178,6 +184,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | load | `max_load`, by default 4 GiB | 413 |
 | concurrent backups and loads per node | 4 | 503 |
 | queued writes per node | 1,024 requests, 16 MiB | 503 |
+| steps and returned rows of a queued request | those of a call, whatever is queued beside it | it fails alone; the error is logged, and returned with `wait` |
 
 ## raftplug-tcp
 

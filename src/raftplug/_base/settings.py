@@ -149,8 +149,9 @@ class Settings:
     """Quota for the state of a group, enforced by state machines that support one. Transitions that would grow the
     state beyond it fail with `QuotaExceeded`. The leader's value is logged and binds later entries on every replica."""
     history_bytes: int = 64 << 20
-    """Amount of history that a state machine retains, such as old revisions of keys. The leader's value is logged and
-    binds later entries on every replica."""
+    """Amount of history that a state machine retains, such as old revisions of keys. A `Replicated` class has this
+    much for its outbox, and again for its failed timers. The leader's value is logged and binds later entries on
+    every replica."""
     accept_changed_outcomes: int = 0
     """Whether a group goes on with the installed code when no member can reproduce a logged outcome. With 0 or false
     it stops and names the code that it needs. With 1 or true new outcomes replace acknowledged ones, so set it for one

@@ -26,6 +26,7 @@ from raftplug.classes.failed_timer_calls import FailedTimerSteps
 from raftplug.classes.keyed.proxies import AsyncObjects
 from raftplug.classes.proxies import AsyncProxy, calls_of
 from raftplug.classes.proxy_requests import Calls, message_in_progress
+from raftplug.core.stop_signal import StopSignal
 from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.earlier import tolerant
@@ -78,6 +79,14 @@ class _OutboxSteps(FailedTimerSteps):
     def __init__(self, group: Calls, lease: float) -> None:
         self._group = group
         self._lease = finite(lease, "lease")
+        self._stop = StopSignal()
+
+    def close(self) -> None:
+        """Stop receiving, also in another thread or task that waits: iterations end, and `receive` returns None.
+
+        The client stays open, and a message that was received can still be acknowledged.
+        """
+        self._stop.set()
 
     def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Steps[Message]:
         """Return a delivery as a `Message`, also if this code cannot decode its body."""
@@ -98,7 +107,7 @@ class _OutboxSteps(FailedTimerSteps):
         # To go on after an unknown outcome is safe: a message that it has leased returns when that lease ends.
         outages = (NotLeader, OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()
         # Waiting is a read, so idle workers add nothing to the log.
-        while (yield from self._await_message(time_left)):
+        while (yield from self._stop.run(self._await_message(time_left))):
             with suppress(*outages):
                 delivery = yield from self._group.propose({calls.RECEIVE: self._lease})
                 if delivery:  # Otherwise another worker was faster.
