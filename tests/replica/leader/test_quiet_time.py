@@ -52,7 +52,7 @@ def lost_by(event, *, has_timer, is_alone=False):
         trial = raftplug.proxy(Trial, cluster.client)
         trial.time()
         for id in leader_first(cluster)[1:] if is_alone else ():
-            cluster.client.change_members(remove=[id])
+            cluster.client.change_members("remove", id)
             cluster.kill(id)
         cluster.sleep(60 * DAY)
         if has_timer:
