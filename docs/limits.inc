@@ -17,6 +17,34 @@
 
 The log has no bound in bytes if `snapshot_entries` is set, or while a state machine's snapshots fail.
 
+## Sessions
+
+A client releases its results as it receives them. After a gap in the sequence of a named session, or a restart of its
+process, the leader trims them instead: the group then keeps only the ranges of executed sequences.
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| results of a named session | 95% of the [fixed](#fixed) number, 75% of the size | the lower half is trimmed; repeating one executes nothing, and returns `None` |
+| ranges of a named session | 100,000 | the lowest are forgotten; a sequence among them executes nothing, and raises `OutcomeUnknown` |
+| results and ranges of all sessions | half of `max_session_bytes` | the largest named session loses half of both |
+| the same, when a session is opened | three quarters of it | the least recently used sessions are evicted |
+| anonymous sessions | `max_sessions` | the least recently used is evicted; its client opens another |
+| named sessions | one per 2 KiB of `max_session_bytes`, at least `max_sessions` | the least recently used is evicted |
+
+The nodes log a warning for each evicted name. An open client of an evicted or expired name gets `SessionExpired`; a new
+client starts afresh, so its sequences can run again.
+
+## Members and groups
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| names of groups, including removed ones | 20,000 | new names are refused; a removed name stays reserved, since its log may still be on a disk |
+| former members that a group remembers | 255 | the earliest is forgotten |
+| other nodes that a node remembers | about 1,000 | the one that is gone longest is forgotten |
+| clients that a node remembers | 10,000 | one is forgotten, and introduces itself again |
+| waiting changes of members per group | 10,000 | refused |
+| leases and their keys that expire in one tick | 1,000 | another tick follows at once |
+
 ## Keyed objects
 
 | limit | value | beyond it |
