@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from raftplug_kv import KV, DistributedDict
 from raftplug_kv.catalog import Catalog
+from raftplug_kv.client import put
 from raftplug_kv.errors import NotInRange
 
 from raftplug.errors import RaftplugError
@@ -93,18 +94,24 @@ class Kv(Workload):
         else:
             self.world.reach("lifetime of a named session", self.last_token)
 
-    def send(self, token):
+    def send_next(self, transition):
         self.sequence += self.random.choice((1, 1, 1, 7))
+        return self.feed.propose_async(transition, TIMEOUT_S, sequence=self.sequence)
+
+    def send(self, token):
         self.last_token = token
         self.last_time = self.world.now()
-        return self.feed.propose_async(_append(token), TIMEOUT_S, sequence=self.sequence)
+        return self.send_next(_append(token))
 
     def do_feed(self):
         """Write more than the table of sessions has room for, a few at a time."""
         self.restart_feed()
-        for _ in range(5):
-            for future in [self.send(self.world.effects.new()) for _ in range(36)]:
+        for _ in range(9):
+            for future in [self.send_next(put(b"position", b"")) for _ in range(20)]:
                 future.result()
+        assert self.kv.prefix(b"position")[0].version == 9 * 20, "a write of the feed is lost, or happens twice"
+        self.kv.delete(b"position")
+        self.send(self.world.effects.new()).result()
         self.world.reach("results of a named session")
 
     def do_feed_outage(self):
