@@ -76,6 +76,7 @@ EVENTS = {
 
 @pytest.mark.parametrize("has_timer", [True, False])
 @pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.slow
 def test_only_the_time_without_a_leader_is_lost(event, has_timer):
     assert 0 <= lost_by(EVENTS[event], has_timer=has_timer) < 15
 
