@@ -32,6 +32,21 @@ def test_only_old_logs_forget_empty_dicts(version, kept):
     assert len(machine.query({"op": "dicts"})["items"]) == kept
 
 
+@pytest.mark.parametrize("version", [3, 4])
+def test_only_old_logs_batch_answers_that_are_too_large_together(version):
+    machine = Machine()
+    at = ApplyContext()
+    at.version = version
+    machine.upgraded(at)
+    for number in range(9):
+        machine.apply_at({"op": "put", "key": b"%d" % number, "value": bytes(1_000_000)}, at)
+    small = {"op": "delete_range", "key": b"0", "prev_kv": True}
+    large = {**small, "key": b"1", "range_end": b"9"}
+    first, second = machine.apply_at({"op": "several", "requests": [small, large]}, at)
+    assert first["deleted"] == 1 and (second is None) is (version == 4)
+    assert (second or machine.apply_at(large, at))["deleted"] == 8
+
+
 def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
     kv = KV(virtual.client)
     flags = DistributedDict(virtual.client, "flags/")

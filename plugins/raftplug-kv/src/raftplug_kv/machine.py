@@ -13,7 +13,7 @@ The memory is freed in small steps (*sweeps*), by later writes and by `tick`, so
 **Versions.**  `_version` is the version of this machine that the whole group runs.  A rule that a later version added
 tests it, so that old entries replay as they first ran, and so that replicas agree during a rolling upgrade.  Version 2
 adds the quota and the limits on history and on the work of a request.  Version 3 adds faster puts and snapshots.
-Version 4 keeps the records of empty dicts.
+Version 4 keeps the records of empty dicts, and leaves writes with large answers out of batches.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class Machine(StateMachine):
         self._grace_ends: int | None = None  # When the compacted history that was spared for watches is given up.
         self._sweep_at = 0  # When a tick may sweep again.
         self._visits = 0  # The keys that the present request has visited.
+        self._is_batched = False  # Whether its answer shares a reply with others.
 
     def upgraded(self, at: ApplyContext) -> None:
         """Switch to the behaviour and the snapshot layout of the group's new version."""
@@ -146,7 +147,25 @@ class Machine(StateMachine):
             answers = self._put_each(several["requests"], at)
             if answers:
                 return answers
-        return self._execute_each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
+        is_shared = self._version > 3 and len(several["requests"]) > 1
+        apply = self._apply_batched if is_shared else self.apply_at
+        return self._execute_each(several["requests"], IN_SEVERAL, lambda transition: apply(transition, at))
+
+    def _apply_batched(self, transition: Any, at: ApplyContext) -> Any:
+        """Apply a transition of a batch, or return None if its answer is large; the client then sends it alone.
+
+        An answer that fits into a reply of its own could otherwise make that of the whole batch undeliverable.
+        """
+        self._is_batched = True
+        try:
+            return self.apply_at(transition, at)
+        except errors.ResponseTooLarge:
+            return None
+        finally:
+            self._is_batched = False
+
+    def _check_answers(self, requests: list[Request]) -> None:
+        reads.check_answers(self._store, requests, reads.PAGE_BYTES if self._is_batched else reads.ANSWER_BYTES)
 
     def _execute_each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
         """Return the answer to each request of a batch, or the name and the text of its error.
@@ -226,7 +245,7 @@ class Machine(StateMachine):
             self._store.check_revision(request["revision"])
         if self._version >= 2:
             self._count_visits(ranges, most_visits)
-            reads.check_answers(self._store, requests)
+            self._check_answers(requests)
             self._admit_puts(requests, at)
         return self._run_txn(txn, iter(path))
 
@@ -240,7 +259,7 @@ class Machine(StateMachine):
 
     def _delete_range(self, request: Request, at: ApplyContext) -> Request:
         if self._version >= 2:
-            reads.check_answers(self._store, [request])
+            self._check_answers([request])
         return self._run_delete(request)
 
     def _compact(self, request: Request, at: ApplyContext) -> Request:

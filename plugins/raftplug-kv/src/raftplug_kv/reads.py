@@ -111,9 +111,8 @@ def answer_bytes(items: list[Item], request: Request) -> int:
     return sum([len(key) + len(record) for key, record in items]) + (_ROW_BYTES - HEAD) * len(items)
 
 
-def check_answers(store: Store, requests: Iterable[Request]) -> None:
+def check_answers(store: Store, requests: Iterable[Request], room: int) -> None:
     """Raise ResponseTooLarge if the answers to puts, deletes and ranges would not fit, judging by the present keys."""
-    room = ANSWER_BYTES
     for each in requests:
         if each["op"] == "range":
             room -= answer_bytes(selected(store, each, room)[0], each)
