@@ -339,6 +339,19 @@ def test_the_scheduled_backup_is_recorded_and_deletes_only_after_success(engine,
     assert fails("--timeout", "2")
 
 
+@pytest.mark.parametrize("code", [0, 1])
+@pytest.mark.parametrize("upload", ['gzip "$1"', 'mv "$1" "$1.sent"', 'echo encrypted > "$1"'])
+def test_an_upload_may_consume_its_file(upload, code, tmp_path):
+    directory = tmp_path / "backups"
+    directory.mkdir()
+    environment = {"RAFTPLUG_BACKUP_UPLOAD": f'grep new "$1"; {upload}; exit {code}'}
+    backup = '[ "$3" != --no-record ] || echo new > "$2"; exit'
+    done = run_backup(tmp_path, ["raftplug-backup", directory, "1"], environment, backup)
+    (kept,) = set(directory.iterdir()) - {directory / ".lock"}
+    assert done.returncode == code and kept.read_text() == "new\n"
+    assert (kept.name == "not-uploaded.backup") == bool(code)
+
+
 @pytest.mark.parametrize("keep", ["0", "-1", "seven", "", "1", "2"])
 def test_retention_never_deletes_the_new_backup(keep, tmp_path):
     directory, later = tmp_path / "with space", [f"raftplug-2999010{day}T030000Z.backup" for day in (1, 2)]
