@@ -76,11 +76,10 @@ class BadDisk(contextlib.ExitStack):
         """Note the present content, which a lost write brings back."""
         self._earlier = self._contents()
 
-    def strike(self, is_running: bool) -> tuple[str, Path, int]:
+    def strike(self) -> tuple[str, Path, int]:
         """Damage one file, and return the name of the fault, the file and the offset."""
         contents = self._contents()
-        # SQLite maps a -shm file, so it is memory while the node runs.
-        paths = [path for path in contents if not (is_running and path.name.endswith("-shm"))]
+        paths = list(contents)
         weights = [12 if path.suffix == ".db" else 3 if len(contents[path]) > BLOCK else 1 for path in paths]
         while True:
             fault = self._random.choice((self.flip, self.zero, self.revert, self.truncate, self.fail_read))

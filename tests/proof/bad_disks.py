@@ -105,7 +105,7 @@ class Operator:
         if end:
             end(self.victim)
         self.wait_for_files()
-        fault, path, at = self.disk.strike(is_running=not end)
+        fault, path, at = self.disk.strike()
         self.note(f"[{fault} {path.name} at {at} on the {role}{f' after a {end.__name__}' if end else ''}]")
         self.damaged_at_ms = self.d.clock.wall_ms()
         self.is_log_damaged = path.suffix in (".a", ".b")

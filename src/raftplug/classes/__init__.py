@@ -52,6 +52,7 @@ names.py               the names of factories and frozen constants in a snapshot
 store.py               rows in sqlite3, for keyed/ and ledger/; changes.py notes which have changed
 memtable.py            the changed rows of a store, in memory
 row_file.py            its file, and the batches that another thread writes to it
+row_connection.py      a connection to that file
 row_checks.py          finds damage in that file
 key_filter.py          spares new keys a search of it
 scrub.py               rewrites that file without the bytes of deleted rows

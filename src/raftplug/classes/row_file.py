@@ -33,6 +33,8 @@ from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
+    from raftplug.classes.row_connection import RowConnection
+
 _logger = logging.getLogger("raftplug")
 
 FILE: Final = "raftplug-objects.db"
@@ -154,15 +156,11 @@ class RowFile:
         self._shrink()
         self._begin()
 
-    def _connect(self, layout: str = "") -> Connection:
-        import sqlite3  # Some Pythons lack it, and most classes never need it.
+    def _connect(self, layout: str = "") -> RowConnection:
+        # Some Pythons lack sqlite3, and most classes never need it.
+        from raftplug.classes.row_connection import RowConnection
 
-        class Closing(sqlite3.Connection):
-            def __del__(self) -> None:
-                with suppress(sqlite3.ProgrammingError):  # It could not be opened.
-                    self.close()
-
-        db = Closing(self.path or ":memory:", isolation_level=None, check_same_thread=False, cached_statements=256)
+        db = RowConnection(self.path)
         db.executescript(layout + _PRAGMAS)
         return db
 
@@ -370,7 +368,7 @@ class RowFile:
             saved = read_saved(self._db)
         return saved.note if saved.head == head else None
 
-    def open_reader(self) -> Connection:
+    def open_reader(self) -> RowConnection:
         """Return a new connection that sees the last commit, and no later one.  The caller closes it."""
         with self.reading():
             reader = self._connect()
@@ -404,8 +402,10 @@ class RowFile:
             row_sum = stored_sum
         return self._verify_steps(reader, row_sum)
 
-    def _verify_steps(self, reader: Connection, row_sum: int) -> Iterator[int]:
+    def _verify_steps(self, reader: RowConnection, row_sum: int) -> Iterator[int]:
         with closing(reader), self.reading():
+            yield from reader.reload_pages()
+            reader.execute("PRAGMA shrink_memory")  # It has read some pages already.
             if _size_of(reader) <= _STEP_BYTES:
                 row_checks.check_pages(reader)
             yield from row_checks.check_contents(reader, row_sum)

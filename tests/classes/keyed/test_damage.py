@@ -1,6 +1,9 @@
 """A damaged file of rows gives the right answers, or is found out."""
 
+import os
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from random import Random
@@ -210,3 +213,38 @@ def test_damage_ends_a_patch_and_a_reset_outlasts_the_readers_of_the_old_file(tm
     with pytest.raises(StateDamaged):
         list(late)
     assert sum(carts.machine.verify_state_files()) and carts.read("a", "count", "tea") == 1
+
+
+@pytest.mark.parametrize("damage", [Random(0).randbytes, lambda size: b""], ids=["overwritten", "emptied"])
+def test_the_loss_of_all_files_in_use_is_damage(rows, tmp_path, damage):
+    rows.write(KEYS, 3)
+    assert sorted(os.listdir(tmp_path)) == [FILE, f"{FILE}-wal"]  # A mapped -shm file would end this process.
+    for path in tmp_path.iterdir():
+        path.write_bytes(damage(path.stat().st_size))
+    with pytest.raises(StateDamaged):
+        rows.write(KEYS, 4)
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fadvise"), reason="the cache cannot be dropped")
+@pytest.mark.parametrize("suffix", ["", "-wal"])
+def test_verification_finds_damage_that_the_page_cache_hides(rows, tmp_path, monkeypatch, suffix):
+    path = tmp_path / (FILE + suffix)
+    rows.write(KEYS[:1], 3)
+
+    def reveal(descriptor, offset, size, advice):
+        if advice == os.POSIX_FADV_DONTNEED and os.path.samestat(os.fstat(descriptor), path.stat()):
+            path.write_bytes(path.read_bytes().replace(b"value", b"Value"))
+
+    monkeypatch.setattr(os, "posix_fadvise", reveal)
+    with pytest.raises(StateDamaged):
+        rows.verify()
+
+
+def test_verification_leaves_other_processes_locked_out(rows):
+    late = rows.store.file.verify()
+    rows.store.close()
+    rows.start()
+    assert sum(late) and rows.verify()
+    program = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM saved')"
+    done = subprocess.run([sys.executable, "-c", program, rows.path], capture_output=True, text=True, check=False)
+    assert "database is locked" in done.stderr
