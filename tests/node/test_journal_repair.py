@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Settings
-from raftplug.cli import members, verify
+from raftplug.cli import main, members, verify
 from raftplug.errors import Corrupt, StateDamaged
 from raftplug.storage.files import Files
 from support.deployment import IDS, Deployment
@@ -41,6 +41,13 @@ def flip(directory, text):
             file.write(path.read_bytes().replace(text, text.capitalize()))
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     return paths
+
+
+def verdict(directory):
+    """Return what `raftplug verify` says about a damaged directory."""
+    result = CliRunner().invoke(main, ["verify", str(directory)])
+    assert result.exit_code == 1
+    return result.output
 
 
 def assert_repaired(d, id):
@@ -112,6 +119,8 @@ def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
         d.until(lambda: d.has_caught_up("n1"))
     d.kill("n1")
     flip(d.root / "n1", text)
+    said = verdict(d.root / "n1")
+    assert "start the node, which repairs this" in said and "replace" not in said
     d.start("n1")
     assert_repaired(d, "n1")
 
@@ -162,3 +171,51 @@ def test_the_remedy_for_logs_that_are_all_damaged_works(d):
         d.start(id)
     d.until(lambda: all(map(d.has_caught_up, IDS)))
     assert d.client().read(None) == ITEMS[:6]
+
+
+@pytest.mark.parametrize("size", [0, 34, 4096])
+def test_the_format_file_is_written_again_whatever_it_holds(d, size):
+    d.kill("n1")
+    (d.root / "n1" / "raftplug.journal").write_bytes(os.urandom(size))
+    d.start("n1")
+    assert_repaired(d, "n1")
+
+
+def test_the_remedies_for_a_journal_that_another_process_deletes_work(d):
+    (d.root / "n1" / "raftplug.journal.000001.a").unlink()
+    assert "restart the node" in str(d.until(lambda: d.nodes["n1"].failure))
+    d.kill("n1")
+    assert "same id on an empty directory" in verdict(d.root / "n1")
+    with pytest.raises(Corrupt, match="same id on an empty directory"):
+        d.start("n1")
+    shutil.rmtree(d.root / "n1")
+    d.start("n1")
+    assert d.until(lambda: d.nodes["n1"].read(None)) == ITEMS
+
+
+def test_the_only_node_is_told_to_restore_a_backup(tmp_path):
+    with Deployment(tmp_path, peers=["n1"]) as d:
+        d.start("n1")
+        for item in ITEMS:
+            d.client().propose(item)
+        d.kill("n1")
+        flip(d.root / "n1", b"in the log")
+        assert "restore a backup" in verdict(d.root / "n1")
+
+
+@pytest.mark.parametrize("method", ["read", "read_at"])
+def test_verify_names_the_file_that_cannot_be_read(d, monkeypatch, method):
+    for _ in range(3):
+        d.client().propose(os.urandom(300_000))  # The newest files are read only once.
+    d.forget_clients()
+    for id in IDS:
+        d.kill(id)
+    read = getattr(Files, method)
+
+    def failing(files, name, *place):
+        if name.endswith("1.b"):
+            raise OSError(errno.EIO, "Input/output error")
+        return read(files, name, *place)
+
+    monkeypatch.setattr(Files, method, failing)
+    assert "raftplug.journal.000001.b could not be read" in verdict(d.root / "n1")

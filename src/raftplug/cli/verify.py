@@ -6,12 +6,15 @@ import contextlib
 import os
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
 from raftplug.cli import options, output
-from raftplug.errors import Corrupt, MalformedMessage
+from raftplug.errors import Corrupt, MalformedMessage, StorageError
+
+if TYPE_CHECKING:
+    from raftplug.storage.interface import Storage
 
 
 @click.command("verify")
@@ -68,10 +71,9 @@ def _of_backup(path: str) -> dict[str, Any]:
 
 
 def _of_directory(data_dir: Path) -> dict[str, Any]:
-    from raftplug import core
     from raftplug.classes import store
     from raftplug.storage.disk import DirectoryStorage
-    from raftplug.storage.scrub import check_snapshot
+    from raftplug.storage.rows import without_remedy
 
     problems: list[str] = []
     groups: list[dict[str, Any]] = []
@@ -91,17 +93,57 @@ def _of_directory(data_dir: Path) -> dict[str, Any]:
             names = []
         for group in names:
             try:
-                stored = storage.load(group)
-                assert stored is not None
-                base = stored.snapshot
-                if base is not None:
-                    for _ in check_snapshot(storage, group, base):
-                        pass
-                log = stored.log(core)
-                groups.append({"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index})
+                groups.append(_of_group(storage, group))
             except (Corrupt, MalformedMessage) as error:
                 problems.append(str(error))
-        for file in sorted(data_dir.glob(f"machines/*/{store.FILE}")):
-            if damage := store.damage_of(file):
-                problems.append(f"{file}: {damage}; delete this file, and the node rebuilds it at its next start")
+        of_objects = [
+            f"{file}: {damage}; delete this file, and the node rebuilds it at its next start"
+            for file in sorted(data_dir.glob(f"machines/*/{store.FILE}"))
+            if (damage := store.damage_of(file))
+        ]
+    if problems and (remedy := _remedy_by_start(data_dir)):
+        problems = [f"{without_remedy(problem)}: {remedy}" for problem in problems]
+    problems += of_objects
     return {"node": node, "groups": groups, "problems": problems}
+
+
+def _remedy_by_start(data_dir: Path) -> str | None:
+    """Open a damaged journal as a node does.  Return what to do if the node can repair it."""
+    from raftplug.storage.disk import DirectoryStorage
+    from raftplug.storage.interface import SnapshotDamaged
+
+    try:
+        with contextlib.closing(DirectoryStorage(data_dir, None, begin=False, is_quick=True)) as storage:
+            damaged = [group for group in storage.groups() if not _is_intact(storage, group)]
+            if not damaged:
+                return "start the node, which repairs this"
+            if not storage.heard:
+                return None
+            for group in damaged:
+                with contextlib.suppress(SnapshotDamaged):
+                    storage.load(group, repair=True)
+    except StorageError:
+        return None
+    return "start the node, which repairs this once another node leads, unless repair_log is off"
+
+
+def _is_intact(storage: Storage, group: str) -> bool:
+    try:
+        _of_group(storage, group)
+    except (Corrupt, MalformedMessage):
+        return False
+    return True
+
+
+def _of_group(storage: Storage, group: str) -> dict[str, Any]:
+    """Check a group's snapshot and log, and return its row of the report."""
+    from raftplug import core
+    from raftplug.storage.scrub import check_snapshot
+
+    stored = storage.load(group)
+    assert stored is not None
+    if stored.snapshot is not None:
+        for _ in check_snapshot(storage, group, stored.snapshot):
+            pass
+    log = stored.log(core)
+    return {"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index}

@@ -35,7 +35,10 @@ SCRUBBED_NAME: Final = "scrubbed"
 """The file that tells when the last scrub ended."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _OTHERS: Final = 0o077  # Permission bits of other users.
-_RESTORE: Final = "restore the original files and restart the node, or replace it by a new one with a new id"
+_RESTORE: Final = (
+    "stop that process, move back what it has moved, but no older copy, and restart the node, "
+    "which repairs the damage or says what to do"
+)
 
 
 def path_of(given: Any, what: str = "the data directory") -> str:

@@ -102,6 +102,10 @@ class Files:
         """Write into an existing file; durable after the next `sync`."""
         _write(self._kept(name, self._written, os.O_RDWR, _WRITTEN), data, at)
 
+    def truncate(self, name: str, size: int) -> None:
+        """Cut a file to `size` bytes.  Like a write, that needs a `sync`."""
+        os.ftruncate(self._kept(name, self._written, os.O_RDWR, _WRITTEN), size)
+
     def sync(self, name: str) -> None:
         """Wait until the data written into a file is on the disk."""
         sync_data(self._written[name])

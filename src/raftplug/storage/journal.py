@@ -28,6 +28,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug import core
+from raftplug._util.foreign import is_interrupt
 from raftplug.errors import DiskFull, StorageFailed
 from raftplug.storage.bookmark import write_bookmark
 from raftplug.storage.directory import os_error, os_errors
@@ -235,6 +236,9 @@ class Journal(Transactional):
             self._take_rows()
             yield
 
+    def _path_of(self, pair: int, lane: int) -> str:
+        return os.path.join(os.path.dirname(self.where), name_of(pair, lane))
+
     def names(self, table: str) -> list[str]:
         with self._reading():
             return self._index.names(TABLES.index(table))
@@ -265,11 +269,11 @@ class Journal(Transactional):
             try:
                 return column.numbers[at], self._files.read_at(name_of(pair, lane), offset, length)
             except OSError as error:
-                if error.errno in _EXHAUSTED:
+                if error.errno in _EXHAUSTED or is_interrupt(error):
                     raise
                 self._note_damage(pair, f"{name_of(pair, lane)} cannot be read: {error}")
                 if is_strict:
-                    raise
+                    raise os_error(error, self._path_of(pair, lane), "read") from None
                 return column.numbers[at], b""
 
     def scan(self, table: str, name: str) -> list[tuple[int, bytes]]:
@@ -300,11 +304,14 @@ class Journal(Transactional):
             pair, lane, offset = split_place(place)
             data = self._held.get((pair, lane)) or read.get((pair, lane))
             if data is None and counts[pair] <= _FEW_ROWS:  # They may lie between the pieces of a large snapshot.
-                data, offset = self._files.read_at(name_of(pair, lane), offset, length), 0
+                with os_errors(self._path_of(pair, lane), "read"):
+                    data = self._files.read_at(name_of(pair, lane), offset, length)
+                offset = 0
             elif data is None:
                 if (pair, 1 - lane) not in read:
                     read.clear()  # Keep one pair: rows have the same order in the files as in the log.
-                data = read[pair, lane] = self._files.read(name_of(pair, lane))
+                with os_errors(self._path_of(pair, lane), "read"):
+                    data = read[pair, lane] = self._files.read(name_of(pair, lane))
             yield number, data[offset : offset + length]
 
     # ------------------------------------------------------------------ writes
@@ -556,6 +563,7 @@ class Journal(Transactional):
         if self._has_damaged_format:
             with os_errors(self.where, "written"):
                 self._files.write(FILE_NAME, FORMAT, 0)
+                self._files.truncate(FILE_NAME, len(FORMAT))
                 self._files.sync(FILE_NAME)
             self._has_damaged_format = False
         damaged = self._damaged_pair

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from raftplug import core
 from raftplug.errors import Corrupt
 from raftplug.storage.bookmark import read_bookmark
+from raftplug.storage.directory import os_errors
 from raftplug.storage.files import Files
 from raftplug.storage.index import Index
 from raftplug.storage.rows import REPLACE
@@ -100,7 +101,8 @@ class Opened:
 
     Raises:
         Corrupt: the newest state cannot be determined with certainty.
-        OSError: a file is not readable.
+        StorageFailed: a file is not readable.
+        OSError: the directory is not readable.
     """
 
     def __init__(
@@ -121,11 +123,11 @@ class Opened:
         self._files = files
         self._path = path
         found = self._read(FILE_NAME, may_break=is_quick)
-        named = re.fullmatch(rb"raftplug data directory, format (\d{1,9})\n", found)
+        named = re.match(rb"raftplug data directory, format (\d{1,9})\n", found)
         if named and int(named[1]) > VERSION:
             raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
         if found != FORMAT:
-            if not is_quick or len(found) > len(FORMAT):
+            if not is_quick:
                 raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
             self.broken.append(FILE_NAME)  # The header of each segment file has the version too.
         if not (is_quick and self._resume()):
@@ -225,12 +227,13 @@ class Opened:
 
     def _read(self, name: str, may_break: bool) -> bytes:
         """Return a file's content; nothing if the disk cannot read it, and it may be `broken`."""
-        try:
-            return self._files.read(name)
-        except OSError as error:
-            if may_break and error.errno == errno.EIO:
-                return b""
-            raise
+        with os_errors(os.path.join(self._path, name), "read"):
+            try:
+                return self._files.read(name)
+            except OSError as error:
+                if may_break and error.errno == errno.EIO:
+                    return b""
+                raise
 
     def _renew_spare(self, pair: int, found: _Pair, names: dict[str, int]) -> None:
         """Replace the damaged file of a pair after the newest record, if it cannot have had the next record."""
@@ -239,7 +242,7 @@ class Opened:
         name = name_of(pair, lane)
         if name not in names:
             return
-        data = self._files.read(name)
+        data = self._read(name, may_break=False)
         is_blank = len(data) >= 3 * BLOCK and not data[BLOCK:].strip(b"\0")  # A record and its identifier would show.
         if is_blank or lane == self.last.sequence & 1:
             start, found.headers[lane] = encode_header(pair, lane, sibling.size, sibling.nonce)

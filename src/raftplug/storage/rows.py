@@ -15,12 +15,13 @@ from raftplug.storage.outcome_file import OutcomeFile
 
 _Result = TypeVar("_Result")
 REPLACE: Final = (
-    "replace this node by a new one, with an empty directory and a new id, if the others have a quorum; "
+    "if other nodes have a quorum, replace this node's data: start it with the same id on an empty directory; "
+    "if it is the only node, restore a backup; "
     "keep this directory until the data is safe elsewhere"
 )
 
 
-def without_remedy(error: Exception) -> str:
+def without_remedy(error: Exception | str) -> str:
     """Return the text of an error for damage that the node repairs by itself."""
     return str(error).removesuffix(f": {REPLACE}")
 
