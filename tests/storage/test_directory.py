@@ -36,6 +36,7 @@ from support.backups import written
 from support.cores import other_core_is_slow
 from support.directories import CLUSTER, GROUP, founded, term_of
 from support.ports import REFUSED_URL
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
@@ -376,6 +377,10 @@ def test_a_node_that_writes_nothing_finds_what_was_done_to_its_files(
     with node, node.subscribe("stopped") as events:
         assert node.propose(1).result(10) == 1
         damage(tmp_path / "n1" / name)
+        if damage is cut_off:
+            wait_until(lambda: node.status()["damage"]["repairs"], "the repair")
+            assert node.propose(1).result(10) == 2
+            return
         assert node.join(60), "it goes on"
         assert isinstance(node.failure, errors.StorageFailed)
         with pytest.raises(errors.Unavailable, match="by another process"):
