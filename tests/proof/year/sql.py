@@ -54,7 +54,7 @@ class Sql(Workload):
         with self.connection() as db:
             try:
                 db.execute(INSERT, (token,))
-            except self.outage_errors:
+            except self.outage_errors:  # Whatever became of the statement, its row must never appear.
                 raise Overloaded("the program did not commit") from None
             db.commit()
 
