@@ -378,6 +378,10 @@ class Requester:
         call = self._begin(_PROPOSE, "propose", transition, len(transition), future, deadline_us)
         if call is not None:
             call.sequence = sequence or 0
+            if self._opening is not None and self._opening.state == _FLYING and not _has_waiting(self._writes):
+                # The opening has backed off for writes that have ended.  This one must not wait out their outage.
+                self._opening.silences = 0
+                self._set_due(self._opening, min(self._opening.due, self.now + self._patience_us))
             self._writes.append(call)
 
     def read(self, query: bytes, future: Any, deadline_us: int, consistency: str = LINEARIZABLE) -> None:
