@@ -150,8 +150,10 @@ def test_a_failed_migration_is_named_by_show_and_by_the_refused_export(tmp_path)
     with start(Cart2) as node:
         wait_until(lambda: "fails on object 'last'" in run("export").stderr, "the sweep's failure")
         refused(run("export"), 1, "a bad note", "delete that object", "--as-stored")
-        assert "a bad note" in json.loads(run("show", "last").stdout)["error"]
-        del raftplug.objects(Cart2, node, group="g")["last"]
+        shown = json.loads(run("show", "last").stdout)
+        assert "a bad note" in shown["error"]
+        refused(run("set", "last", '{"note": "bad"}', "--dry-run"), 2, "would still fail")
+        succeeded(run("set", "last", '{"note": ""}', "--reason", "why", "--yes", "--revision", shown["revision"]))
         succeeded(run("export"))
 
 

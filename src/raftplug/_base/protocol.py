@@ -30,6 +30,7 @@ BOUNDS_FAILED_TIMERS: Final = 6
 CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES, BOUNDS_FAILED_TIMERS)
 """The versions that begin new rules for `Replicated` classes, in ascending order."""
 TRIMS_SESSIONS: Final = 6
+PACES_SWEEPS: Final = 6
 COMPARES_CLOCKS: Final = 5
 """A process of this version answers notes about its wall clock.  No entry depends on that."""
 NO_MACHINE_VERSION: Final = (1 << 32) - 1

@@ -31,6 +31,12 @@ form, so that a node which would misread them refuses them instead:
 
 {"raftplug.stored": None}   answers [version, body, wall clock minus logged time in µs], or None for a key without an
                             object.  The body is that of a snapshot.  Releases before 0.6 refuse this query.
+{"raftplug.stored": True}   also answers with the revision, as a fourth item.  Releases before 0.7 refuse it.
+
+**Asking about the class.**  Releases before 0.7 refuse these queries.
+
+{"raftplug.outline": None}          answers {"raftplug.outline": the fields of an `Outline`}.
+{"raftplug.convert": [json, ...]}   answers {"raftplug.converted": [{"request": encoded} or {"error": text}, ...]}.
 
 The other names below are requests for the whole group.
 
@@ -51,6 +57,7 @@ it does any unknown request.
 
 {"raftplug.preview": [json, as_is, secrets]}   answers {"revision": …, "set": …, "differences": […]}.
 {"raftplug.correct": {"reason": text, "revision": text, "set": {attribute: encoded value}}}
+{"key": key, "raftplug.unmigrated": request}   Either of them, for an object as it is stored; from protocol 6 on.
 """
 
 from __future__ import annotations
@@ -94,6 +101,12 @@ DISCARD_TIMERS: Final = "raftplug.discard_timers"
 # Corrections.
 PREVIEW: Final = "raftplug.preview"
 CORRECT: Final = "raftplug.correct"
+UNMIGRATED: Final = "raftplug.unmigrated"
+
+# Asking about the class.
+OUTLINE: Final = "raftplug.outline"
+CONVERT: Final = "raftplug.convert"
+CONVERTED: Final = "raftplug.converted"
 
 # Looking at an object.
 STORED: Final = "raftplug.stored"
@@ -126,6 +139,11 @@ def checked_key(key: object, what: str = "an object's key") -> str:
         if is_unicode:
             return str.__str__(key)  # A subclass, such as an Enum, may have a `__str__` of its own.
     raise InvalidArgument(f"{what} must be a str of 1 to {LONGEST_KEY:,} Unicode characters, not {short(key)}")
+
+
+def revision(version: int, chain: int) -> str:
+    """Return the revision of an object with this version of its class, and this checksum of its changes."""
+    return f"{version}-{chain:010x}"
 
 
 def check_count(count: int) -> None:

@@ -35,7 +35,8 @@ from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_application
 from raftplug.classes import calls, legacy
-from raftplug.classes.corrections.execution import correct
+from raftplug.classes.corrections.arguments import converted_requests
+from raftplug.classes.corrections.execution import correct, revision_of
 from raftplug.classes.corrections.preview import preview
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.history import USAGE
@@ -44,6 +45,7 @@ from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
 from raftplug.classes.ledger.ledger import OTHER
+from raftplug.classes.outline import outline_of
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.stored.query import stored_form
@@ -160,6 +162,13 @@ class ReplicatedMachine(Executor, Adapter):
                 return [digest, answer]
             case {calls.STORED: None}:
                 return stored_form(self)
+            case {calls.STORED: True}:
+                stored = stored_form(self)
+                return stored and [*stored, revision_of(self.state)]
+            case {calls.OUTLINE: None}:
+                return {calls.OUTLINE: list(outline_of(type(self.subject)))}
+            case {calls.CONVERT: list(texts)} if not self._bare:
+                return converted_requests(type(self.subject), texts)
             case {calls.TIMER_ARGUMENTS: str(id)}:
                 return self._timer_arguments(id)
             case {calls.PREVIEW: [str(text), bool(as_is), bool(shows_secrets)]}:

@@ -16,15 +16,25 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from raftplug import codec, core
+from raftplug._base.constants import LINEARIZABLE
 from raftplug._util import threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
-from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, TYPED, VERSION, request_of
+from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, OUTLINE, TYPED, VERSION, request_of
 from raftplug.classes.definition import definition_of
 from raftplug.classes.ledger.request_fingerprints import Call, fingerprints_of
-from raftplug.errors import InvalidTransition, QueryFailed, QuotaExceeded, TransitionFailed, UpgradePending
+from raftplug.classes.outline import Outline, outline_of
+from raftplug.errors import (
+    InvalidArgument,
+    InvalidTransition,
+    QueryFailed,
+    QuotaExceeded,
+    TransitionFailed,
+    UpgradePending,
+)
 from raftplug.facade import Steps
 from raftplug.outcomes import was_executed
 from raftplug.typed.client import TypedClient
@@ -33,6 +43,8 @@ from raftplug.typed.types import ATOMS
 
 message_in_progress: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
 """The id of the outbox message that this thread or task has received last, until it acknowledges that."""
+# By client or node, the groups and classes that were compared.  So a proxy that is made for one call asks nothing.
+_compared: WeakKeyDictionary[Any, set[tuple[str | None, type]]] = WeakKeyDictionary()
 
 
 class Route:
@@ -50,6 +62,27 @@ class Route:
         self.timeout = seconds(timeout)
         self.consistency = consistency
         check_consistency(consistency)
+        # An application's stand-in for a client expects only the requests of its calls.
+        self.may_write = not hasattr(type(client), "status")
+
+    def require_related_class(self, timeout: float | None) -> Steps[None]:
+        """Set `may_write`, or raise InvalidArgument if the group runs a class that has nothing to do with this one."""
+        compared = set()
+        with suppress(TypeError):  # A wrapper of a client may be unhashable.
+            compared = _compared.setdefault(self.target, set())
+        if (self.group, self.machine) not in compared:
+            answer = None
+            with suppress(QueryFailed):  # Earlier releases and other state machines do not know the query.
+                answer = yield from self.client.reading({OUTLINE: None}, timeout, LINEARIZABLE)
+            match answer:
+                case {"raftplug.outline": [names, version, methods, attributes, *_]}:
+                    if not outline_of(self.machine).is_related_to(Outline(names, version, methods, attributes)):
+                        raise InvalidArgument(
+                            f"the group runs the class {names[0]}, not {self.machine.__name__}, so nothing was "
+                            f"changed: choose another group; if it is the right one, name your class {names[0]}"
+                        )
+            compared.add((self.group, self.machine))
+        self.may_write = True
 
     @cached_property
     def tolerant_client(self) -> TypedClient:
@@ -132,11 +165,11 @@ class Calls:
     def atomically(self, requests: list[Any]) -> Steps[Any]:
         """Propose calls of several keyed objects as one entry.  `self.key` must be that of any of them."""
         transaction = self._with_idempotency_key({ATOMICALLY: requests})
-        return self._send(self._proposing_transaction, transaction, self.route.timeout)
+        return self._write(self._proposing_transaction, transaction)
 
     def propose(self, request: Any) -> Steps[Any]:
         """Send a request as a transition."""
-        return self._send(self._proposing, self.addressed(request), self.route.timeout)
+        return self._write(self._proposing, self.addressed(request))
 
     def read(self, request: Any) -> Steps[Any]:
         """Send a request as a query."""
@@ -151,6 +184,17 @@ class Calls:
         clock = threads.clock_of(self.route.target)
         began = clock()
         return lambda: None if timeout is None else max(0.0, began + timeout - clock())
+
+    def _write(self, steps: Callable[[Any, float | None], Steps[Any]], request: Any) -> Steps[Any]:
+        if self.route.may_write:
+            return self._send(steps, request, self.route.timeout)
+        return self._first_write(steps, request)
+
+    def _first_write(self, steps: Callable[[Any, float | None], Steps[Any]], request: Any) -> Steps[Any]:
+        time_left = self.countdown(self.route.timeout)
+        _blame_argument(request)  # An invalid call fails at once, also if the group is down.
+        yield from self.route.require_related_class(self.route.timeout)
+        return (yield from self._send(steps, request, time_left()))
 
     def _send(
         self, steps: Callable[[Any, float | None], Steps[Any]], request: Any, timeout: float | None

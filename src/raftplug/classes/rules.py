@@ -99,6 +99,8 @@ class Rules:
 
     bounds_failed_timers: bool = True
     """Failed timers have a budget of their own, in place of their object's room and the quota."""
+    corrects_in_place: bool = True
+    """A correction changes stored objects in place.  Before, it parted them from whatever shared them."""
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry may use, or with `is_initial` those for `__init__`.

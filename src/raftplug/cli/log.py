@@ -140,7 +140,7 @@ def _shown_transition(transition: Any) -> tuple[str, Any]:
     from raftplug.classes.stored.json_forms import plain_to_json
 
     match transition:
-        case {"key": key, "call": request}:
+        case {"key": key, "call": request} | {"key": key, "raftplug.unmigrated": request}:
             pass
         case request:
             key = None

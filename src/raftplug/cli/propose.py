@@ -6,18 +6,20 @@ import contextlib
 import os
 import re
 import secrets
+import select
 import stat
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
 from raftplug import reading
 from raftplug._util.foreign import text_of
 from raftplug.cli import INTERRUPTED, options, output
+from raftplug.cli.typed_calls import TypedCalls
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
 
 if TYPE_CHECKING:
@@ -32,6 +34,9 @@ _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 _WINDOW: Final = 1000
 _WINDOW_BYTES: Final = 4 << 20  # Of JSON; the encoded transitions may be a few times larger.
 _SHOW_S: Final = 0.2
+# One query converts the arguments of so many calls.
+_BATCH_LINES: Final = 200
+_BATCH_BYTES: Final = 32 << 10
 
 
 @click.command("propose")
@@ -68,6 +73,9 @@ def command(
     it in {"result": …}. Transitions that contain bytes cannot be proposed here; bytes in a result are printed as
     {"base64": "…"}.
 
+    For a Replicated class, arguments are as for `objects set`, bytes too, and a terminal shows the result as
+    `objects show` does.
+
     If TRANSITION is -, each line of standard input is one transition. Blank lines are skipped but keep their line
     number. The command reports how many lines were acknowledged and, after an error, the failed line and the session.
     To resume without executing anything twice, rerun the same file with that --session. With --json the report has the
@@ -93,8 +101,17 @@ def command(
     with target.connect(session) as client:
         # In a named session, a single transition is line 1.
         sequence = None if session is None else 1
-        result = client.propose(value, timeout=timeout or _ONE_S, sequence=sequence)
-    output.emit_json({"result": result} if as_json else result)
+        calls = TypedCalls(client, timeout or _ONE_S)
+        result = client.propose(calls.convert(transition, value), timeout=timeout or _ONE_S, sequence=sequence)
+    calls.print_result(result, as_json)
+
+
+class _Line(NamedTuple):
+    """A line of the input.  `request` is its transition, or the error that it causes; None if the line is blank."""
+
+    number: int
+    text: str
+    request: Any
 
 
 class _Load:
@@ -147,14 +164,15 @@ class _Load:
         """Propose the lines until one fails, and wait for the answers under way."""
         with _progress(self._total) as show:
             try:
-                for number, line in self._read():
-                    size = len(line.encode())
+                for line in self._converted(TypedCalls(client, self._timeout)):
+                    self._lines = line.number
+                    size = len(line.text.encode())
                     while self._flying and not self._has_room(size):
                         self._wait_for_one()
                     self._take_answers()
-                    if self._error is not None or not self._propose(client, number, line, size):
+                    if self._error is not None or not self._propose(client, line, size):
                         break
-                    show(self._acknowledged, number)
+                    show(self._acknowledged, line.number)
                 while self._flying:
                     self._wait_for_one()
                     show(self._acknowledged, self._lines)
@@ -200,27 +218,57 @@ class _Load:
 
     # -- inside ----------------------------------------------------------------------------------------------------
 
-    def _read(self) -> Iterator[tuple[int, str]]:
-        """The numbered lines, up to an unreadable one, which fails."""
+    def _read(self) -> Iterator[_Line]:
+        """The parsed lines, up to and with the first invalid one."""
+        done = 0
         try:
-            for number, line in _numbered(self._source, self._limit):
-                self._lines = number
-                yield number, line
-        except InvalidArgument as error:
-            self._lines += 1
-            self._fail(self._lines, error)
+            for number, text in _numbered(self._source, self._limit):
+                yield _Line(number, text, _parse(text, self._limit) if text else None)
+                done = number
+        except RaftplugError as error:
+            yield _Line(done + 1, "", error)
+
+    def _converted(self, calls: TypedCalls) -> Iterator[_Line]:
+        """The lines with converted arguments.  A batch of calls does not wait for input that has yet to arrive."""
+        batch: list[_Line] = []
+        size = 0
+        for line in self._read():
+            is_call = calls.may_convert(line.request)
+            if is_call:
+                batch.append(line)
+                size += len(line.text)
+                if len(batch) < _BATCH_LINES and size < _BATCH_BYTES and self._has_input():
+                    continue
+            if batch:
+                yield from _converted_batch(calls, batch)
+                batch = []
+                size = 0
+            if not is_call:
+                yield line
+        yield from _converted_batch(calls, batch)
+
+    def _has_input(self) -> bool:
+        if self._total is not None:  # It is a file.
+            return True
+        try:
+            readable, _, _ = select.select([self._source], [], [], 0)
+        except (OSError, ValueError):  # Windows cannot tell this of a pipe.
+            return False
+        return bool(readable)
 
     def _has_room(self, size: int) -> bool:
         return len(self._flying) < self._window and self._flying_bytes + size <= _WINDOW_BYTES
 
-    def _propose(self, client: Client, number: int, line: str, size: int) -> bool:
+    def _propose(self, client: Client, line: _Line, size: int) -> bool:
         try:
-            if line:
-                future = client.propose_async(_parse(line, self._limit), timeout=self._timeout, sequence=number)
-                self._flying.append((number, future, size))
+            if isinstance(line.request, RaftplugError):
+                raise line.request
+            if line.text:
+                future = client.propose_async(line.request, timeout=self._timeout, sequence=line.number)
+                self._flying.append((line.number, future, size))
                 self._flying_bytes += size
         except RaftplugError as error:
-            self._fail(number, error)
+            self._fail(line.number, error)
             return False
         return True
 
@@ -244,6 +292,14 @@ class _Load:
     def _fail(self, number: int, error: BaseException) -> None:
         if self._failed_line is None or number < self._failed_line:
             self._failed_line, self._error = number, error
+
+
+def _converted_batch(calls: TypedCalls, batch: list[_Line]) -> list[_Line]:
+    try:
+        requests = calls.convert_all([line.text for line in batch], [line.request for line in batch])
+    except RaftplugError as error:
+        return [batch[0]._replace(request=error)]
+    return [line._replace(request=request) for line, request in zip(batch, requests, strict=True)]
 
 
 def _numbered(source: IO[bytes], limit: int) -> Iterator[tuple[int, str]]:

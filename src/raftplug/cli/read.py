@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 
 from raftplug._base.constants import Consistency
-from raftplug.cli import options, output
+from raftplug.cli import options
+from raftplug.cli.typed_calls import TypedCalls
 
 
 @click.command("read")
@@ -26,11 +27,14 @@ def command(target: options.Target, timeout: float, consistency: Consistency, as
     QUERY is JSON in the format that the group's state machine defines. The result is printed as JSON, with bytes as
     {"base64": "…"}; --json wraps it in {"result": …}.
 
+    For a Replicated class, arguments are as for `objects set`, and a terminal shows the result as `objects show` does.
+
     \b
     Example:
       raftplug read --redis redis://localhost:6379 --group accounts '{"op":"get","key":"alice"}'
     """
     request = options.parse_json(query, "the query")
     with target.connect() as client:
-        value = client.read(request, timeout=timeout, consistency=consistency)
-    output.emit_json({"result": value} if as_json else value)
+        calls = TypedCalls(client, timeout, consistency)
+        value = client.read(calls.convert(query, request), timeout=timeout, consistency=consistency)
+    calls.print_result(value, as_json)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.client.client import Client
 from raftplug.client.export import addressed, check_key
@@ -21,6 +22,7 @@ class Preview(NamedTuple):
         values: the encoded value of each attribute that would change.
         differences: the parts that would change.  Each has a "path", and the JSON text "before", "after" or both.
         type_changes: the parts that would get another type.  Each has a "path", and the types "before" and "after".
+        is_unmigrated: whether all this is about the object as it is stored, since its migration fails.
     """
 
     key: str | None
@@ -28,6 +30,7 @@ class Preview(NamedTuple):
     values: dict[str, Any]
     differences: list[dict[str, str]]
     type_changes: list[dict[str, str]]
+    is_unmigrated: bool = False
 
 
 def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets: bool, timeout: float) -> Preview:
@@ -39,7 +42,7 @@ def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets:
     """
     check_key(client, key, timeout)
     try:
-        answer = client.read(addressed(key, {calls.PREVIEW: [text, as_is, secrets]}), timeout)
+        answer, is_unmigrated = _ask(client, key, {calls.PREVIEW: [text, as_is, secrets]}, timeout)
     except QueryFailed as error:
         if error.kind == InvalidArgument.__name__:
             raise InvalidArgument(error.message) from None
@@ -49,7 +52,25 @@ def preview(client: Client, key: str | None, text: str, *, as_is: bool, secrets:
         if is_unknown or error.kind == UpgradePending.__name__:
             raise Unavailable(_NEEDS_UPGRADE) from None
         raise
-    return Preview(key, answer["revision"], answer["set"], answer["differences"], answer["type_changes"])
+    return Preview(key, answer["revision"], answer["set"], answer["differences"], answer["type_changes"], is_unmigrated)
+
+
+def _ask(client: Client, key: str | None, request: Any, timeout: float) -> tuple[Any, bool]:
+    """Return the answer to a preview, and whether it is about the unmigrated object."""
+    try:
+        return client.read(addressed(key, request), timeout), False
+    except QueryFailed as error:
+        if error.kind != MigrationFailed.__name__:
+            raise
+        failure = error.message
+    try:
+        return client.read({"key": key, calls.UNMIGRATED: request}, timeout), True
+    except QueryFailed as error:
+        if error.kind == MigrationFailed.__name__:
+            raise InvalidArgument(f"the object would still fail with these values: {error.message}") from None
+        if "use raftplug.objects" in error.message:  # So a keyed group refuses any unknown request.
+            raise Unavailable(f"{failure}; it can be corrected once every member runs raftplug 0.7 or later") from None
+        raise
 
 
 def require_base_class(client: Client, timeout: float) -> None:
@@ -70,5 +91,7 @@ def correct(client: Client, seen: Preview, reason: str, timeout: float) -> int |
         TransitionFailed: the object has changed since the preview, or a call would be refused these values.
     """
     correction = {"reason": reason, "revision": seen.revision, "set": seen.values}
-    index: int | None = client.propose(addressed(seen.key, {calls.CORRECT: correction}), timeout)
+    request = {calls.CORRECT: correction}
+    entry = {"key": seen.key, calls.UNMIGRATED: request} if seen.is_unmigrated else addressed(seen.key, request)
+    index: int | None = client.propose(entry, timeout)
     return index

@@ -163,20 +163,19 @@ def addressed(key: str | None, request: Any) -> Any:
 def show_object(
     client: Client, key: str | None, *, secrets: bool = False, timeout: float | None = 10.0
 ) -> dict[str, Any] | None:
-    """Return the "key", "version", "state" and "timers" of an object as JSON data; None if it does not exist.
+    """Return the "key", "version", "revision", "state" and "timers" of an object as JSON data; None if it is missing.
 
     An object that the node cannot migrate or load is as it is stored, and "error" says why.
 
     Raises:
         InvalidArgument: the group has keyed objects and `key` is None, or the reverse.
     """
-    request = addressed(key, {calls.STORED: None})
     check_key(client, key, timeout)
 
     clock_offset_us = None
     failure = {}
     try:
-        answer = client.read(request, timeout)
+        answer = _stored_form(client, key, timeout)
     except QueryFailed as error:
         if error.kind == MigrationFailed.__name__:
             failure["error"] = error.message
@@ -188,12 +187,24 @@ def show_object(
     else:
         if answer is None:
             return None
-        version, body, clock_offset_us = answer
-        stored = StoredObject(key, version, BodyDecoder().decode(body))
+        version, body, clock_offset_us, revision = answer
+        stored = StoredObject(key, version, BodyDecoder().decode(body), revision)
     if stored is None:
         return None
     timers = stored.timers(secrets, clock_offset_us)
-    return {"key": key, "version": stored.version, "state": stored.state(secrets), "timers": timers, **failure}
+    identity = {"key": key, "version": stored.version, "revision": stored.revision}
+    return {**identity, "state": stored.state(secrets), "timers": timers, **failure}
+
+
+def _stored_form(client: Client, key: str | None, timeout: float | None) -> Any:
+    """Return the answer to `calls.STORED`, with the revision.  That is None if the node's release does not tell it."""
+    try:
+        return client.read(addressed(key, {calls.STORED: True}), timeout)
+    except QueryFailed as error:
+        if not error.message.startswith(calls.UNKNOWN):
+            raise
+    answer = client.read(addressed(key, {calls.STORED: None}), timeout)
+    return answer and [*answer, None]
 
 
 def timers_of_all_objects(

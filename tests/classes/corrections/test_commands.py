@@ -106,6 +106,7 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     refused(group.set('{"cents": "5"}', "--yes"), 2, "cents must be an integer")
     tried = json.loads(group.set('{"cents": 5}', "--dry-run", "--json").stdout)
     assert tried["differences"] == [{"path": "cents", "before": 1, "after": 5}] and not tried["changed"]
+    assert json.loads(group.run("show").stdout)["revision"] == tried["revision"]
     group.account.add(1)
     refused(group.set('{"cents": 5}', "--yes", "--revision", tried["revision"]), 1, "has changed")
 
@@ -206,10 +207,10 @@ def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(server, t
                 words[1] = str(tmp_path / (leader := cluster.leader()))
                 cluster.kill(leader)
             printed = succeeded(invoke(*words, RAFTPLUG_REDIS=server.url)).stdout
-            varying = re.search(r"(?<=revision )1-\w+|(?<=entry )\d+", expected)
+            varying = re.search(r"\b1-\w{10}|(?<=entry )\d+", expected)
             pattern = re.escape(expected).replace("…", ".*")
             if varying:
-                pattern = pattern.replace(re.escape(varying[0]), r"(\S+)")
+                pattern = pattern.replace(re.escape(varying[0]), r"([\w-]+)")
             found = re.fullmatch(pattern, printed, re.S)
             assert found, f"{line}\n{printed}"
             if varying:

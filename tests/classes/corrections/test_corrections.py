@@ -170,7 +170,7 @@ CONVERSIONS = [
     ("share", "[2, 3]", Fraction(2, 3)),
     ("address", '"127.0.0.2"', IPv4Address("127.0.0.2")),
     ("token", '"new"', SecretStr("new")),
-    ("owner", '{"age": 31, "password": "x", "site": null}', Owner(Age=31, password="x", site=None)),
+    ("owner", '{"age": 31, "password": "x", "site": null}', Owner(Age=31, password="x")),
 ]
 
 
@@ -198,7 +198,7 @@ def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
         ('{"untold": "2030-01-31"}', "tells the type of untold"),
         ('{"empty": [1]}', r"tells the type of empty\[0\]"),
         ('{"holds": [{"amount": -1, "tags": []}]}', "cannot be negative"),
-        ('{"holds": [{"amount": 2, "tags": [], "card": "visa"}]}', "fits CardHold and CashHold"),
+        ('{"holds": [{"amount": 2, "tags": [], "card": "visa"}, {}]}', "fits CardHold and CashHold"),
         ('{"holds": [{"amount": 1}]}', "lacks its field tags"),
         ('{"point": {"x": 1, "y": 1, "z": 1}}', "no field 'z'"),
         ('{"by_year": {"last": 1}}', "a key of by_year"),

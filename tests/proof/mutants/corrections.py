@@ -6,6 +6,14 @@ _TESTS = "tests/classes/corrections/test_corrections.py::test_"
 
 MUTANTS = (
     Mutant(
+        "a correction of protocol 5 is replayed in place",
+        "classes/corrections/execution.py",
+        "correct",
+        "if state.rules.corrects_in_place:",
+        "if True:",
+        tests=("tests/classes/corrections/test_in_place.py::test_an_entry_of_protocol_5_still_replaces_the_attribute",),
+    ),
+    Mutant(
         "a correction overwrites a change that its operator has not seen",
         "classes/corrections/execution.py",
         "correct",

@@ -24,6 +24,7 @@ from typing import Any, Final, Literal, is_typeddict
 from raftplug._machine.failures import stops
 from raftplug._util.foreign import SECRET, short
 from raftplug.classes.corrections import validation
+from raftplug.classes.corrections.alignment import aligned
 from raftplug.classes.corrections.expectations import (
     UNKNOWN,
     Choice,
@@ -39,6 +40,9 @@ from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, is_model, is_text, shape_of
 from raftplug.typed.stored import standard
 from raftplug.typed.types import FACTORIES, TAGS, Types
+
+DEEPEST: Final = 32
+"""Deeper JSON could exhaust the stack of the conversion, which would stop the replica."""
 
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
 _MAPPINGS: Final = (dict, defaultdict, Counter, OrderedDict)
@@ -68,6 +72,14 @@ def parse(text: str) -> Any:
         return json.loads(text, parse_float=Decimal, object_pairs_hook=_without_repetitions)
     except ArithmeticError:
         raise ValueError("a number is out of range") from None
+
+
+def is_deeper(data: Any, levels: int) -> bool:
+    """Return whether JSON is nested more than so many levels deep."""
+    if type(data) not in (dict, list):
+        return False
+    parts = data.values() if type(data) is dict else data
+    return levels == 0 or any(is_deeper(part, levels - 1) for part in parts)
 
 
 def _without_repetitions(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -108,7 +120,7 @@ class Converter:
             return place.stored
         if annotated and not allows_any:
             return self._convert_to_one_of(given, place, self._with_subclasses(annotated, place))
-        if _is_tagged(given):
+        if is_tagged(given):
             return self._convert_to_named(given, place)
         if place.stored_choices():
             return self._convert_like_stored(given, place)
@@ -119,7 +131,7 @@ class Converter:
 
     def _convert_to_one_of(self, given: Any, place: Place, choices: list[Choice]) -> Any:
         """Convert JSON to one of these types.  A tag may say to which."""
-        if not _is_tagged(given):
+        if not is_tagged(given):
             return self._choose(given, place, choices)
         match next(iter(given.items())):
             case "~object", [str(name), fields]:
@@ -273,6 +285,8 @@ class Converter:
             has_zone = {example.tzinfo is not None for example in place.examples_of(kind)}
             if has_zone and (value.tzinfo is not None) not in has_zone:
                 raise Mismatch(place, f"a {kind.__name__} {'without' if value.tzinfo else 'with'} a UTC offset")
+        if kind is datetime and value.tzinfo is not None:
+            return _in_stored_zone(value, place)
         return value
 
     def _member(self, kind: Any, given: Any, place: Place) -> Any:
@@ -301,7 +315,7 @@ class Converter:
         kind = choice.kind
         if type(given) is not list:
             raise Mismatch(place, "an array")
-        items = [self.convert(item, item_place) for item, item_place in self._item_places(choice, given, place)]
+        items = [self._item(item, item_place, kind) for item, item_place in self._item_places(choice, given, place)]
         if kind is deque:
             maxlen = next((example.maxlen for example in place.examples_of(deque)), None)
             if maxlen is not None and len(items) > maxlen:
@@ -309,6 +323,14 @@ class Converter:
             return deque(items, maxlen)
         with _blaming(place):
             return kind(items)
+
+    def _item(self, given: Any, place: Place, container: type) -> Any:
+        """Convert an item like the one whose place it takes, or else, except in a tuple, like any of its neighbors."""
+        if place.stored is not UNKNOWN and container is not tuple:
+            with suppress(InvalidArgument):
+                return self.convert(given, place)
+            place = place._replace(stored=UNKNOWN)
+        return self.convert(given, place)
 
     def _item_places(self, choice: Choice, given: list[Any], place: Place) -> Iterator[tuple[Any, Place]]:
         """Yield each item of an array with its place."""
@@ -331,19 +353,25 @@ class Converter:
                 yield item, Place(path, annotation, counterparts[position], neighbors)
 
     def _counterparts(self, given: list[Any], stored_items: list[Any]) -> list[Any]:
-        """Return for each item of an array the stored item with the same JSON, or UNKNOWN."""
+        """Return for each item of an array the stored item with the same JSON, the one that it edits, or UNKNOWN."""
         texts = [_canonical(item) for item in given]
         counts = Counter(texts)
         by_text: dict[str, list[Any]] = defaultdict(list)
-        for item in stored_items:
-            by_text[self._text_of(item)].append(item)
+        stored_texts = [self._text_of(item) for item in stored_items]
+        for text, item in zip(stored_texts, stored_items, strict=True):
+            by_text[text].append(item)
         # Items of different classes may have equal JSON.  If one of those was added or removed, nothing tells which.
         matches = {
             text: cycle(items)
             for text, items in by_text.items()
             if len(items) == counts[text] or len({*map(class_of, items)}) == 1
         }
-        return [next(matches[text]) if text in matches else UNKNOWN for text in texts]
+        counterparts = [next(matches[text]) if text in matches else UNKNOWN for text in texts]
+        for position, origin in aligned(stored_texts, texts).items():
+            is_in_place = position == origin and len(texts) == len(stored_texts)
+            if is_in_place or texts[position] in matches or texts[position] not in by_text:
+                counterparts[position] = stored_items[origin]
+        return counterparts
 
     def _mapping(self, choice: Choice, given: Any, place: Place) -> Any:
         kind = choice.kind
@@ -416,17 +444,33 @@ class Converter:
         required = [name for name in shape.names if name not in self._types.hidden.get(kind, ())]
         if not shape.names:  # A plain class declares no fields.
             required = [name for name in known if all(name in other for other in others)]
-        _check_names(given, known, sorted({*required, *stored} - _optional(kind, stored)), place)
+        _check_names(given, known, sorted({*required, *stored} - self._optional(kind, stored)), place)
         fields = self._fields(kind, given, place, stored, others)
-        return validation.validated(kind, fields, place.path)
+        return validation.validated(kind, fields, place.path, stored)
+
+    def _optional(self, kind: type, stored: Mapping[str, Any]) -> set[str]:
+        """Return the fields that may be left out.  A correction may drop the extra ones of a pydantic model."""
+        shape = shape_of(kind)
+        return stored.keys() - {*shape.names, *shape.private} if shape.has_extra else set()
 
 
-def _is_tagged(given: Any) -> bool:
+def is_tagged(given: Any) -> bool:
     """Return whether JSON names its type, as {"~decimal": "1.50"} does."""
     if type(given) is not dict or len(given) != 1:
         return False
     (name,) = given
     return name in _PLAIN_TAGS or name in TAGS
+
+
+def _in_stored_zone(value: datetime, place: Place) -> datetime:
+    """Give a time the zone of the stored one, or else that of its neighbors, if that has the same offset then."""
+    examples = [example for example in place.examples() if type(example) is datetime]
+    if examples and all(example.tzinfo == examples[0].tzinfo for example in examples):
+        for fold in (0, 1):
+            in_zone = value.replace(tzinfo=examples[0].tzinfo, fold=fold)
+            if in_zone.utcoffset() == value.utcoffset():
+                return in_zone
+    return value
 
 
 def _hidden_secret(place: Place) -> InvalidArgument:
@@ -474,12 +518,6 @@ def _fields_of(record: Any) -> dict[str, Any]:
     fields = shape_of(class_of(record)).read(record)
     fields = {**fields, **fields.get(EXTRA, {}), **fields.get(PRIVATE, {})}
     return {name: value for name, value in fields.items() if not name.startswith("~")}
-
-
-def _optional(kind: type, stored: Mapping[str, Any]) -> set[str]:
-    """Return the stored fields that a correction may drop: the extra ones of a pydantic model."""
-    shape = shape_of(kind)
-    return stored.keys() - {*shape.names, *shape.private} if shape.has_extra else set()
 
 
 def _check_names(given: Any, known: set[str], required: list[str], place: Place) -> None:

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from raftplug._util.foreign import short, type_name
+from raftplug.classes import calls
+from raftplug.classes.corrections.merging import Merge
 from raftplug.errors import InvalidArgument, RaftplugError
 
 if TYPE_CHECKING:
@@ -19,7 +21,7 @@ class ObjectChanged(RaftplugError):
 
 def revision_of(state: State) -> str:
     """Return a text that each change of an object alters, also one that restores earlier values."""
-    return f"{state.version}-{state.chain:010x}"
+    return calls.revision(state.version, state.chain)
 
 
 def stored_attributes(state: State) -> dict[str, Any]:
@@ -56,6 +58,14 @@ def correct(machine: ReplicatedMachine, correction: Any) -> None:
     if revision != revision_of(state):
         raise ObjectChanged("the object has changed since the difference was shown: nothing was changed")
     require_attributes(state, encoded_values)
-    for name, encoded in encoded_values.items():
-        # During a rollout, this admits only the classes and fields that every replica has.
-        setattr(state.subject, name, state.types.decode(encoded, state.interface["classes"]))
+    values = decoded(state, encoded_values)
+    if state.rules.corrects_in_place:
+        Merge(state.types, state.subject, values).apply()
+        return
+    for name, value in values.items():
+        setattr(state.subject, name, value)
+
+
+def decoded(state: State, encoded_values: dict[str, Any]) -> dict[str, Any]:
+    """Decode attributes.  During a rollout, this admits only the classes and fields that every replica has."""
+    return {name: state.types.decode(encoded, state.interface["classes"]) for name, encoded in encoded_values.items()}

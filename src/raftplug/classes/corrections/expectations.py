@@ -126,7 +126,7 @@ def annotations_of(kind: Any) -> dict[str, Any]:
     for base in reversed(kind.__mro__[:-1]):
         names = {**vars(sys.modules.get(base.__module__, typing)), base.__name__: base}
         for name, written in (_in_constructor(base) | _in_body(base)).items():
-            found[name] = _resolved(written, names)
+            found[name] = resolved(written, names)
     return found
 
 
@@ -152,7 +152,7 @@ def _in_constructor(kind: type) -> dict[str, str]:
     return found
 
 
-def _resolved(written: Any, names: dict[str, Any]) -> Any:
+def resolved(written: Any, names: dict[str, Any]) -> Any:
     """Evaluate one annotation.  A name that only a type checker imports makes it UNKNOWN, and spares the others."""
     try:
         return get_type_hints(SimpleNamespace(__annotations__={"value": written}), names)["value"]

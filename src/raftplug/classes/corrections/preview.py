@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
 from raftplug._util.foreign import short
-from raftplug.classes.corrections.conversion import Converter, parse
-from raftplug.classes.corrections.execution import require_attributes, revision_of, stored_attributes
+from raftplug.classes.corrections.conversion import DEEPEST, Converter, is_deeper, parse
+from raftplug.classes.corrections.execution import decoded, require_attributes, revision_of, stored_attributes
 from raftplug.classes.corrections.expectations import UNKNOWN, Place
+from raftplug.classes.corrections.merging import Merge
 from raftplug.classes.corrections.type_changes import step_to, type_changes
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
-from raftplug.classes.tracking.current import here
+from raftplug.classes.tracking.carried import reached
+from raftplug.classes.tracking.current import Tracked, here
+from raftplug.classes.tracking.nested import timer_arguments
 from raftplug.errors import InvalidArgument, InvalidTransition, UpgradePending
 
 if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine
+    from raftplug.classes.state import State
 
-_DEEPEST: Final = 32  # Deeper JSON could exhaust the stack of the conversion, which would stop the replica.
+_UNPRINTABLE: Final = "(a value that contains itself, and shares a corrected part)"
+
+
+class _RollBack(Exception):
+    """Ends the trial of a correction."""
 
 
 def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: bool) -> dict[str, Any]:
@@ -62,9 +71,61 @@ def preview(machine: ReplicatedMachine, text: str, as_is: bool, shows_secrets: b
         except InvalidTransition as error:
             raise InvalidArgument(f"{name} cannot be set: {error}") from None
         changed[name] = after
+    for name, before, after in _effects(state, changed):
         differences += _differences(name, before, after, shows_secrets)
         new_types += [change._asdict() for change in type_changes(name, before, after)]
     return {"revision": revision_of(state), "set": changed, "differences": differences, "type_changes": new_types}
+
+
+def _effects(state: State, changed: dict[str, Any]) -> list[tuple[str, Any, Any]]:
+    """Return the name and the encoded old and new value of each attribute, or timer's arguments, that would change.
+
+    This makes the correction and rolls it back, so the result also has whatever shares a corrected object.
+    """
+    if not state.rules.corrects_in_place:
+        return [(name, _encoded(state, vars(state.subject)[name]), after) for name, after in changed.items()]
+    merge = Merge(state.types, state.subject, decoded(state, changed))
+    roots = _roots(state)
+    names = list(changed)
+    if merge.edited:
+        names += [name for name in roots if name not in changed and merge.edited.keys() & reached([roots[name]], ())]
+    before = {name: _encoded(state, roots[name]) for name in names}
+    after = {}
+
+    def trial() -> None:
+        merge.apply()
+        corrected = _roots(state)
+        _require_unshared(merge.displaced, corrected)
+        after.update({name: _encoded(state, corrected[name]) for name in names})
+        raise _RollBack
+
+    with suppress(_RollBack):
+        state.atomically(trial)
+    return [(name, before[name], after[name]) for name in names]
+
+
+def _roots(state: State) -> dict[str, Any]:
+    """Return the attributes and the arguments of the timers, by their names in a difference."""
+    timers = {f"timer {id}": list(timer_arguments(timer)) for id, timer in state.timers.table.items() if id}
+    return stored_attributes(state) | timers
+
+
+def _encoded(state: State, value: Any) -> Any:
+    try:
+        return state.types.encode(value)
+    except InvalidTransition:
+        return _UNPRINTABLE
+
+
+def _require_unshared(displaced: list[Any], roots: dict[str, Any]) -> None:
+    """Raise InvalidArgument if an item that may have been meant as edited would be parted from its other places."""
+    mutable = {identity for identity, part in reached(displaced, ()).items() if isinstance(part, Tracked)}
+    for name, root in roots.items():
+        if mutable and not mutable.isdisjoint(reached([root], ())):
+            raise InvalidArgument(
+                f"a list loses an item that {name} shares, and gains another, which may or may not be the same: "
+                "edit, remove, add and move its items in separate corrections"
+            )
 
 
 def _parsed(text: str) -> dict[str, Any]:
@@ -74,18 +135,11 @@ def _parsed(text: str) -> dict[str, Any]:
         given = UNKNOWN
     except ValueError as error:
         raise InvalidArgument(f"the attributes are not valid JSON: {error}") from None
-    if given is UNKNOWN or _is_deeper(given, _DEEPEST):
-        raise InvalidArgument(f"the attributes are nested more than {_DEEPEST} levels deep")
+    if given is UNKNOWN or is_deeper(given, DEEPEST):
+        raise InvalidArgument(f"the attributes are nested more than {DEEPEST} levels deep")
     if type(given) is not dict or not given:
         raise InvalidArgument('expected a JSON object of attributes, such as {"cents": 100}')
     return given
-
-
-def _is_deeper(data: Any, levels: int) -> bool:
-    if type(data) not in (dict, list):
-        return False
-    parts = data.values() if type(data) is dict else data
-    return levels == 0 or any(_is_deeper(part, levels - 1) for part in parts)
 
 
 def _differences(name: str, before: Any, after: Any, shows_secrets: bool) -> list[dict[str, str]]:

@@ -15,11 +15,14 @@ from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.typed.shapes import is_model, shape_of
 
 
-def validated(kind: Any, fields: dict[str, Any], path: str) -> Any:
+def validated(kind: Any, fields: dict[str, Any], path: str, stored: dict[str, Any]) -> Any:
     """Return an instance of a declared class with these fields.  Raises InvalidArgument if the class refuses them."""
     shape = shape_of(kind)
     if is_model(kind):
-        return _validated_model(kind, fields, path)
+        model = _validated_model(kind, fields, path)
+        # A validator may convert its field, and a stored value has been through that already.
+        kept = {name: value for name, value in stored.items() if name in shape.names and fields.get(name) is value}
+        return shape.build(shape.read(model) | kept)
     record = shape.build(fields | shape.defaults(fields))
     try:
         _check(kind, deepcopy(fields))

@@ -55,4 +55,6 @@ class GroupState:
         """Return the state that `plain` has stored."""
         group = cls(*plain)
         group.upgrades = [Upgrade(*upgrade) for upgrade in group.upgrades]
+        if group.sweep_due is None:
+            group.sweep_cursor = ""  # Releases before 0.7 keep the last key, which could then never be erased.
         return group

@@ -43,6 +43,7 @@ from raftplug.classes.keyed.schema_versions import SchemaVersions
 from raftplug.classes.keyed.steps import Step, Steps, Upgrade
 from raftplug.classes.keyed.sweep import Sweep, failure_text
 from raftplug.classes.keyed.transactions import Transaction
+from raftplug.classes.keyed.unmigrated import Unmigrated
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.row_file import RowFile
 from raftplug.classes.rules import PRESENT
@@ -77,6 +78,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._open_file = open_file
         self.is_attached = True
         self.state.follow(PRESENT)
+        self.protocol = SUPPORTED
         self._directory = directory
         self._code = code_of(self).id
         self._constructed_parts = self.state.parts()
@@ -133,6 +135,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 # With an idempotency key: [key, seconds, request], and False if the exception of a bug is not kept.
                 case {calls.ONCE: [_, _, {calls.ATOMICALLY: requests}] | [_, _, {calls.ATOMICALLY: requests}, False]}:
                     return self._once(transition, Transaction(self, requests).execute, at)
+                case {"key": key, calls.UNMIGRATED: {calls.CORRECT: correction}} if self.state.rules.corrects_in_place:
+                    return Unmigrated(self, key).correct(correction, at)
         raise self._missing_key_error(transition)
 
     def _ask_group(self, request: Any) -> Any:
@@ -141,6 +145,11 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
                 return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
             case {calls.COUNT: None}:
                 return self._group.object_count
+            case {calls.OUTLINE: None} | {calls.CONVERT: list()} if len(request) == 1:
+                return self._wait(request)  # These need no object.
+            case {"key": key, calls.UNMIGRATED: {calls.PREVIEW: [str(text), bool(as_is), bool(shows_secrets)]}}:
+                if self.state.rules.corrects_in_place:
+                    return Unmigrated(self, key).preview(text, as_is, shows_secrets)
         raise self._missing_key_error(request)
 
     def _delete(self, key: str, at: ApplyContext) -> bool:
@@ -156,12 +165,16 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         self._group.size -= row.size
         self._count(key.encode())
         self._resolve_sweep_failure(key, at)
+        self._forget_failure(key)
+        at.touch("/" + key)  # Wake the readers that wait for a change of this object.
+        return True
+
+    def _forget_failure(self, key: str) -> None:
+        """Stop reporting that this object could not be loaded."""
         if self._last_failure is not None:
             failed_key, _ = self._last_failure
             if failed_key == key:
                 self._last_failure = None
-        at.touch("/" + key)  # Wake the readers that wait for a change of this object.
-        return True
 
     def _missing_key_error(self, request: Any) -> ValueError:
         return ValueError(
@@ -186,6 +199,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             self._cache.save_all()
             self._cache.clear()  # Its objects were checked and measured by other rules.
         self.state.follow(rules)
+        self.protocol = protocol
         return self.take_changes
 
     def take_effects(self) -> int:
@@ -504,7 +518,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if failure is None and self._last_failure is not None:
             failure = failure_text(*self._last_failure)
         if failure is not None:
-            yield Problem("migration_failed", failure, "Deploy corrected code, or delete the object.")
+            yield Problem("migration_failed", failure, "Deploy corrected code, or correct or delete the object.")
 
     def state_gauges(self) -> Iterator[Gauge]:
         yield Gauge("objects", self._group.object_count, help="Keyed objects that exist.")

@@ -13,6 +13,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from raftplug._base.protocol import PACES_SWEEPS
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
@@ -25,7 +26,12 @@ OBJECTS_PER_ENTRY: Final = 50
 BYTES_PER_ENTRY: Final = 256 << 10
 
 PAUSE_US: Final = 100_000
-"""The time between two batches."""
+"""The time before the first batch; before protocol 6, also that between two batches."""
+# Each object takes up a share of logged time, several times what its conversion costs, so that the rest is left to
+# calls.  The share is estimated from its size, because replicas must agree on it.
+_US_PER_OBJECT: Final = 3_000
+_US_PER_BYTE: Final = 12
+_US_PER_BATCH: Final = 50_000
 _RETRY_OBJECT_US: Final = 5_000_000
 _REPEAT_SWEEP_US: Final = 60_000_000
 
@@ -64,16 +70,21 @@ class Sweep:
         """Convert the objects after the cursor, as many as one entry may.  Return whether more may follow."""
         group = self._group
         bytes_left = BYTES_PER_ENTRY
+        share_us = 0
         keys = self._machine._table.keys(prefix="", after=group.sweep_cursor, limit=OBJECTS_PER_ENTRY)
         for key in keys:
             group.sweep_cursor = key
             try:
-                bytes_left -= self._machine.rewrite_object(key, at)
+                size = self._machine.rewrite_object(key, at)
             except MigrationFailed as error:
                 group.sweep_failures += 1
                 self._report(key, error)
-                bytes_left -= self.suspend_timers(key)
-            if bytes_left <= 0:
+                size = self.suspend_timers(key)
+            bytes_left -= size
+            if self._machine.protocol >= PACES_SWEEPS:
+                share_us += _US_PER_OBJECT + size * _US_PER_BYTE
+                group.sweep_due = at.time_us + max(share_us, _US_PER_BATCH)
+            if bytes_left <= 0 or share_us >= _US_PER_BATCH:
                 return True
         return len(keys) == OBJECTS_PER_ENTRY
 
@@ -94,9 +105,8 @@ class Sweep:
         group.upgrades = []
         group.failure = None
         has_newer_steps = self._steps.end_sweep()
-        if has_newer_steps:
-            group.sweep_cursor = ""  # The rows that were visited before those steps need another sweep.
-        else:
+        group.sweep_cursor = ""  # A key that stayed here could not be erased.
+        if not has_newer_steps:  # Otherwise the rows that were visited before those steps need another sweep.
             group.sweep_due = None
         group.needs_migrate &= self._steps.has_upgrades()
         self._machine._schema_versions.refresh()

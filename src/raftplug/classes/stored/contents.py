@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug import codec
 from raftplug._util.foreign import short
-from raftplug.classes import bare
+from raftplug.classes import bare, calls
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.rows import Frames
@@ -30,11 +30,13 @@ class StoredObject(NamedTuple):
         key: None for a single instance.
         version: that of its class; 0 for a class without the base class.
         body: its attributes and timers.
+        revision: a text that each change alters; None if it is not known.
     """
 
     key: str | None
     version: int
     body: Body
+    revision: str | None = None
 
     def state(self, secrets: bool) -> Any:
         """Return the attributes as JSON data."""
@@ -116,6 +118,7 @@ class Contents:
         if header.get("format") != FORMAT or "interface" not in header:
             raise InvalidArgument(NOT_REPLICATED)
         self._version = header["version"]
+        self._revision = calls.revision(self._version, header["chain"])
 
     def require_converted(self) -> None:
         """Raise UpgradePending if only the class could tell what some objects hold."""
@@ -132,7 +135,8 @@ class Contents:
             return
         remedy = "export the group after its sweep has ended"
         if self._failure is not None:  # Then the sweep does not end by itself.
-            remedy = f"the sweep fails on {self._failure}; deploy corrected code or delete that object, then {remedy}"
+            repair = "deploy corrected code, or correct or delete that object"
+            remedy = f"the sweep fails on {self._failure}; {repair}, then {remedy}"
         raise UpgradePending(
             f"{count:,} of {self.count:,} objects, such as {short(first_key.decode())}, are not yet converted to "
             f"the present class (version {self._version}), so a total could be wrong: {remedy}, or take them as they "
@@ -142,7 +146,7 @@ class Contents:
     def objects(self, only_key: str | None = None) -> Iterator[StoredObject]:
         """Yield all objects in the order of their keys, or only one.  One that needs its class is as it is stored."""
         if not self._is_keyed:
-            yield StoredObject(None, self._version, self._decoder.next_body())
+            yield StoredObject(None, self._version, self._decoder.next_body(), self._revision)
             return
         decoder = BodyDecoder()
         for encoded_key, schema_version, row_body in self._rows():
@@ -151,11 +155,12 @@ class Contents:
                 continue
             body = decoder.decode(row_body[PREFIX.size :])
             conversion = self._conversions[schema_version]
+            revision = calls.revision(conversion.stored_version, *PREFIX.unpack_from(row_body))
             if conversion.needs_class:
-                yield StoredObject(key, conversion.stored_version, body)
+                yield StoredObject(key, conversion.stored_version, body, revision)
             else:
                 conversion.apply(body, decoder)
-                yield StoredObject(key, self._version, body)
+                yield StoredObject(key, self._version, body, revision)
 
     def _rows(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the key, the schema version and the body of each keyed object."""

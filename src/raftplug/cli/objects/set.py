@@ -28,7 +28,7 @@ _CHANGED_SINCE: Final = "the object has changed since it was seen, and nothing w
 @click.argument("arguments", nargs=-1, required=True, metavar="[KEY] ATTRIBUTES")
 @click.option("--reason", metavar="TEXT", help="Why the object is corrected; it is logged. Required unless --dry-run.")
 @click.option("--dry-run", is_flag=True, help="Show the difference and the object's revision, and change nothing.")
-@click.option("--revision", metavar="REVISION", help="Fail if the object has changed since --dry-run printed this.")
+@click.option("--revision", metavar="REVISION", help="Fail unless the object has this revision, as `show` prints it.")
 @click.option(
     "--as-is",
     is_flag=True,
@@ -49,10 +49,10 @@ def command(
     yes: bool,
     show_secrets: bool,
 ) -> None:
-    """Replace attributes of one object.
+    """Correct attributes of one object.
 
     ATTRIBUTES is a JSON object with the new values, in the forms that `show` prints, or - to read it from standard
-    input. Other attributes stay as they are. Leave out KEY for a single instance.
+    input. Only what differs is changed, in place. Leave out KEY for a single instance.
 
     A value keeps the stored one's type, unless a tag names another, as in {"~decimal": "1.50"} or {"~str": "1.50"}.
 

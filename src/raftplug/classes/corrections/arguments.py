@@ -1,0 +1,125 @@
+"""Converts the JSON arguments of a call from the command line to the types of the method's annotations.
+
+This is a query.  The command then sends the converted call, so no entry depends on an annotation.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Final
+
+from raftplug import codec
+from raftplug.classes import calls
+from raftplug.classes.corrections.conversion import DEEPEST, Converter, NoForm, is_deeper, is_tagged
+from raftplug.classes.corrections.expectations import UNKNOWN, Place, resolved
+from raftplug.classes.definition import definition_of
+from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.shapes import shape_of
+from raftplug.typed.types import TAGS
+
+# The content of these tags may be as `show` prints it, or as `Types.encode` makes it.
+_TAGS_WITH_TWO_FORMS: Final = ("~object", "~int", "~tuple", "~set", "~frozenset", "~dict")
+
+
+def converted_requests(kind: type, texts: list[str]) -> dict[str, Any]:
+    """Answer `calls.CONVERT` for a class."""
+    answers: list[dict[str, Any]] = []
+    for text in texts:
+        try:
+            request = _converted(kind, json.loads(text, parse_float=Decimal))
+            answers.append({"request": codec.encode(request)})
+        except (InvalidArgument, InvalidTransition, RecursionError, ArithmeticError) as error:
+            answers.append({"error": str(error)})
+    return {calls.CONVERTED: answers}
+
+
+def _converted(kind: type, request: Any) -> Any:
+    """Return a request with converted arguments.  What is no valid call stays, and the machine refuses it."""
+    match request:
+        case [str(name), *args]:
+            positional, _ = _arguments(kind, name, args, {})
+            return [name, *positional]
+        case {calls.CALL: [str(name), list(args), dict(kwargs)]}:
+            return _plain(request) | {calls.CALL: [name, *_arguments(kind, name, args, kwargs)]}
+        case {"call": call}:
+            return _plain(request) | {"call": _converted(kind, call)}
+        case {calls.ONCE: [key, seconds, call, *options]}:
+            return _plain(request) | {calls.ONCE: [*_plain([key, seconds]), _converted(kind, call), *_plain(options)]}
+        case {calls.ATOMICALLY: list(parts)}:
+            return _plain(request) | {calls.ATOMICALLY: [_converted(kind, part) for part in parts]}
+    return _plain(request)
+
+
+def _arguments(kind: type, name: str, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the encoded positional and keyword arguments of a call."""
+    definition = definition_of(kind)
+    signature = definition.writes.get(name) or definition.reads.get(name) or inspect.Signature()
+    parameters = signature.parameters.values()
+    by_position = [parameter for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD]
+    by_kind = {parameter.kind: parameter for parameter in parameters}
+    converter = _ArgumentConverter(definition.types, uses_annotations=True, as_is=True)
+
+    def encoded(given: Any, parameter: inspect.Parameter | None) -> Any:
+        if parameter is None or given is parameter.default is None:  # `note: str = None` is a common annotation.
+            return _plain(given)
+        place = Place(f"{name}: {parameter.name}", _annotation(kind, name, parameter))
+        if not is_deeper(given, DEEPEST):
+            return definition.types.encode(converter.convert(given, place))
+        if place.annotation not in (UNKNOWN, Any, dict, list):
+            raise InvalidArgument(f"{place.path} is nested more than {DEEPEST} levels deep")
+        return _plain(given)
+
+    positional = [encoded(given, parameter) for given, parameter in zip(args, by_position, strict=False)]
+    positional += [encoded(given, by_kind.get(inspect.Parameter.VAR_POSITIONAL)) for given in args[len(by_position) :]]
+    others = by_kind.get(inspect.Parameter.VAR_KEYWORD)
+    return positional, {key: encoded(given, signature.parameters.get(key, others)) for key, given in kwargs.items()}
+
+
+def _annotation(kind: type, method: str, parameter: inspect.Parameter) -> Any:
+    if parameter.annotation is parameter.empty:
+        return UNKNOWN
+    module_names = getattr(inspect.unwrap(getattr(kind, method)), "__globals__", {})
+    return resolved(parameter.annotation, definition_of(kind).types.classes() | module_names)
+
+
+def _plain(given: Any) -> Any:
+    """Return JSON with floats for its fractions."""
+    return json.loads(json.dumps(given, default=float))
+
+
+class _ArgumentConverter(Converter):
+    """Converts as for a correction.  But an argument overwrites nothing, and may also be encoded as by a proxy."""
+
+    def convert(self, given: Any, place: Place) -> Any:
+        if is_tagged(given) and given.keys() <= TAGS:
+            if next(iter(given)) in _TAGS_WITH_TWO_FORMS:
+                with suppress(InvalidArgument):
+                    value = super().convert(given, place)
+                    if not isinstance(value, dict) or value.keys() != given.keys():  # Else the tag became a key.
+                        return value
+            return self._unconverted(given, place)
+        try:
+            return super().convert(given, place)
+        except NoForm:  # The annotation is abstract, such as Hashable or a Protocol.
+            return self._unconverted(given, place)
+
+    def _unconverted(self, given: Any, place: Place) -> Any:
+        return self._types.decode(_plain(given), self._types.known() if type(given) in (list, dict) else None)
+
+    def _only_value(self, values: dict[type, Any], given: Any, place: Place) -> Any:
+        """Prefer the type that the JSON itself has."""
+        own_type = float if type(given) is Decimal else type(given)
+        return values[own_type] if own_type in values else super()._only_value(values, given, place)
+
+    def _member(self, kind: Any, given: Any, place: Place) -> Any:
+        """Also take the value of a member that equals it, as those of a StrEnum do."""
+        if issubclass(kind, str | int) and type(given) in (str, int):
+            with suppress(ValueError):
+                return kind[given] if given in kind.__members__ else kind(given)
+        return super()._member(kind, given, place)
+
+    def _optional(self, kind: type, stored: Any) -> set[str]:
+        return set(shape_of(kind).defaults({}))

@@ -1,0 +1,78 @@
+"""Lets `propose` and `read` take and print the values of a `Replicated` class as `raftplug objects` does."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug.cli import output
+from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+
+
+class TypedCalls:
+    """Has a node convert the arguments of calls.  The requests of any other state machine stay as they are."""
+
+    def __init__(self, client: Client, timeout: float, consistency: Consistency = LINEARIZABLE) -> None:
+        self._client = client
+        self._timeout = timeout
+        self._consistency = consistency
+        self._group_converts: bool | None = None  # None until it has been asked.
+
+    def may_convert(self, request: Any) -> bool:
+        """Return whether a request has the form of a call, and the group may run a class."""
+        if self._group_converts is False:
+            return False
+        match request:
+            case [str(), *_] | {"key": _, "call": _}:
+                return True
+        return type(request) is dict and any(name.startswith("raftplug.") for name in request)
+
+    def convert(self, text: str, request: Any) -> Any:
+        """Return what to send for JSON that was parsed as `request`.  Raises InvalidArgument if it does not fit."""
+        (converted,) = self.convert_all([text], [request])
+        if isinstance(converted, InvalidArgument):
+            raise converted
+        return converted
+
+    def convert_all(self, texts: list[str], requests: list[Any]) -> list[Any]:
+        """As `convert` for several requests, with an InvalidArgument in place of each that does not fit."""
+        if not any(map(self.may_convert, requests)):
+            return requests
+        from raftplug import codec
+        from raftplug.classes import calls
+
+        query = {calls.CONVERT: [text.removeprefix("\ufeff") for text in texts]}
+        try:
+            answer = self._client.read(query, timeout=self._timeout, consistency=self._consistency)
+        except TooLarge:
+            if len(texts) > 1:
+                pairs = zip(texts, requests, strict=True)
+                return [self.convert_all([text], [request])[0] for text, request in pairs]
+            # JSON can exceed a limit that the encoded request keeps.
+            click.echo("warning: a call is too large to be converted, so only its tags give it types", err=True)
+            return requests
+        except QueryFailed:
+            if self._group_converts:
+                raise
+            answer = None  # The group runs another kind of state machine, or an earlier release.
+        self._group_converts = type(answer) is dict and calls.CONVERTED in answer
+        if not self._group_converts:
+            return requests
+        return [
+            InvalidArgument(item["error"]) if "error" in item else codec.decode(item["request"])
+            for item in answer[calls.CONVERTED]
+        ]
+
+    def print_result(self, result: Any, as_json: bool) -> None:
+        """Print a result: for a person as `objects show` would, and for a program with its tags."""
+        if self._group_converts and output.is_terminal() and not as_json:
+            from raftplug.classes.stored.json_forms import plain_to_json
+
+            click.echo(output.readable_json(plain_to_json(result), indent=2))
+        else:
+            output.emit_json({"result": result} if as_json else result)

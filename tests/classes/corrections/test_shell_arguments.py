@@ -1,0 +1,83 @@
+"""`raftplug propose` and `read` give a method the types of its annotations."""
+
+import enum
+import json
+from collections import Counter
+from collections.abc import Hashable
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+
+import pytest
+from click.testing import CliRunner
+
+import raftplug
+from raftplug import codec
+from raftplug.classes import calls
+from raftplug.cli import main, output
+from support.carts import Driven
+
+
+class Side(enum.StrEnum):
+    BUY = "buy"
+
+
+@dataclass
+class Fill:
+    price: Decimal
+    count: int = 1
+
+
+class Book(raftplug.Replicated):
+    total = Decimal(0)
+
+    @raftplug.replicated
+    def add(self, price: Decimal):
+        self.total += price
+        return self.total
+
+    def echo(self, *days: "date", side: Side = None, fill: Fill = None, table: dict = None, **others: str | Decimal):  # noqa: RUF013
+        return [*days, *filter(None, [side, fill, table]), *others.values()]
+
+    def loose(self, anything, key: Hashable = 0):
+        return [anything, key]
+
+
+def by_keyword(**kwargs):
+    return {calls.CALL: ["echo", [], kwargs]}
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        (["echo", "2030-01-31", {"~date": "2030-02-01"}], [date(2030, 1, 31), date(2030, 2, 1)]),
+        (by_keyword(side="BUY", fill={"price": 1.5}), [Side.BUY, Fill(Decimal("1.5"))]),
+        (by_keyword(side="buy", fill=None, a="1", b=1), [Side.BUY, "1", Decimal(1)]),
+        (by_keyword(fill={"~object": ["Fill", {"price": "2"}]}), [Fill(Decimal(2))]),
+        (by_keyword(table={"~counter": [["a", 1]]}), [Counter(a=1)]),
+        (["loose", {"1": [1.5, "**********", {"~int": "0x10"}]}, "k"], [{"1": [1.5, "**********", 16]}, "k"]),
+        (["loose", {"~dict": [[{"~tuple": [1]}, 2]]}, {"~tuple": []}], [{(1,): 2}, ()]),
+    ],
+)
+def test_json_and_tagged_arguments_get_their_types(call, expected):
+    machine = Driven(Book).machine
+    (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
+    assert repr(machine.types.decode(machine.query(codec.decode(answer["request"])))) == repr(expected)
+
+
+def test_the_commands_convert_or_refuse_and_print_tags_only_for_programs(tmp_path, monkeypatch):
+    def run(*words, lines=None):
+        return CliRunner().invoke(main, [*words, "--redis", url, "--group", "g"], input=lines)
+
+    def add(price):
+        return f'{{"key": "k", "call": ["add", {price}]}}\n'
+
+    url = "memory://arguments"
+    groups = {"g": raftplug.keyed(Book)}
+    with raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True):
+        assert run("propose", add("10.10")).stdout == '{"~decimal": "10.10"}\n'
+        assert "add: price must be a Decimal" in run("propose", add("true")).stderr
+        assert "line 3: add: price" in run("propose", "-", lines=add(1.5) + "\n" + add("[]") + add(7)).stderr
+        monkeypatch.setattr(output, "is_terminal", lambda: True)
+        assert run("propose", add(0)).stdout == '"11.60"\n'
+        assert json.loads(run("read", '{"key": "k", "call": ["echo", "2030-01-31"]}').stdout) == ["2030-01-31"]

@@ -1,0 +1,34 @@
+"""The sweep leaves time to calls, and no key in the group's state."""
+
+import pytest
+
+from raftplug.classes import calls
+from raftplug.classes.keyed.group import GroupState
+from support.carts import Cart, Cart2, Driven
+
+
+@pytest.fixture
+def carts(tmp_path):
+    carts = Driven(Cart, tmp_path)
+    for key in ("ann", "zoe@example.org"):
+        carts.call(key, "annotate", "x" * 50_000)
+    carts.restart(Cart2)
+    carts.upgrade()
+    return carts
+
+
+@pytest.mark.parametrize(("protocol", "cursor"), [(5, ""), (6, "ann")])
+def test_a_large_object_is_followed_by_a_long_pause_from_protocol_6_on(carts, protocol, cursor):
+    carts.machine.effects_for(True, protocol)
+    carts.sleep(0.3)
+    assert carts.machine._group.sweep_cursor == cursor
+    carts.sleep(5)
+    assert carts.machine.due() is None
+
+
+def test_a_finished_sweep_keeps_no_key(carts):
+    carts.sleep(5)
+    carts.apply({calls.DELETE: "zoe@example.org"})
+    assert b"zoe" not in carts.machine._head(1, 1)
+    of_earlier_release = GroupState(1, b"", [], sweep_cursor="zoe")
+    assert not GroupState.from_plain(of_earlier_release.plain()).sweep_cursor

@@ -1,0 +1,54 @@
+"""A proxy writes only to a group whose class is related to its own."""
+
+import pytest
+
+import raftplug
+from raftplug.classes.outline import Outline
+from raftplug.errors import InvalidArgument
+from raftplug.testing import ThreeNodes
+from support.carts import Cart
+
+
+class Wallet(raftplug.Replicated):
+    cents = 0
+
+    @raftplug.replicated
+    def add(self, cents):
+        self.cents += cents
+
+
+class Stub(raftplug.Replicated):
+    @raftplug.replicated
+    def add(self, cents): ...
+
+
+@pytest.mark.parametrize(
+    ("names", "version", "methods", "attributes", "is_related"),
+    [
+        ("Wallet", 2, "other", "euros", True),
+        ("Savings Wallet", 1, "add clear save", "rate", True),
+        ("Purse", 1, "add clear", "cents", True),
+        ("Purse", 2, "add clear", "euros", True),
+        ("Purse", 1, "add empty", "cents owner", True),
+        ("Stub", 1, "add", "", True),
+        ("Cart Base", 1, "put clear", "items", False),
+        ("Cart", 1, "add clear", "items", False),
+        ("Price", 1, "set", "cents", False),
+    ],
+)
+def test_subclasses_edits_and_stubs_are_related(names, version, methods, attributes, is_related):
+    wallet = Outline(["Wallet", "Base"], 1, ["add", "clear"], ["cents"])
+    other = Outline(names.split(), version, methods.split(), attributes.split())
+    assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related
+
+
+def test_the_objects_of_an_unrelated_class_change_nothing():
+    with ThreeNodes(raftplug.keyed(Wallet)) as three:
+        raftplug.objects(Stub, three.client)["a"].add(5)
+        carts = raftplug.objects(Cart, three.client)
+        deletion = raftplug.Call.delete("a")
+        for write in (lambda: carts.delete("a"), lambda: carts["a"].add(1), lambda: carts.atomically(deletion)):
+            with pytest.raises(InvalidArgument, match="runs the class Wallet, not Cart") as refusal:
+                write()
+            assert raftplug.was_executed(refusal.value) is False
+        assert list(raftplug.export_objects(three.client)) == [{"key": "a", "state": {"cents": 5}}]
