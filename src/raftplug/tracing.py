@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, Final
 
 from opentelemetry import trace
@@ -32,13 +33,14 @@ from raftplug._util import threads
 from raftplug.classes import calls, proxies
 from raftplug.client.client import Client
 from raftplug.core import Future
-from raftplug.errors import RaftplugError
+from raftplug.errors import ClusterError, RaftplugError
 from raftplug.kit.batching import Batcher
 
 __all__ = ["RaftplugInstrumentor"]
 
 _WORD: Final = re.compile(r"[a-z][a-z_.]{0,31}")
 _MOST_WORDS: Final = 256
+_CLASS_CHECK: Final = codec.encode({calls.OUTLINE: None})
 _words: set[str] = set()  # The values of "op" that name spans.
 _methods: set[str] = set()  # Those that proxies have called.  The first item of another list may be the user's data.
 _originals: dict[tuple[Any, str], Any] = {}
@@ -182,7 +184,11 @@ def _bound(wrapper: Callable[..., Any], tracer: trace.Tracer, original: Any) -> 
 def _request(tracer: trace.Tracer, send: Any, client: Client, method: Any, timeout: Any, *arguments: Any) -> Any:
     began, kind = time.time_ns(), getattr(method, "__name__", "")
     future = send(client, method, timeout, *arguments)
-    if kind in ("propose", "read", "wait") and arguments:
+    if kind == "read" and arguments[:1] == (_CLASS_CHECK,):
+        # It precedes a proxy's first write, and is of interest only if it ends that call.
+        trace_it = partial(copy_context().run, _trace, tracer, client, began, lambda: kind, [future])
+        future.when_done(lambda _: isinstance(future.exception(), ClusterError) and trace_it())
+    elif kind in ("propose", "read", "wait") and arguments:
         _trace(tracer, client, began, lambda: _operation(codec.decode(arguments[0])) or kind, [future], _running_call())
     elif kind in ("status", "info", "ask"):
         _trace(tracer, client, began, lambda: "admin" if kind == "ask" else kind, [future])

@@ -77,6 +77,7 @@ def balances(items):
 def test_show_prints_attributes_version_and_timers(objects):
     shown = json.loads(succeeded(objects("show", "alice")).stdout)
     (timer,) = shown.pop("timers")
+    assert shown.pop("revision").startswith("1-")
     assert shown == {"key": "alice", "version": 1, "state": {"balance": "0.10", "points": 1, "pin": "**********"}}
     assert (timer["method"], timer["args"], timer["kwargs"]) == ("deposit", ["1"], {"points": 2})
     assert timer["status"] == "pending" and timer["due"]
@@ -88,6 +89,8 @@ def test_a_single_instance_is_shown_and_exported_whatever_its_size(objects, node
     raftplug.proxy(Wallet, node, group="one").grow()
     shown = json.loads(objects("show", group="one").stdout)
     assert len(shown["state"]["filler"]) == 2 << 20
+    tried = objects("set", '{"points": 9}', "--dry-run", "--json", group="one")
+    assert json.loads(tried.stdout)["revision"] == shown["revision"]
     assert json.loads(objects("export", group="one").stdout) == {"key": None, "state": shown["state"]}
 
 

@@ -455,6 +455,7 @@ def test_an_upgrade_and_each_step_of_its_sweep_migrate_a_bounded_number_of_bytes
         carts.call(key, "annotate", *(["bad"] if key == "c" else ["x", 200_000]))
     carts.restart(Cart2)
     carts.upgrade()
+    carts.machine.effects_for(True, 5)  # Later protocols pause for longer; see test_sweep.py.
     for carts.at.time_us, problems in (99_999, 0), (100_000, 0), (199_999, 0), (200_000, 1):
         assert carts.machine.due() in (carts.at.time_us, carts.at.time_us + 1)
         carts.machine.tick(carts.at)

@@ -11,7 +11,7 @@ from support.carts import Cart, Cart2, Driven
 def carts(tmp_path):
     carts = Driven(Cart, tmp_path)
     for key in ("ann", "zoe@example.org"):
-        carts.call(key, "annotate", "x" * 50_000)
+        carts.call(key, "annotate", "x" * 100_000)
     carts.restart(Cart2)
     carts.upgrade()
     return carts

@@ -89,6 +89,7 @@ def test_objects_that_await_their_migration_are_refused_or_marked(tmp_path, logs
     driven = filled(Cart, tmp_path, "add", "tea", logs_schemas=logs_schemas)
     driven.restart(Cart2)
     driven.upgrade()
+    driven.machine.effects_for(True, 5)  # Its batches have 50 objects.
     driven.sleep(0.1)
     with pytest.raises(UpgradePending, match="10 of 60 objects, such as 'k50'"):
         states(driven)

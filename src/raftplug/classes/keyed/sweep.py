@@ -29,8 +29,8 @@ PAUSE_US: Final = 100_000
 """The time before the first batch; before protocol 6, also that between two batches."""
 # Each object takes up a share of logged time, several times what its conversion costs, so that the rest is left to
 # calls.  The share is estimated from its size, because replicas must agree on it.
-_US_PER_OBJECT: Final = 3_000
-_US_PER_BYTE: Final = 12
+_US_PER_OBJECT: Final = 4_000
+_US_PER_BYTE: Final = 3
 _US_PER_BATCH: Final = 50_000
 _RETRY_OBJECT_US: Final = 5_000_000
 _REPEAT_SWEEP_US: Final = 60_000_000
