@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import sys
@@ -20,9 +21,11 @@ from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
 
 if TYPE_CHECKING:
     from raftplug.client.backup import Backup
+    from raftplug.rehearsal.plan import Change
     from raftplug.rehearsal.steps import Report
 
 _MOST_SHOWN: Final = 20
+_MOST_OBSTACLES: Final = 100
 
 
 class _UserTraceback(logging.Handler):
@@ -56,10 +59,11 @@ class _UserTraceback(logging.Handler):
 )
 @options.as_json
 def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tuple[str, ...], as_json: bool) -> None:
-    """Try the installed code against a backup.
+    """Show what the installed code would do to a backup.
 
     Loads each group, migrates it, takes a snapshot and loads that again. Of keyed objects it tries every one, and names
-    those that fail. It needs no Redis, writes only to TMPDIR, and never changes FILE; - reads standard input.
+    those that fail. For a Replicated class it lists the values that are added, dropped or changed, without secrets.
+    It needs no Redis, writes only to TMPDIR, and never changes FILE; - reads standard input.
 
     \b
     Exit codes: 0 passed; 1 the code failed; 2 usage error, or an unreadable backup.
@@ -121,6 +125,7 @@ def _show(reports: list[Report]) -> None:
         rows.append([each.group, each.machine, versions if each.to_version else None, each.objects, result])
     output.table(("group", "machine", "version", "objects", "result"), rows)
     for each in reports:
+        _show_plan(each)
         if each.warning is not None:
             output.note(f"warning: group {each.group}: {each.warning}")
         if each.error is not None:
@@ -129,3 +134,43 @@ def _show(reports: list[Report]) -> None:
             output.note(f"object {key!r}: {error}")
         if each.failed_objects > _MOST_SHOWN:
             output.note(f"and {each.failed_objects - _MOST_SHOWN:,} more; --json names {len(each.failures):,}")
+        _show_other_obstacles(each)
+
+
+def _show_other_obstacles(report: Report) -> None:
+    """Print the obstacles that the errors above do not mention."""
+    shown = "\n".join([report.error or "", *islice(report.failures.values(), _MOST_SHOWN)])
+    others = [text for text in report.obstacles if text not in shown]
+    for text in others[:_MOST_OBSTACLES]:
+        output.note(f"also ({_counted(report.obstacles[text], 'time')}): {text}")
+    if len(others) > _MOST_OBSTACLES:
+        output.note(f"and {len(others) - _MOST_OBSTACLES:,} more obstacles; --json lists them")
+
+
+def _show_plan(report: Report) -> None:
+    if report.plan is None or (report.error and not report.plan):
+        return
+    scope = f", without {_counted(report.failed_objects, 'failed object')}" if report.failed_objects else ""
+    click.echo(f"\nPlan for {report.group}{scope}:{'' if report.plan else ' no differences'}")
+    for change in report.plan:
+        for line in _lines(change, is_keyed=report.objects is not None):
+            # Escape what a terminal would interpret, but keep spaces: they may be the difference.
+            click.echo("".join(each if each.isprintable() else ascii(each)[1:-1] for each in line))
+
+
+def _lines(change: Change, is_keyed: bool) -> list[str]:
+    sides = [side for side in (change.before, change.after) if side is not None]
+    count = _counted(change.values, "value")
+    place = change.example_path
+    if is_keyed:
+        count += f" in {_counted(change.objects, 'object')}"
+        place += f" of {change.example_key!r}"
+    facts = [count, " -> ".join(" | ".join(side.types) for side in sides)]
+    if any(side.sum for side in sides):
+        facts.append("sum " + " -> ".join(side.sum or "none" for side in sides))
+    example = " -> ".join(json.dumps(side.example, ensure_ascii=False) for side in sides)
+    return [f"  {change.kind:8}{change.path}: {', '.join(facts)}", f"{'':10}e.g. {place}: {example}"]
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"

@@ -1,22 +1,27 @@
-"""`rehearse`: does to one group of a backup what a deployment would, and reports the step that fails."""
+"""`rehearse`: does to one group of a backup what a deployment would, and reports the plan and obstacles."""
 
 from __future__ import annotations
 
 import enum
 import pkgutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
-from raftplug._machine.adapters import subject_of
+from raftplug._machine.adapters import MigrationFailed, subject_of
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.stored.contents import Contents, object_in_plain_data
+from raftplug.classes.stored.values import Instance
 from raftplug.client.backup import Backup, Progress
-from raftplug.errors import InvalidTransition, MachineFailed
+from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
+from raftplug.rehearsal.examples import EnumDecoder
+from raftplug.rehearsal.plan import Change, Plan
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
+from raftplug.storage.interface import PLAIN
 from raftplug.storage.snapshot_format import Reader
 from raftplug.wire.description import MachineName
 
@@ -35,12 +40,14 @@ class Report:
     """The result for one group.
 
     Attributes:
-        step: the last one that began.
+        step: the first one that failed, or else the last.
         error: why it failed; None if all have passed.
         warning: what a node would need besides this code.
         from_version, to_version: those of the backup and of the code.
         objects, failed_objects: the numbers of keyed objects.
         failures: the errors of the first failed objects, by key.
+        obstacles: each reason for a failure, and how many objects or messages have it.
+        plan: what changes in the objects that have passed; None if the values could not be compared.
     """
 
     group: str
@@ -53,6 +60,33 @@ class Report:
     objects: int | None = None
     failed_objects: int = 0
     failures: dict[str, str] = field(default_factory=dict)
+    obstacles: dict[str, int] = field(default_factory=dict)
+    plan: list[Change] | None = None
+
+    def add_obstacles(self, error: BaseException) -> None:
+        """Count each finding of a refusal, or else the error itself."""
+        for text in _findings(error) or [str(error)]:
+            has_room = text in self.obstacles or len(self.obstacles) < _MOST_NAMED
+            name = text if has_room else "(other obstacles)"
+            self.obstacles[name] = self.obstacles.get(name, 0) + 1
+
+    def fail(self, text: str) -> None:
+        """Keep the first error, since a rehearsal goes on to find the other obstacles."""
+        self.error = self.error or text
+
+    def begin(self, step: Step) -> None:
+        """Note the next step, unless one has failed."""
+        if self.error is None:
+            self.step = step
+
+
+def _findings(error: BaseException | None) -> list[str]:
+    """Return the findings of the refusal that caused an error, if any."""
+    while isinstance(error, RaftplugError | MigrationFailed):
+        if found := getattr(error, "obstacles", None):
+            return [str(each) for each in found]
+        error = error.__cause__
+    return []
 
 
 def rehearse(backup: Backup, name: str, options: Mapping[str, Any], progress: Progress) -> Report:
@@ -61,20 +95,25 @@ def rehearse(backup: Backup, name: str, options: Mapping[str, Any], progress: Pr
     try:
         with tempfile.TemporaryFile() as file, explained():
             machine = pkgutil.resolve_name(name) if ":" in name else name
-            saved, digest = _convert(machine, backup, options, file, report, progress)
-            report.step = Step.RELOAD
+            converted = _convert(machine, backup, options, file, report, progress)
+            if converted is None:
+                return report
+            saved, digest = converted
+            report.begin(Step.RELOAD)
             with closing(LocalReplica(machine, backup, options)) as replica:
                 replica.load(saved)
                 if replica.digest() != digest:
                     raise MachineFailed("the state has another digest after its snapshot is loaded")
     except MachineFailed as error:
-        report.error = str(error)
+        report.fail(str(error))
+        report.add_obstacles(error)
     return report
 
 
 def _convert(
     machine: Machine, backup: Backup, options: Mapping[str, Any], file: IO[bytes], report: Report, progress: Progress
-) -> tuple[Reader, bytes | None]:
+) -> tuple[Reader, bytes | None] | None:
+    """Load and migrate a group.  Return its snapshot and digest, or None if keyed objects have failed."""
     with closing(LocalReplica(machine, backup, options)) as replica:
         reader, able = backup.reader(), replica.applier.abilities
         report.from_version, report.to_version = map(able.shown_version, (reader.sessions.tick.version, able.version))
@@ -83,32 +122,67 @@ def _convert(
             report.warning = f"the backup is of {ran}: a node runs {name} on it only with `renamed`"
         replica.load(reader)
         if isinstance(replica.machine, ReplicatedMachine):
-            for id, body in replica.machine.ledger.backlog.bodies():
-                try:
-                    replica.machine.types.decode(body)
-                except InvalidTransition as error:
-                    raise InvalidTransition(f"message {id} in the outbox: {error}") from None
-        if report.from_version != report.to_version or not isinstance(replica.machine, InspectedMachine):
-            report.step = Step.MIGRATE
-        if isinstance(replica.machine, InspectedMachine):
-            size = backup.snapshot.size
-            _try_objects(replica, report, lambda done, of: progress(size * done // of, size))
+            _try_messages(replica.machine, report)
+        is_keyed = isinstance(replica.machine, InspectedMachine)
+        if report.from_version != report.to_version or not is_keyed:
+            report.begin(Step.MIGRATE)
+        if is_keyed:
+            _try_objects(replica, backup, report, progress)
+            if report.failed_objects:
+                return None
         replica.upgrade()
-        report.step = Step.SNAPSHOT
-        return replica.save(file), replica.digest()
+        report.begin(Step.SNAPSHOT)
+        saved = replica.save(file)
+        if isinstance(replica.machine, ReplicatedMachine) and not is_keyed:
+            plan = Plan()
+            plan.compare(None, next(_states(backup.reader())), _state_in(replica.machine.state.capture()))
+            report.plan = plan.changes()
+        return saved, replica.digest()
 
 
-def _try_objects(replica: LocalReplica, report: Report, progress: Progress) -> None:
-    machine, at = replica.machine, replica.next_entry()
+def _states(reader: Reader) -> Iterator[Instance]:
+    """Yield the stored objects of a group, in the order of their keys."""
+    if reader.kind == PLAIN:
+        yield object_in_plain_data(reader.data()).body.subject
+        return
+    for stored in Contents(reader.stream(), EnumDecoder).objects():
+        yield stored.body.subject
+
+
+def _state_in(pieces: Iterable[bytes]) -> Instance:
+    """Decode the snapshot of one object."""
+    decoder = EnumDecoder(pieces)
+    decoder.header()
+    return decoder.next_body().subject
+
+
+def _try_messages(machine: ReplicatedMachine, report: Report) -> None:
+    for id, body in machine.ledger.backlog.bodies():
+        try:
+            machine.types.decode(body)
+        except InvalidTransition as error:
+            report.fail(f"InvalidTransition: message {id} in the outbox: {error}")
+            report.add_obstacles(InvalidTransition(f"in the outbox: {error}"))
+
+
+def _try_objects(replica: LocalReplica, backup: Backup, report: Report, progress: Progress) -> None:
+    machine = replica.machine
+    at = replica.next_entry()
+    size = backup.snapshot.size
     count = report.objects = machine.query({calls.COUNT: None})
-    for number, key in enumerate(machine.keys(), 1):
+    plan = Plan()
+    for number, (key, before) in enumerate(zip(machine.keys(), _states(backup.reader()), strict=True), 1):
         try:
             with explained():
-                machine.rehearse(key, at)
+                pieces = machine.rehearse(key, at)
         except MachineFailed as error:
+            report.add_obstacles(error)
             report.failed_objects += 1
             if report.failed_objects <= _MOST_NAMED:
                 report.failures[key] = str(error)
-        progress(number, count)
+        else:
+            plan.compare(key, before, _state_in(pieces))
+        progress(size * number // count, size)
+    report.plan = plan.changes()
     if report.failed_objects:
-        raise MachineFailed(f"{report.failed_objects:,} of {count:,} objects failed")
+        report.fail(f"{report.failed_objects:,} of {count:,} objects failed")

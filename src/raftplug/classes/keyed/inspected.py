@@ -43,10 +43,12 @@ class InspectedMachine(KeyedMachine):
         finally:
             here.key = outer_key
 
-    def rehearse(self, key: str, at: ApplyContext) -> None:
-        """Load an object, migrate it, encode it and load it again, as a node would.  Raise if any step fails."""
+    def rehearse(self, key: str, at: ApplyContext) -> list[bytes]:
+        """Load an object, migrate it, encode it and load it again, as a node would.  Return its snapshot."""
         with self._migrated(key, at):
-            self.state.load(self.state.capture(), schema_follows=self.state.has_schema())
+            pieces = list(self.state.capture())
+            self.state.load(iter(pieces), schema_follows=self.state.has_schema())
+        return pieces
 
     def copy(self, key: str, at: ApplyContext) -> Any:
         """Return a migrated copy of an object, which no replica drives."""

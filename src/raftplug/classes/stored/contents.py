@@ -97,7 +97,8 @@ class Contents:
         count: the number of objects.
     """
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
+    def __init__(self, pieces: Iterator[bytes], decoder_class: type[BodyDecoder] = BodyDecoder) -> None:
+        self._decoder_class = decoder_class
         self._frames = Frames(pieces)
         head = {} if self._frames.head is None else codec.decode(self._frames.head)
         self._is_keyed = "objects" in head
@@ -113,7 +114,7 @@ class Contents:
             return
         for _ledger_rows in self._frames.rows():  # They precede a single instance.
             pass
-        self._decoder = BodyDecoder(self._frames.rest())
+        self._decoder = decoder_class(self._frames.rest())
         header = self._decoder.header()
         if header.get("format") != FORMAT or "interface" not in header:
             raise InvalidArgument(NOT_REPLICATED)
@@ -148,7 +149,7 @@ class Contents:
         if not self._is_keyed:
             yield StoredObject(None, self._version, self._decoder.next_body(), self._revision)
             return
-        decoder = BodyDecoder()
+        decoder = self._decoder_class()
         for encoded_key, schema_version, row_body in self._rows():
             key = encoded_key.decode()
             if only_key is not None and key != only_key:

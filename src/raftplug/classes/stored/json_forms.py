@@ -86,7 +86,7 @@ class _Writer:
             return [self.write(item, (*path, position)) for position, item in enumerate(container)]
         if type(container) is Pairs:
             return self._mapping(container.items, path)
-        fields = _visible_fields(container)
+        fields = visible_fields(container)
         if len(fields) == 1 and VALUE in fields:  # A subclass of str, or a class with a `StoredAs`.
             return self.write(fields[VALUE], path)
         return {name: self.write(value, (*path, name)) for name, value in fields.items()}
@@ -180,7 +180,7 @@ def _reference(path: _Path) -> dict[str, str]:
     return {_REFERENCE: "/".join(["#", *steps])}
 
 
-def _visible_fields(instance: Instance) -> dict[str, Any]:
+def visible_fields(instance: Instance) -> dict[str, Any]:
     """Return the fields as the user's code sees them: a model's extra and private ones among the others."""
     fields = instance.fields
     if _BOOKKEEPING.isdisjoint(fields):

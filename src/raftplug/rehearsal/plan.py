@@ -1,0 +1,255 @@
+"""`Plan`: what an edit does to the stored values, found by comparing each object before and after.
+
+Both states are decoded as for an export, so no code of the user takes part.  Fields are matched by name, the items of a
+dict by key, and those of a list by position.  Differences are totalled by *path*, such as `orders[*].price`, so the
+size of a plan follows the classes and not the data.
+
+The decoded graphs are compared, and not their JSON, which hides a changed secret and writes a Decimal like a str.
+"""
+
+from __future__ import annotations
+
+import decimal
+import enum
+import json
+from collections import Counter, deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from decimal import Decimal
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple
+
+from raftplug.classes.stored.json_forms import HIDDEN, to_json, visible_fields
+from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
+from raftplug.rehearsal.examples import CONTAINERS, Examples, type_of, unwrapped
+
+MOST_PATHS: Final = 1_000
+OTHER_PATHS: Final = "(other paths)"
+_LONGEST_PATH: Final = 200
+_ABSENT: Final = object()
+_NUMBERS: Final = frozenset({"int", "float", "Decimal"})
+_SUMS: Final = decimal.Context(prec=100, traps=[])  # Without traps, an infinity or a NaN shows in the sum.
+
+
+class Kind(enum.StrEnum):
+    """What happens to a value."""
+
+    ADDED = "added"
+    DROPPED = "dropped"
+    CHANGED = "changed"
+
+
+@dataclass(slots=True)
+class Side:
+    """The values that a change concerns, either before it or after it.
+
+    Attributes:
+        types: how many values have each type.
+        sum: of the numbers among them, as decimal text; None if there are none.
+        example: the first value, as shortened JSON data.
+    """
+
+    types: dict[str, int] = field(default_factory=dict)
+    sum: str | None = None
+    example: Any = None
+
+
+@dataclass(slots=True)
+class Change:
+    """The differences of one kind at one path.
+
+    Attributes:
+        example_key, example_path: the object of the example, and its exact place there.
+        before, after: None for added and for dropped values, respectively.
+        objects: how many keyed objects it concerns; 1 for a single instance.
+        values: how many values within those.
+    """
+
+    path: str
+    kind: Kind
+    example_key: str | None
+    example_path: str
+    before: Side | None
+    after: Side | None
+    objects: int = 0
+    values: int = 0
+
+
+class _Place(NamedTuple):
+    """Where a value lies in an object.
+
+    Attributes:
+        path: with `[*]` for any key or position.
+        class_paths: by the name of each enclosing class, the path of its outermost instance.
+        parent: the place of the container.
+        step: the name of the field, or a tuple of the key or position.
+    """
+
+    path: str
+    class_paths: dict[str, str]
+    parent: _Place | None = None
+    step: str | tuple[Any] = ""
+
+    def child(self, step: str | tuple[Any]) -> _Place:
+        path = self.path + (f".{step}" if isinstance(step, str) else "[*]")
+        if len(path) > _LONGEST_PATH:
+            path = path[:_LONGEST_PATH] + "..."
+        return _Place(path, self.class_paths, self, step)
+
+    def within(self, class_name: str) -> _Place:
+        """Return this place as that of an instance.  All nodes of a tree or a chain share the path of the first."""
+        class_paths = {class_name: self.path} | self.class_paths
+        return _Place(class_paths[class_name], class_paths, self.parent, self.step)
+
+    def exact_path(self, examples: Examples) -> str:
+        path = ""
+        place = self
+        while place.parent is not None:
+            if len(path) > _LONGEST_PATH:
+                return "..." + path
+            if isinstance(place.step, str):
+                path = f".{place.step}{path}"
+            else:
+                path = f"[{json.dumps(examples.of(place.step[0]), ensure_ascii=False)}]{path}"
+            place = place.parent
+        return path.removeprefix(".")
+
+
+class Plan:
+    """Totals the differences of one object after another, and keeps none of the objects."""
+
+    def __init__(self) -> None:
+        self._changes: dict[tuple[str, Kind], Change] = {}
+
+    def changes(self) -> list[Change]:
+        """Return the changes, sorted by path."""
+        return [self._changes[name] for name in sorted(self._changes)]
+
+    def compare(self, key: str | None, before: Instance, after: Instance) -> None:
+        """Add the differences of one object."""
+        examples = Examples(before, after)
+        concerned = set()
+        for place, old, new in _differences(before, after):
+            kind = _kind(old, new)
+            name = (place.path.removeprefix("."), kind)
+            if name not in self._changes and len(self._changes) >= MOST_PATHS:
+                name = (OTHER_PATHS, kind)
+            if name not in self._changes:
+                self._changes[name] = Change(*name, key, place.exact_path(examples), before=None, after=None)
+            change = self._changes[name]
+            is_secret = Secret in (type(old), type(new))
+            change.before = _counted(change.before, old, examples, is_secret)
+            change.after = _counted(change.after, new, examples, is_secret)
+            change.values += 1
+            concerned.add(name)
+        for name in concerned:
+            self._changes[name].objects += 1
+
+
+def _kind(old: Any, new: Any) -> Kind:
+    if old is _ABSENT:
+        return Kind.ADDED
+    return Kind.DROPPED if new is _ABSENT else Kind.CHANGED
+
+
+def _counted(side: Side | None, value: Any, examples: Examples, is_secret: bool) -> Side | None:
+    """Add a value to a side, which the first value creates."""
+    if value is _ABSENT:
+        return None
+    if side is None:
+        side = Side(example=HIDDEN if is_secret else examples.of(value))
+    name = type_of(value)
+    side.types[name] = side.types.get(name, 0) + 1
+    if name in _NUMBERS and type(value) is not Instance and not is_secret:
+        if side.sum == HIDDEN or examples.is_secret(value):  # To leave out only this one would give a wrong sum.
+            side.sum = HIDDEN
+        else:
+            side.sum = str(_SUMS.add(Decimal(side.sum or 0), Decimal(str(to_json(value)))))
+    return side
+
+
+def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, Any, Any]]:
+    """Yield the place, the old value and the new value of each difference.
+
+    The search is breadth first, so a shared container counts once, at its shortest path.  It also enters what is added
+    or dropped as a whole, so that the numbers in there have sums.
+    """
+    pending: deque[tuple[_Place, Any, Any]] = deque([(_Place("", {}), before, after)])
+    # An added value may refer back to the object, which is not added for that.
+    pairs = {(id(before), id(after)), (id(before), id(_ABSENT)), (id(_ABSENT), id(after))}
+    matched = {id(before), id(after)}
+    while pending:
+        place, old_container, new_container = pending.popleft()
+        for container in (new_container, old_container):
+            if type(container) is Instance:
+                place = place.within(container.class_name)
+                break
+        for step, old, new in _items(old_container, new_container):
+            old_content = _content(old)
+            new_content = _content(new)
+            if old_content is _ABSENT and new_content is _ABSENT:
+                if old is _ABSENT or new is _ABSENT or _signature(old) != _signature(new):
+                    yield place.child(step), old, new
+                continue
+            child = place.child(step)
+            if type(old_content) is not type(new_content):
+                yield child, old, new
+                entered = [] if Secret in (type(old), type(new)) else [(old_content, _ABSENT), (_ABSENT, new_content)]
+            elif (id(old_content), id(new_content)) in pairs:
+                continue
+            elif id(old_content) in matched and id(new_content) in matched:
+                # The reference leads to another object now.  To compare those too would take quadratic time in a ring.
+                yield child, old, new
+                continue
+            else:
+                if type_of(old) != type_of(new):
+                    yield child, old, new
+                matched.update((id(old_content), id(new_content)))
+                entered = [(old_content, new_content)]
+            for first, second in entered:
+                if first is not second and (id(first), id(second)) not in pairs:
+                    pairs.add((id(first), id(second)))
+                    pending.append((child, first, second))
+
+
+def _content(value: Any) -> Any:
+    """Return the container that a value is stored as, or else `_ABSENT`."""
+    value = unwrapped(value)
+    return value if type(value) in CONTAINERS else _ABSENT
+
+
+def _items(old: Any, new: Any) -> Iterator[tuple[str | tuple[Any], Any, Any]]:
+    """Yield the step to each item of two containers of one kind, with its values.  Either may be absent."""
+    if list in (type(old), type(new)):
+        lists = [() if each is _ABSENT else each for each in (old, new)]
+        for position, (old_item, new_item) in enumerate(zip_longest(*lists, fillvalue=_ABSENT)):
+            yield (position,), old_item, new_item
+        return
+    unmatched = {name: (step, item) for name, step, item in _named_items(new)}
+    for name, step, old_item in _named_items(old):
+        _, new_item = unmatched.pop(name, (step, _ABSENT))
+        yield step, old_item, new_item
+    for step, new_item in unmatched.values():
+        yield step, _ABSENT, new_item
+
+
+def _named_items(container: Any) -> Iterator[tuple[Any, str | tuple[Any], Any]]:
+    """Yield a unique name, the step and the value of each field or item."""
+    if type(container) is Instance:
+        for name, value in visible_fields(container).items():
+            yield name, name, value
+    elif type(container) is Pairs:
+        occurrences: Counter[Any] = Counter()  # Keys that differ in the state may be equal here.
+        for key, value in container.items:
+            signature = _signature(key)
+            occurrences[signature] += 1
+            yield (signature, occurrences[signature]), (key,), value
+
+
+def _signature(value: Any) -> Any:
+    """Return something hashable that is equal for values of the same type and content, even for NaN."""
+    if value is None or type(value) in (str, int, bytes):
+        return value
+    if type(value) is Scalar:
+        return value.tag, repr(value.plain)
+    return type_of(value), json.dumps(to_json(value, secrets=True), sort_keys=True)

@@ -1,0 +1,163 @@
+"""The plan of `raftplug rehearse`."""
+
+import copy
+import enum
+import json
+import random
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+from click.testing import CliRunner
+
+import raftplug
+from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
+from raftplug.cli import main
+from raftplug.rehearsal.plan import MOST_PATHS, OTHER_PATHS, Plan
+from raftplug.testing import VirtualCluster
+
+
+class Status(enum.Enum):
+    OPEN = 1
+
+
+@dataclass
+class Line:
+    price: int | Decimal
+
+
+class Wallet(raftplug.Replicated):
+    def __init__(self):
+        self.cents = 0
+        self.lines = []
+        self.status = "OPEN"
+
+    @raftplug.replicated
+    def add(self, cents):
+        self.cents += cents
+        self.lines.append(Line(cents))
+
+
+class Zeroed(Wallet):
+    version = 2
+
+    def __init__(self):
+        super().__init__()
+        self.limit = 5
+
+    def migrate(self, old_version):
+        self.cents = 0
+        self.status = Status.OPEN
+        for line in self.lines:
+            line.price = Decimal(line.price) / 100
+
+
+class Failing(Wallet):
+    version = 2
+
+    def migrate(self, old_version):
+        if self.cents < 25:
+            raise ValueError("frequent" if self.cents < 24 else "rare")
+        self.cents = 0
+
+
+def backup_of(path, is_keyed, calls):
+    with VirtualCluster(raftplug.keyed(Wallet) if is_keyed else Wallet) as cluster:
+        for key, cents in calls:
+            cluster.client.propose({"key": key, "call": ["add", cents]} if is_keyed else ["add", cents])
+        cluster.client.backup(path)
+    return path
+
+
+def rehearse(path, name, *options):
+    return CliRunner().invoke(main, ["rehearse", str(path), "--machine", f"{__name__}:{name}", *options])
+
+
+def changes(before, after):
+    plan = Plan()
+    plan.compare(None, Instance("", before), Instance("", after))
+    return {f"{change.kind} {change.path}": change for change in plan.changes()}
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_plan_has_the_counts_types_sums_and_examples(is_keyed, tmp_path):
+    path = backup_of(tmp_path / "b", is_keyed, [("a", 150), ("a", 25), ("b", 1)])
+    assert "no differences" in rehearse(path, "Wallet").stdout
+    assert "int -> int, sum 176 -> 0" in rehearse(path, "Zeroed").stdout
+    (group,) = json.loads(rehearse(path, "Zeroed", "--json").stdout)["groups"]
+    cents, limit, price, status = group["plan"]
+    assert (cents["path"], limit["kind"], limit["before"]) == ("cents", "added", None)
+    assert list(status["after"]["types"]) == ["Status"]
+    assert price == {
+        "path": "lines[*].price",
+        "kind": "changed",
+        "objects": 2 if is_keyed else 1,
+        "values": 3,
+        "example_key": "a" if is_keyed else None,
+        "example_path": "lines[0].price",
+        "before": {"types": {"int": 3}, "sum": "176", "example": 150},
+        "after": {"types": {"Decimal": 3}, "sum": "1.76", "example": "1.5"},
+    }
+
+
+def test_a_frequent_obstacle_hides_neither_a_rare_one_nor_the_plan(tmp_path):
+    path = backup_of(tmp_path / "b", True, [(f"k{cents:02}", cents) for cents in range(1, 26)])
+    done = rehearse(path, "Failing")
+    assert done.exit_code == 1
+    assert "ValueError: rare" in done.stderr
+    assert "without 24 failed objects" in done.stdout and "sum 25 -> 0" in done.stdout
+    (group,) = json.loads(rehearse(path, "Failing", "--json").stdout)["groups"]
+    assert list(group["obstacles"].values()) == [23, 1]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [{"pin": Secret("x")}, {"pin": " 4711"}, {"code": 4711}, {"url": ["a:4711@b"]}, {"by": Pairs([("4711", 1)])}],
+)
+def test_a_value_that_is_secret_on_either_side_is_hidden(other):
+    secret = {"pin": Secret("4711")}
+    for found in (changes(secret, other), changes(other, secret)):
+        assert found and "4711" not in repr(found)
+
+
+def test_a_ring_takes_linear_time_and_few_paths():
+    def ring(size, value):
+        nodes = [Instance("Node", {"value": value}) for _ in range(size)]
+        for position, node in enumerate(nodes):
+            node.fields["next"] = nodes[position - 1]
+        return {"head": nodes[0]}
+
+    assert not changes(ring(2000, 1), ring(2000, 1))
+    found = changes(ring(2000, 1), ring(1999, 2))
+    assert {name: each.values for name, each in found.items()} == {"changed head.next": 1, "changed head.value": 2000}
+
+
+def test_a_plan_is_bounded_and_counts_what_it_cannot_name():
+    assert changes({}, {f"a{n}": 1 for n in range(MOST_PATHS + 7)})[f"added {OTHER_PATHS}"].values == 7
+    assert len(repr(changes({}, {"a": ["x" * 10_000] * 1000}))) < 2000
+
+
+def test_odd_numbers_are_compared_and_summed():
+    odd = {"a": [float("nan"), float("inf"), Scalar("~decimal", "sNaN"), Scalar("~int", "f" * 5000)]}
+    assert not changes(odd, copy.deepcopy(odd))
+    assert changes(odd, {})["dropped a[*]"].before.sum == "NaN"
+    assert changes({"a": [1, 1]}, {"a": [True, 1.0]})["changed a[*]"].values == 2
+
+
+def test_the_sums_account_for_every_number():
+    def tree(rng, depth, numbers):
+        if not depth or rng.random() < 0.3:
+            numbers.append(rng.randrange(5))
+            return numbers[-1]
+        items = {name: tree(rng, depth - 1, numbers) for name in rng.sample("abc", rng.randrange(4))}
+        return rng.choice([list(items.values()), Pairs(list(items.items())), Instance(rng.choice("AB"), items)])
+
+    for seed in range(300):
+        rng = random.Random(seed)
+        old, new = [], []
+        before = {"a": tree(rng, 4, old)}
+        found = changes(before, {"a": tree(rng, 4, new)}).values()
+        gained = sum(int(each.after.sum or 0) for each in found if each.after)
+        lost = sum(int(each.before.sum or 0) for each in found if each.before)
+        assert gained - lost == sum(new) - sum(old), seed
+        assert not changes(before, copy.deepcopy(before)), seed
