@@ -1,5 +1,7 @@
 """A proxy writes only to a group whose class is related to its own."""
 
+import asyncio
+
 import pytest
 
 import raftplug
@@ -15,6 +17,7 @@ class Wallet(raftplug.Replicated):
     @raftplug.replicated
     def add(self, cents):
         self.cents += cents
+        return self.cents
 
 
 class Stub(raftplug.Replicated):
@@ -40,6 +43,14 @@ def test_subclasses_edits_and_stubs_are_related(names, version, methods, attribu
     wallet = Outline(["Wallet", "Base"], 1, ["add", "clear"], ["cents"])
     other = Outline(names.split(), version, methods.split(), attributes.split())
     assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related
+
+
+def test_the_first_writes_of_a_client_keep_their_order():
+    async def add_all(wallet):
+        return await asyncio.gather(*(wallet.add(1) for _ in range(200)))
+
+    with ThreeNodes(Wallet) as three:
+        assert asyncio.run(add_all(raftplug.async_proxy(Wallet, three.client, 60))) == list(range(1, 201))
 
 
 def test_the_objects_of_an_unrelated_class_change_nothing():

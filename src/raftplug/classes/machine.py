@@ -172,7 +172,7 @@ class ReplicatedMachine(Executor, Adapter):
             case {calls.TIMER_ARGUMENTS: str(id)}:
                 return self._timer_arguments(id)
             case {calls.PREVIEW: [str(text), bool(as_is), bool(shows_secrets)]}:
-                return preview(self, text, as_is, shows_secrets)
+                return self.preview_correction(text, as_is, shows_secrets)
         return OTHER
 
     def _topics(self) -> list[str]:
@@ -247,8 +247,16 @@ class ReplicatedMachine(Executor, Adapter):
 
     # Corrections
 
-    def _correct(self, correction: Any) -> int:
+    def preview_correction(self, text: str, as_is: bool, shows_secrets: bool) -> dict[str, Any]:
+        """Return what a correction would do to the present object."""
+        return preview(self, text, as_is, shows_secrets)
+
+    def apply_correction(self, correction: Any) -> None:
+        """Correct the present object, within an atomic call."""
         correct(self, correction)
+
+    def _correct(self, correction: Any) -> int:
+        self.apply_correction(correction)
         assert self.state.at is not None
         return self.state.at.index
 

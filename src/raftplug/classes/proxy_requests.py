@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from functools import cached_property
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -193,6 +194,7 @@ class Calls:
     def _first_write(self, steps: Callable[[Any, float | None], Steps[Any]], request: Any) -> Steps[Any]:
         time_left = self.countdown(self.route.timeout)
         _blame_argument(request)  # An invalid call fails at once, also if the group is down.
+        request = deepcopy(request)  # Another task may change an argument during the wait.
         yield from self.route.require_related_class(self.route.timeout)
         return (yield from self._send(steps, request, time_left()))
 

@@ -144,6 +144,12 @@ def test_a_correction_of_a_shared_object_with_two_meanings_is_refused(shop):
     assert shown(shop, "queue") == [first, *others]
 
 
+def test_the_validators_of_a_later_version_do_not_convert_an_unmigrated_value(shop):
+    shop.restart(type("Shop", (Shop,), {"version": 2}))
+    correct(shop, owner=shown(shop, "owner") | {"name": "B"})
+    assert shown(shop, "owner")["name"] == "B"
+
+
 def test_an_entry_of_protocol_5_still_replaces_the_attribute(shop):
     shop.machine.effects_for(True, 5)
     correct(shop, queue=shown(shop, "queue")[1:])

@@ -446,6 +446,8 @@ class Converter:
             required = [name for name in known if all(name in other for other in others)]
         _check_names(given, known, sorted({*required, *stored} - self._optional(kind, stored)), place)
         fields = self._fields(kind, given, place, stored, others)
+        if stored and not self._uses_annotations:  # The validators, too, are for what `migrate` is going to make.
+            return validation.unvalidated(kind, fields, place.stored)
         return validation.validated(kind, fields, place.path, stored)
 
     def _optional(self, kind: type, stored: Mapping[str, Any]) -> set[str]:

@@ -12,7 +12,7 @@ from raftplug._machine.failures import stops
 from raftplug._util.foreign import described
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.typed.shapes import is_model, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, is_model, shape_of
 
 
 def validated(kind: Any, fields: dict[str, Any], path: str, stored: dict[str, Any]) -> Any:
@@ -33,6 +33,23 @@ def validated(kind: Any, fields: dict[str, Any], path: str, stored: dict[str, An
             raise
         raise InvalidArgument(f"{path} is no valid {kind.__name__}: {described(raised)}") from None
     return record
+
+
+def unvalidated(kind: Any, fields: dict[str, Any], stored: Any) -> Any:
+    """Return a copy of a stored record with these fields, and run none of its class's code."""
+    shape = shape_of(kind)
+    parts = shape.read(stored)
+    if EXTRA in parts:
+        parts[EXTRA] = {}
+    if PRIVATE in parts:
+        parts[PRIVATE] = dict(parts[PRIVATE])
+    for name, value in fields.items():
+        if name in parts or name in shape.names:
+            parts[name] = value
+        else:
+            holder = PRIVATE if name in shape.private else EXTRA
+            parts.get(holder, parts)[name] = value
+    return shape.build(parts)
 
 
 def _check(kind: Any, fields: dict[str, Any]) -> None:

@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import calls
-from raftplug.classes.corrections.execution import ObjectChanged, correct
-from raftplug.classes.corrections.preview import preview
 from raftplug.classes.keyed.execution import LARGEST_OBJECT, PREFIX
 from raftplug.classes.store import Row
 from raftplug.classes.tracking.current import here
-from raftplug.errors import QuotaExceeded, TooLarge
+from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
 
 if TYPE_CHECKING:
     from raftplug.classes.keyed.machine import KeyedMachine
@@ -32,7 +30,7 @@ class Unmigrated:
     def preview(self, text: str, as_is: bool, shows_secrets: bool) -> dict[str, Any]:
         """Return the preview of a correction.  Raises MigrationFailed if the object would still fail."""
         with self._as_stored() as row:
-            seen = preview(self._machine, text, as_is, shows_secrets)
+            seen = self._machine.preview_correction(text, as_is, shows_secrets)
             self._corrected(row, seen | {"reason": ""}, quota=0)
         return seen
 
@@ -54,7 +52,7 @@ class Unmigrated:
         machine._cache.remove(self._key)  # Corrected code may have loaded it meanwhile.
         row = machine._table.get(self._key)
         if row is None:
-            raise ObjectChanged("the object has been deleted: nothing was changed")
+            raise InvalidArgument("the object has been deleted: nothing was changed")
         here.key = self._key
         try:
             machine._read_body(row.tag, row.body)
@@ -69,7 +67,7 @@ class Unmigrated:
         state = machine.state
         size_before = state.measured().settle()
         state.size = None  # Otherwise the change would be admitted like that of a loaded object.
-        state.atomically(correct, machine, correction)
+        state.atomically(machine.apply_correction, correction)
         growth = state.measured().settle() - size_before
         if growth > 0 and row.size + growth > LARGEST_OBJECT:
             raise TooLarge(f"the object would exceed the limit of {LARGEST_OBJECT:,} bytes: nothing was changed")
