@@ -42,6 +42,7 @@ class LogWriter(logging.Handler):
         self._lines: list[bytes] = []
         self._bytes = 0  # Of `_lines`.
         self._dropped = 0  # Lines that came after `_lines`, and found no room.
+        self._dropped_behind_batch = 0  # Likewise, after the lines that are being written.
         self._unreported = 0  # Lines that are missing at the end of the stream.  Only the writer changes it.
         self._is_writing = False
         threads.start("raftplug-log", self._run)
@@ -71,7 +72,7 @@ class LogWriter(logging.Handler):
                 self._changed.wait_for(lambda: not (self._lines or self._is_writing), _FLUSH_S)
 
     def _problems(self) -> list[Problem]:
-        count = self._dropped + self._unreported
+        count = self._dropped + self._dropped_behind_batch + self._unreported
         return [Problem("log_lines_dropped", _DROPPED.format(count))] if count else []
 
     def _encode(self, record: logging.LogRecord) -> bytes:
@@ -79,21 +80,22 @@ class LogWriter(logging.Handler):
 
     def _run(self) -> None:
         while True:
-            lines, dropped = self._take()
-            for line in lines:
+            for line in self._take():
                 self._report_gap()
                 if not self._write(line):
                     self._unreported += 1
-            self._unreported += dropped
+            self._unreported += self._dropped_behind_batch
+            self._dropped_behind_batch = 0
             self._report_gap()
 
-    def _take(self) -> tuple[list[bytes], int]:
-        """Wait for lines.  Return them, and the number of those that were dropped after them."""
+    def _take(self) -> list[bytes]:
+        """Wait for lines, and return them."""
         with self._changed:
             self._is_writing = False
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._lines)
-            taken = (self._lines, self._dropped)
+            taken = self._lines
+            self._dropped_behind_batch = self._dropped
             self._lines = []
             self._bytes = 0
             self._dropped = 0

@@ -46,7 +46,10 @@ class StopSignal:
         """Return a future that is done as soon as the signal is set or the request is done."""
         waiter = Future()
         self._waiters[waiter] = True
-        request.when_done(lambda _: self._wake(waiter))
+        if request.done():
+            self._wake(waiter)
+        else:
+            request.when_done(lambda _: self._wake(waiter))
         if self.is_set:  # Tested last, since `set` may have missed this waiter.
             self._wake(waiter)
         return waiter

@@ -9,7 +9,7 @@ from raftplug._base.constants import SESSION_OPEN, TICK, TRANSITION
 from raftplug._machine.apply_context import Tick
 from raftplug.classes import calls
 from raftplug.core import encode_open
-from raftplug.errors import LocalFailure
+from raftplug.errors import StateDamaged
 from support.carts import Cart, Driven
 from support.machines import FOREVER, applier, once, plainly
 
@@ -70,4 +70,4 @@ def test_a_run_of_reads_has_one_statement_and_its_failure_is_their_answer(tmp_pa
     looks = [lambda machine, query=query: machine.query(query) for query in queries]
     assert subject.answer_reads(looks, FOREVER, [*map(codec.encode, queries)]) == [(1, None)] * 6 and len(selects) == 1
     carts.machine.store.run("DROP TABLE objects")
-    assert type(subject.answer_reads(looks, FOREVER, [*map(codec.encode, queries)])[0][1]) is LocalFailure
+    assert type(subject.answer_reads(looks, FOREVER, [*map(codec.encode, queries)])[0][1]) is StateDamaged

@@ -82,7 +82,7 @@ def put(
 @click.option("--tube", metavar="NAME", help="Only this tube.")
 @request_options()
 def stats(tube: str | None, target: Target, timeout: float, as_json: bool) -> None:
-    """Show the depth and the age of each tube, and what uses the quota.
+    """Show each tube's depth and age, and what uses the quota.
 
     Temporary queues hold rpc:// results, commands and events. Results are those of the backend raftplug://.
     """
@@ -145,7 +145,7 @@ def kick(
 @queue.command()
 @request_options()
 def bindings(target: Target, timeout: float, as_json: bool) -> None:
-    """List the queues that Celery or kombu has declared, with their bindings."""
+    """List the queues of Celery and kombu, with their bindings."""
     with _jobs(target, timeout) as jobs:
         rows = [dict(zip(("tube", "exchange", "kind", "pattern"), row, strict=True)) for row in jobs.bindings()]
     emit({"bindings": rows} if as_json else rows, as_json)
