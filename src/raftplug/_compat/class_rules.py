@@ -64,7 +64,7 @@ class _Rules050(Rules):
 
 
 _RULES_030: Final = _Rules030(**{switch.name: False for switch in fields(Rules)})
-_RULES_060: Final = Rules(bounds_failed_timers=False, corrects_in_place=False)
+_RULES_060: Final = Rules(bounds_failed_timers=False, has_faithful_records=False, corrects_in_place=False)
 _RULES_050: Final = replace(
     _Rules050(**asdict(_RULES_060)),
     declares_everywhere=False,

@@ -99,6 +99,8 @@ class Rules:
 
     bounds_failed_timers: bool = True
     """Failed timers have a budget of their own, in place of their object's room and the quota."""
+    has_faithful_records: bool = True
+    """A record compares as its class does, shares no default of the class body, and hides no value from `migrate`."""
     corrects_in_place: bool = True
     """A correction changes stored objects in place.  Before, it parted them from whatever shared them."""
 

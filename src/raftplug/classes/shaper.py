@@ -27,7 +27,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 from zlib import crc32
 
-from raftplug.classes.evolution import history, schemas, timer_edits, timer_matching
+from raftplug.classes.evolution import history, schemas, timer_edits, timer_matching, undeclared
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside, FieldsByClass
 from raftplug.classes.evolution.fills import Fills, Use
@@ -38,8 +38,9 @@ from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defa
 from raftplug.classes.evolution.timer_edits import call_of, method_called_by
 from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
+from raftplug.classes.stored.values import BodyDecoder
 from raftplug.classes.timers import Timers
-from raftplug.typed.shapes import PRIVATE, UNSET
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
 
 
 class Shaper:
@@ -106,8 +107,9 @@ class Shaper:
         stored_attributes = vars(state.subject).keys() - state.commit.hidden_attributes
         had = schemas.attributes_of(old) | stored_attributes
         added = [name for name in schema.interface["attributes"] if name not in had]
+        held = self._fields_held_already(schema) if is_ahead else {}
         if is_ahead:
-            new = schemas.interface_ahead(old, schema, added)
+            new = schemas.interface_ahead(old, schema, added, held)
         else:
             new = schemas.interface_at(old, schema, keeps_ahead=True)
 
@@ -120,6 +122,11 @@ class Shaper:
         loader.extend = fills.extend
         loader.completers = [fills]
         self._read(loader, new)
+        if held:
+            given = schemas.fields_of(old)
+            declared_now = {name: fields.difference(given.get(name, ())) for name, fields in held.items()}
+            if undeclared.copy_extra_fields(state.subject, self._types, declared_now):
+                new[undeclared.HAS_COPIES] = True
         self._assign_initial(loader.nested(), schema, added)
 
         if not is_ahead:  # The timers of a later version start at its upgrade.
@@ -167,6 +174,8 @@ class Shaper:
             yield
 
         self.guard.require_visible_methods(schema)
+        if undeclared.HAS_COPIES in old:
+            undeclared.drop_copied_extra_fields(state.subject, self._types)
         if additions.has_incomplete():
             state.atomically(additions.complete_after_migrate)
         state.interface = schemas.interface_at(old, schema, keeps_ahead=False)
@@ -204,6 +213,31 @@ class Shaper:
         self._state.count(total)
 
     # Fields
+
+    def _fields_held_already(self, schema: ClassSchema) -> dict[str, set[str]]:
+        """Return, by class, the new fields of a schema under whose names the version in effect stores values."""
+        if undeclared.UNDECLARED not in schema.interface:
+            return {}
+        old = self._state.interface
+        added = {}
+        for name, fields in old["classes"].items():
+            early = old.get("early_fields", {}).get(name, ())
+            names = set(schema.interface["classes"].get(name, ())).difference(fields, early)
+            if names and name in schema.interface["fields"]:
+                added[name] = names
+        if not added:
+            return {}
+        assigned = undeclared.assigned(old)  # A call may store the first such value during the rollout.
+        held = {name: names & assigned for name, names in added.items()}
+        decoder = BodyDecoder(self._state.capture())  # Without classes, so that any code finds the same.
+        decoder.header()
+        for instance in decoder.next_body().instances:
+            if instance.class_name in added:
+                stored = set(instance.fields)
+                if EXTRA in stored:
+                    stored.update(name for name, _ in instance.fields[EXTRA].items)
+                held[instance.class_name] |= added[instance.class_name] & stored
+        return {name: names for name, names in held.items() if names}
 
     def _fills(self, use: Use, loader: Loader, schema: ClassSchema, defaults: Defaults) -> Fills:
         return Fills(use, defaults, schema.interface["fields"], loader, self._state.subject, self._types)

@@ -32,6 +32,7 @@ from raftplug.classes.evolution.additions import Additions
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.parameters import PARAMETERS, Parameters, own_parameters
+from raftplug.classes.evolution.plain import constructed_attributes
 from raftplug.classes.evolution.schemas import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.rules import Rules
@@ -39,6 +40,7 @@ from raftplug.classes.snapshots import Loader, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.classes.tracking import collector
 from raftplug.classes.tracking.carried import reached
+from raftplug.classes.tracking.class_defaults import ClassDefaults
 from raftplug.classes.tracking.commit import Commit
 from raftplug.classes.tracking.constants import Constants
 from raftplug.classes.tracking.containers import TrackedDict
@@ -86,8 +88,10 @@ class State(Atomic):
         self._noted = 0
         self._migrated: set[Any] = set()  # What `migrate` has changed: names of attributes, and keys of `Aside.places`.
         # Both are made now: what a container holds at this moment decides whether it is watched.
-        self._constants = self._present_constants = Constants(self.definition.constants)
+        self._constants_in_060 = Constants(self.definition.constants)
         self._constants_in_050 = Constants(self.definition.constants_in_050, rechecks=False)
+        self.class_defaults = ClassDefaults(self.types, self._constants_in_060, constructed_attributes)
+        self._constants = self._watcher(self.rules)
         self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
         attributes, timers = self.initial()
         self.begin(attributes, self.definition.version, timers)
@@ -105,10 +109,16 @@ class State(Atomic):
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
-        self._constants = self._present_constants if rules.ignores_licenses else self._constants_in_050
+        self._constants = self._watcher(rules)
         self.rules = self.commit.rules = rules
         if self.size is not None:
             self.size.exempt(self.exemption())
+
+    def _watcher(self, rules: Rules) -> Any:
+        """Return what notices a call's changes outside the state under these rules."""
+        if rules.has_faithful_records:
+            return self.class_defaults
+        return self._constants_in_060 if rules.ignores_licenses else self._constants_in_050
 
     # The initial state
 

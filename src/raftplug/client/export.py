@@ -232,7 +232,8 @@ def _objects_in(backup: Backup, as_stored: bool, only_key: str | None = None) ->
     if not as_stored:
         # This is a pass of its own, so that a pipe gets no line of an export that is going to be refused.
         contents.require_converted()
-        contents = Contents(reader.stream())
+        found = Contents(reader.stream()).objects(only_key)
+        return contents.count, map(StoredObject.without_superseded, found)
     return contents.count, contents.objects(only_key)
 
 

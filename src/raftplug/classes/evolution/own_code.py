@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftplug._machine.failures import stops
-from raftplug.classes.evolution import history, schemas, timer_matching
+from raftplug.classes.evolution import history, schemas, timer_matching, undeclared
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.other_classes import without_classes
@@ -50,7 +50,7 @@ class OwnCode:
         self._types = state.definition.types
         self.kind = type(state.subject)
         self.layouts = schemas.record_layouts(self._types)
-        self._schemas: dict[bool, ClassSchema | None] = {}  # By `Rules.guards_values`.
+        self._schemas: dict[tuple[bool, bool], ClassSchema | None] = {}  # By the rules that matter.
 
     @cached_property
     def usage(self) -> Usage:
@@ -73,13 +73,17 @@ class OwnCode:
 
     def schema(self, rules: Rules) -> ClassSchema | None:
         """Return the schema under a group's rules; None if no snapshot could hold the initial state."""
-        if rules.guards_values not in self._schemas:
-            # Schemas exist since protocol 4.  These two rules, which came together, are all that has changed them.
+        key = rules.guards_values, rules.has_faithful_records
+        if key not in self._schemas:
+            # Schemas exist since protocol 4.  Only these rules have changed them; the first two came together.
             relevant = replace(
-                PRESENT, guards_values=rules.guards_values, declares_everywhere=rules.declares_everywhere
+                PRESENT,
+                guards_values=rules.guards_values,
+                declares_everywhere=rules.declares_everywhere,
+                has_faithful_records=rules.has_faithful_records,
             )
-            self._schemas[rules.guards_values] = self._try_build(relevant)
-        return self._schemas[rules.guards_values]
+            self._schemas[key] = self._try_build(relevant)
+        return self._schemas[key]
 
     def _try_build(self, rules: Rules) -> ClassSchema | None:
         try:
@@ -194,6 +198,8 @@ class OwnCode:
         interface["shape"] = schemas.outline(state.version, interface)
         if state.rules.guards_values:
             interface[history.USAGE] = history.described_usage(self.usage, interface, self._types)
+        if state.rules.has_faithful_records:
+            interface[undeclared.UNDECLARED] = sorted(undeclared.among(self.usage.used, interface))
         return interface
 
     def _timer_methods(self) -> list[str]:

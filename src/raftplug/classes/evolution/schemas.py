@@ -17,6 +17,7 @@ early, early_fields   the attributes and fields that a version has added which i
 is_ahead        whether the state has had the schema of such a version
 unused, held    the attributes, and the methods of pending timers, that the state has and the schema lacks
 usage, history  see `history.py`
+superseded, has_copies   see `undeclared.py`
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
-from raftplug.classes.evolution import history, timer_matching
+from raftplug.classes.evolution import history, timer_matching, undeclared
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, is_model, shape_of
 from raftplug.typed.types import Types
 
@@ -150,11 +151,11 @@ def missing_defaults(defaults: Defaults, had: dict[str, list[str]], required: di
     return missing
 
 
-def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str]) -> Interface:
+def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str], held: dict[str, set[str]]) -> Interface:
     """Return the interface of a state that has gained the attributes `added` from the schema of a later version.
 
     It still describes the version in effect, because callers and members with the old code go by that.  The additions
-    are only listed as early.
+    are only listed as early, except for the fields that objects have `held` before, which are given by class.
     """
     new = schema.interface
     plain = history.plain_attributes(old)
@@ -162,7 +163,7 @@ def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str]) -
     for name, fields in old["classes"].items():
         if name in new["fields"]:
             all_fields = {*early_fields.get(name, ()), *new["classes"][name]}
-            early_fields[name] = sorted(all_fields.difference(fields, plain.get(name, ())))
+            early_fields[name] = sorted(all_fields.difference(fields, plain.get(name, ()), held.get(name, ())))
     notes = {
         "early": sorted({*old.get("early", ()), *added}),
         "early_fields": early_fields,
@@ -175,6 +176,9 @@ def interface_ahead(old: Interface, schema: ClassSchema, added: Iterable[str]) -
 def interface_described(old: Interface, schema: ClassSchema) -> Interface:
     """Return the interface of a state that takes a schema of its version which differs only in its methods."""
     methods = {key: schema.interface[key] for key in ("writes", "reads")}
+    superseded = undeclared.superseded(old, schema.interface)
+    if superseded or undeclared.SUPERSEDED in old:
+        old = old | {undeclared.SUPERSEDED: superseded}
     return old | methods | history.continued(old, schema.interface, is_upgrade=False)
 
 
@@ -200,6 +204,8 @@ def interface_at(old: Interface, schema: ClassSchema, keeps_ahead: bool) -> Inte
         "early_fields": early_fields,
         "calls": timer_matching.match(old, new, schema.timer_ids).stored_form(),
         "is_ahead": keeps_ahead and old.get("is_ahead"),
+        undeclared.SUPERSEDED: undeclared.superseded(old, new),
+        undeclared.UNDECLARED: None,  # Only a schema has it.
     }
     record = history.continued(old, new, is_upgrade=not keeps_ahead)
     interface = new | {"timers": dict(sorted(timers.items()))} | record

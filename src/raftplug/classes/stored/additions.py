@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from raftplug import codec
-from raftplug.classes.evolution import schemas
+from raftplug.classes.evolution import schemas, undeclared
 from raftplug.classes.evolution.schemas import PRIVATE_PREFIX, ClassSchema, Defaults, Interface
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.steps import Steps
@@ -38,11 +38,13 @@ class Conversion(NamedTuple):
         stored_version: the version of the class that wrote them.
         additions: in the order of the log.
         needs_class: whether only the class can convert them, so that `additions` do not suffice.
+        superseded: the places whose values a rename has left behind.
     """
 
     stored_version: int
     additions: list[Addition]
     needs_class: bool
+    superseded: frozenset[str] = frozenset()
 
     def apply(self, body: Body, decoder: BodyDecoder) -> None:
         """Make the additions to a decoded row.  Each value is decoded anew, since a later addition may change it."""
@@ -77,8 +79,11 @@ def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, st
         return Conversion(version, [], needs_class or _lacks_names(attributes, fields, newest))
 
     additions = []
+    interface = header["interface"]
     for step in steps.after(header.get("steps", 0)):
         schema = step.schema
+        if schema.version <= group.version:
+            interface = interface | {undeclared.SUPERSEDED: undeclared.superseded(interface, schema.interface)}
         added = [name for name in schema.interface["attributes"] if name not in attributes]
         defaults = schemas.missing_defaults(schema.defaults, fields, required)
         if added or defaults:
@@ -88,7 +93,7 @@ def _conversion(header: dict[str, Any], newest: Interface, group: GroupState, st
         attributes.update(added)
         fields = fields | schema.interface["fields"]
         required = schema.interface["required"]
-    return Conversion(version, additions, needs_class)
+    return Conversion(version, additions, needs_class, frozenset(interface.get(undeclared.SUPERSEDED, ())))
 
 
 def _lacks_names(attributes: set[str], fields: dict[str, list[str]], newest: Interface) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftplug import codec
 from raftplug._util.foreign import short
 from raftplug.classes import bare, calls
+from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.rows import Frames
@@ -18,6 +19,7 @@ from raftplug.classes.stored.json_forms import to_json
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, from_plain
 from raftplug.classes.tracking.nested import TIMER
 from raftplug.errors import InvalidArgument, UpgradePending
+from raftplug.typed.shapes import PRIVATE
 
 NOT_REPLICATED: Final = "the group's state machine is no Replicated class, so it has no objects"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -31,12 +33,26 @@ class StoredObject(NamedTuple):
         version: that of its class; 0 for a class without the base class.
         body: its attributes and timers.
         revision: a text that each change alters; None if it is not known.
+        superseded: the places whose values a rename has left behind.
     """
 
     key: str | None
     version: int
     body: Body
     revision: str | None = None
+    superseded: frozenset[str] = frozenset()
+
+    def without_superseded(self) -> StoredObject:
+        """Remove those values from the body, and return the object."""
+        for place in self.superseded:
+            owner = history.owner_of(place)
+            name = history.name_of(place)
+            for instance in (self.body.subject, *self.body.instances):
+                if instance.class_name == owner:
+                    instance.fields.pop(name, None)
+                    if private := instance.fields.get(PRIVATE):
+                        private.items = [item for item in private.items if item[0] != name]
+        return self
 
     def state(self, secrets: bool) -> Any:
         """Return the attributes as JSON data."""
@@ -120,6 +136,7 @@ class Contents:
             raise InvalidArgument(NOT_REPLICATED)
         self._version = header["version"]
         self._revision = calls.revision(self._version, header["chain"])
+        self._superseded = frozenset(header["interface"].get(undeclared.SUPERSEDED, ()))
 
     def require_converted(self) -> None:
         """Raise UpgradePending if only the class could tell what some objects hold."""
@@ -147,7 +164,7 @@ class Contents:
     def objects(self, only_key: str | None = None) -> Iterator[StoredObject]:
         """Yield all objects in the order of their keys, or only one.  One that needs its class is as it is stored."""
         if not self._is_keyed:
-            yield StoredObject(None, self._version, self._decoder.next_body(), self._revision)
+            yield StoredObject(None, self._version, self._decoder.next_body(), self._revision, self._superseded)
             return
         decoder = self._decoder_class()
         for encoded_key, schema_version, row_body in self._rows():
@@ -161,7 +178,7 @@ class Contents:
                 yield StoredObject(key, conversion.stored_version, body, revision)
             else:
                 conversion.apply(body, decoder)
-                yield StoredObject(key, self._version, body, revision)
+                yield StoredObject(key, self._version, body, revision, conversion.superseded)
 
     def _rows(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the key, the schema version and the body of each keyed object."""

@@ -8,6 +8,8 @@ log.  After a successful one, the log tells which values are new, what to checks
 current.py     the call that is under way in a thread, and its undo log
 containers.py  tracked dicts, lists, deques and sets
 records.py     tracked dataclasses, pydantic models and other declared classes
+comparisons.py lets those compare as ordinary instances do
+class_defaults.py  gives each of them its own copy of a list in the class body
 nested.py      a `Replicated` object inside another
 carried.py     stand-ins for stored values whose classes this code lacks
 commit.py      the end of a call: tracks new values, and computes the checksum

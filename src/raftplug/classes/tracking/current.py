@@ -101,6 +101,12 @@ def warn(text: str, *values: str) -> None:
         _warn_once(text, *values)
 
 
+def has_faithful_records() -> bool:
+    """Return that rule of the present call.  A read is not logged, so it has today's."""
+    rules = getattr(here.state, "rules", None)
+    return rules is None or bool(rules.has_faithful_records)
+
+
 def may_change() -> bool:
     """Return whether a call that may change the state is under way in this thread."""
     return here.state is not None and here.state.log is not None

@@ -8,10 +8,13 @@ passes for an instance of the user's class itself, so that `==`, `repr` and `dat
 from __future__ import annotations
 
 from abc import ABCMeta
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
+from raftplug.classes.tracking.comparisons import comparisons_for, posing_metaclass
 from raftplug.classes.tracking.current import Tracked, changing, here
 from raftplug.typed.shapes import Shape, Unannounced, is_model, shape_of
 from raftplug.typed.types import STANDS_FOR
@@ -108,15 +111,29 @@ class _Attributes(property):
             super().__set__(record, attributes)  # It raises, since there is no setter.
 
 
+@contextmanager
+def _twin(value: Any) -> Iterator[Any]:
+    """Lend an ordinary instance with the fields of a record.  Any other value stands for itself."""
+    if not issubclass(type(value), _StandIn):
+        yield value
+        return
+    ordinary = value._shape_.build(value._shape_.read(value))
+    try:
+        yield ordinary
+    finally:
+        if hasattr(type(ordinary), "__del__"):
+            retire(ordinary)
+
+
 @cache
-def _tracked_class(kind: Any) -> type:
+def tracked_class(kind: Any) -> type:
     """Return the subclass whose instances are the tracked records of a user's class."""
     has_dict = bool(kind.__dictoffset__)
     slots = ("_tag_", "_refs_") if has_dict else ("_tag_", "_refs_", "_rest_")  # A dict has room for any field.
-    members: dict[str, Any] = {"__slots__": slots}
+    members: dict[str, Any] = {"__slots__": slots, **comparisons_for(kind, _twin)}
     if has_dict and not is_model(kind):
         members["__dict__"] = _Attributes(_attributes_of)
-    return _subclass(type(kind), (Record, kind), members)
+    return _subclass(posing_metaclass(kind.__class__), (Record, kind), members)
 
 
 @cache
@@ -143,7 +160,7 @@ def _subclass(meta: type, bases: tuple[type, ...], members: dict[str, Any]) -> t
 
 def new_record(kind: type, tag: int | None) -> Record:
     """Return a tracked instance of a user's class, as yet without fields.  Its `__init__` does not run."""
-    record: Record = object.__new__(_tracked_class(kind))
+    record: Record = object.__new__(tracked_class(kind))
     _set(record, "_tag_", tag)
     _set(record, "_refs_", 0)
     if not kind.__dictoffset__:

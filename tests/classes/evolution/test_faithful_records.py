@@ -1,0 +1,200 @@
+"""Stored objects compare as ordinary ones, share no default, and show `migrate` and exports their true values."""
+
+import sys
+import types
+
+import pytest
+
+from raftplug.classes.stored.contents import Contents
+from raftplug.errors import ReadOnlyState
+from support.carts import Driven
+
+SOURCE = """
+import collections, copy, dataclasses, functools, operator, attrs, pydantic
+from raftplug import Replicated, Types, replicated
+{row}
+class App(Replicated):
+    types = Types(Row)
+    version = {version}
+    def __init__(self):
+        self.rows = []
+        {init}
+    @replicated
+    def add(self):
+        self.rows.append({new})
+    @replicated
+    def change(self):
+        {change}
+    def read(self):
+        return {read}
+"""
+PLAIN = "class Row:\n    def __init__(self, n): self.n = n\n"
+DATACLASS = "@dataclasses.dataclass\nclass Row:\n    n: int\n"
+FROZEN = DATACLASS.replace("dataclass\n", "dataclass(frozen=True)\n")
+ATTRS = "@attrs.define(slots=False)\nclass Row:\n    n: int\n"
+MODEL = "class Row(pydantic.BaseModel, extra='allow'):\n    n: int\n"
+
+
+def app(row, migrate=None, **parts):
+    usual = {"version": 2 if migrate else 1, "init": "", "new": "Row(n=1)", "change": "pass", "read": "0"}
+    source = SOURCE.format(row=row, **usual | parts)
+    if migrate:
+        source += f"    def migrate(self, old):\n        if old == 1:\n            {migrate}\n"
+    module = sys.modules["faithful"] = types.ModuleType("faithful")
+    exec(source, vars(module))  # noqa: S102
+    return module.App
+
+
+@pytest.fixture(params=["single", "keyed"])
+def start(request, tmp_path):
+    """Return a function that starts a machine whose object "a" has two rows."""
+
+    def started(kind):
+        driven = Driven(kind, tmp_path if request.param == "keyed" else None)
+        driven.call("a", "add")
+        driven.call("a", "add")
+        return driven
+
+    yield started
+    del sys.modules["faithful"]
+
+
+@pytest.mark.parametrize(
+    ("row", "old", "new"),
+    [
+        (DATACLASS, "    def __post_init__(self): self.cents = 100\n", "Row(n=1)"),
+        (FROZEN, "    def __post_init__(self): object.__setattr__(self, 'cents', 100)\n", "Row(n=1)"),
+        (ATTRS, "    def __attrs_post_init__(self): self.cents = 100\n", "Row(n=1)"),
+        (MODEL, "", "Row(n=1, cents=100)"),
+        (MODEL.replace("extra", "frozen=True, extra"), "", "Row(n=1, cents=100)"),
+    ],
+)
+def test_migrate_sees_the_stored_value_of_a_newly_declared_field(start, row, old, new):
+    driven = start(app(row + old, new=new))
+    migrate = "self.rows = [Row(n=1, cents=row.cents + 1) for row in self.rows] + self.rows"
+    driven.restart(app(row + "    cents: int = 0\n", migrate, read="[row.cents for row in self.rows]"))
+    driven.restart()
+    driven.upgrade()
+    driven.restart()
+    assert driven.read("a", "read") == [101, 101, 100, 100]
+
+
+def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
+    change = "self.rows[0].cents = 100"
+    driven = start(app(DATACLASS, change=change))
+    row = DATACLASS + "    cents: int = 0\n"
+    driven.restart(app(row, "for row in self.rows: row.cents += 1", change=change, read="self.rows[0].cents"))
+    driven.call("a", "change")
+    driven.upgrade()
+    assert driven.read("a", "read") == 101
+
+
+@pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS])
+@pytest.mark.parametrize(("default", "path"), [("[]", ""), ("([],)", "[0]"), ("collections.defaultdict(list)", "[0]")])
+def test_each_object_gets_its_own_copy_of_a_default_in_the_class_body(start, row, default, path):
+    driven = start(app(row))
+    parts = {
+        "change": f"operator.iadd(self.rows[0].notes{path}, [3])",
+        "read": f"[row.notes{path} for row in self.rows]",
+    }
+    for expected in ([3], [3, 3]):
+        driven.restart(app(row + f"    notes = {default}\n", **parts))
+        driven.call("a", "change")
+        assert driven.read("a", "read") == [expected, []]
+
+
+def test_a_large_default_that_the_constructor_assigns_is_copied(start):
+    driven = start(app(PLAIN))
+    row = PLAIN.rstrip() + "; self.days = [0] * 2000\n    days = [0] * 2000\n"
+    driven.restart(app(row, change="self.rows[0].days[7] = 3", read="[sum(row.days) for row in self.rows]"))
+    driven.call("a", "change")
+    driven.restart()
+    assert driven.read("a", "read") == [3, 0]
+
+
+def test_a_failed_call_keeps_no_copy_of_a_default(start):
+    driven = start(
+        app(
+            PLAIN + "    notes = []\n",
+            change="operator.iadd(self.rows[0].notes, [3]); 1 / 0",
+            read="self.rows[0].notes",
+        )
+    )
+    assert driven.outcome("call", "a", "change")[0] == "ZeroDivisionError"
+    assert driven.read("a", "read") == []
+
+
+def test_a_table_that_calls_only_read_stays_a_part_of_the_code(start):
+    change = "return self.rows[0].rates['tea']"
+    driven = start(app(PLAIN + "    rates = {'tea': 7}\n", change=change))
+    assert driven.call("a", "change") == 7
+    driven.restart(app(PLAIN + "    rates = {'tea': 9}\n", change=change))
+    assert driven.call("a", "change") == 9
+
+
+@pytest.mark.parametrize(("row", "target"), [(PLAIN, "Row(n=1)"), (FROZEN, "self.rows[0]")])
+def test_an_untracked_object_cannot_change_the_default_of_its_class(start, row, target):
+    driven = start(
+        app(row + "    notes = ([],)\n", change=f"operator.iadd({target}.notes[0], [3])", read="self.rows[1].notes[0]")
+    )
+    with pytest.raises(ReadOnlyState, match=r"Row\.notes"):
+        driven.call("a", "change")
+    assert driven.read("a", "read") == []
+
+
+@pytest.mark.parametrize("last_version", [2, 3])
+@pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS, MODEL])
+def test_an_export_lacks_the_old_names_of_a_rename(start, row, last_version):
+    def having(*names):
+        if row == PLAIN:
+            return row.rstrip() + "".join(f"; self.{name} = 5" for name in names)
+        return row + "".join(f"    {name}: int = 5\n" for name in names)
+
+    migrate = "self.balance = self.cents\n            for row in self.rows: row.cost = row.price"
+    driven = start(app(having("price"), init="self.cents = 100"))
+    driven.restart(app(having("price", "cost"), migrate, init="self.cents = self.balance = 0"))
+    driven.upgrade()
+    driven.sleep(10)
+    driven.restart(app(having("cost"), migrate, init="self.balance = 0", version=last_version))
+    if last_version == 3:
+        driven.upgrade()
+        driven.sleep(10)
+    for _ in range(2):  # Before and after a sweep.
+        (stored,) = Contents(iter(driven.snapshot())).objects()
+        assert stored.state(False)["cents"] == 100
+        assert stored.without_superseded().state(False) == {"rows": [{"n": 1, "cost": 5}] * 2, "balance": 100}
+        driven.sleep(10)
+
+
+COMPARED = """
+    def _is_like(self, other): return {test}
+    def __eq__(self, other): return self._is_like(other) and self.n == other.n
+    def __lt__(self, other): return self.n < other.n if self._is_like(other) else NotImplemented
+    def __hash__(self): return hash((type(self), self.n))
+
+def compared(rows):
+    rows = [*rows, Row(n=1), Row(n=2)]
+    pairs = [(a, b) for a in rows for b in rows]
+    return [[a == b, a != b, a < b, a > b, a in [b], a in {{b}}, isinstance(a, type(b)), a == 1] for a, b in pairs]
+"""
+
+
+@pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS.replace("False", "True"), MODEL])
+@pytest.mark.parametrize(
+    "test", ["type(self) is type(other)", "isinstance(other, type(self))", "type(other) == self.__class__"]
+)
+def test_stored_objects_compare_as_ordinary_ones(start, row, test):
+    driven = start(
+        app(row + COMPARED.format(test=test), change="return compared(self.rows)", read="compared(self.rows)")
+    )
+    module = sys.modules["faithful"]
+    expected = module.compared([module.Row(n=1), module.Row(n=1)])
+    assert driven.call("a", "change") == expected
+    assert driven.read("a", "read") == expected
+
+
+@pytest.mark.parametrize("test", ["type(self) is type(other)", "isinstance(other, type(self))"])
+def test_an_entry_of_protocol_5_compares_as_it_did(start, test):
+    driven = start(app(PLAIN + COMPARED.format(test=test), change="return Row(n=1) in self.rows"))
+    driven.machine.effects_for(True, 5)
+    assert driven.call("a", "change") is False
