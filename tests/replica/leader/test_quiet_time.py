@@ -81,6 +81,18 @@ def test_only_the_time_without_a_leader_is_lost(event, has_timer):
     assert 0 <= lost_by(EVENTS[event], has_timer=has_timer) < 15
 
 
+def test_a_transfer_loses_no_more_time_than_it_takes():
+    with VirtualCluster(Trial) as cluster:
+        trial = raftplug.proxy(Trial, cluster.client)
+        trial.time()
+        before = trial.time()
+        began = cluster.now()
+        for _ in range(5):
+            cluster.sleep(0.4)
+            cluster.client.transfer_leadership()
+        assert 5 * 0.4 <= trial.time() - before <= cluster.now() - began + 0.001
+
+
 def test_a_single_node_logs_the_time_when_it_stops():
     assert 0 <= lost_by(EVENTS["leader restarts"], has_timer=False, is_alone=True) < 15
 

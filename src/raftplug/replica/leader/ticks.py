@@ -135,7 +135,7 @@ class Ticks:
         """Log the time for the next leader, if this replica may, unless its last tick is recent."""
         if self._raft.transferee is not None or not self._leadership.takes_proposals():
             return
-        if self._leadership.logged_us() - self._time_us >= _USUAL_SAVE_US:
+        if self._leadership.logged_us() - self._time_us >= min(self._every_us, _USUAL_SAVE_US):
             self._append()
 
     @cython.ccall
