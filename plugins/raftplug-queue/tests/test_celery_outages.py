@@ -127,6 +127,33 @@ def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
     assert jobs.delete_tube() == 1 and jobs.tube not in [row[0] for row in jobs.bindings()]
 
 
+@pytest.mark.parametrize("is_batched", [False, True])
+@pytest.mark.parametrize("headers", [{}, {"task": "t"}])
+def test_only_a_message_that_declares_a_deleted_queue_restores_it(connection, jobs, headers, is_batched):
+    target = Queue(jobs.tube, Exchange("restored", "topic"), jobs.tube)
+    producer = connection.Producer(exchange=target.exchange, routing_key=jobs.tube)
+    producer.publish(0, declare=[target])
+    assert jobs.delete_tube() == 1
+
+    def send():
+        producer.publish(1)
+        for body in (2, 3):
+            producer.publish(body, declare=[target], headers=headers)
+
+    publishing.together(send) if is_batched else send()
+    assert jobs.stats().ready == 2
+    assert [target(connection).get(no_ack=True).payload for _ in range(2)] == [2, 3]
+
+
+def test_a_message_declares_its_expired_queue_although_it_reaches_another(connection, jobs):
+    exchange = Exchange("expiring", "topic")
+    producer = connection.Producer(exchange=exchange, routing_key="key")
+    producer.publish(0, declare=[Queue("lasting", exchange, "#"), Queue(jobs.tube, exchange, "#", expires=0.05)])
+    wait_until(lambda: jobs.tube not in [row[0] for row in jobs.bindings()], "the expiry")
+    producer.publish(1, declare=[Queue(jobs.tube, exchange, "#", expires=600)])
+    assert jobs.stats().ready == 1
+
+
 def test_a_deleted_exclusive_queue_leaves_nothing_behind(cluster, connection, jobs):
     private = Queue(jobs.tube, exclusive=True)(connection)
     private.declare()

@@ -7,6 +7,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -20,6 +21,7 @@ from raftplug.outcomes import may_take_effect
 from raftplug_queue import calls
 from raftplug_queue.celery import parts, publishing
 from raftplug_queue.celery.broker import Broker, broker_of
+from raftplug_queue.celery.declarations import Declaration, Declarations
 from raftplug_queue.celery.feed import Delivery, Feed, Start
 from raftplug_queue.celery.options import Options, warn_once
 from raftplug_queue.jobs import Jobs
@@ -40,6 +42,11 @@ class Declared(NamedTuple):
     limit: int = 0
     ttl_us: int = 0
 
+    @property
+    def cached_us(self) -> int:
+        """For how long the declaration of an expiring queue is cached.  The queue lasts that much longer."""
+        return min(self.ttl_us // 10, SECOND)
+
 
 class _Consumer(NamedTuple):
     queue: str
@@ -55,6 +62,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         super().__init__(connection, **options)
         self._transport = connection
         self._declared: dict[str, Declared] = connection.declared
+        self.declarations: Declarations = connection.declarations
         self._consuming: dict[str, _Consumer] = {}
         self._feed: Feed | None = None
         self._prefetch = 0
@@ -103,6 +111,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             limit = _BACKLOG if is_temporary and "x-message-ttl" in arguments else 0
             ttl_us = 0 if limit else min(1000 * int(arguments.get("x-expires") or 0), MAX_U32 * SECOND)
             self._declared[queue] = Declared(is_temporary, auto_delete, limit, ttl_us)
+            if not auto_delete:  # kombu caches no others.
+                self.declarations.note(queue, self._declared[queue].cached_us / SECOND if ttl_us else None)
             return queue_declare_ok_t(queue, *self._bind(queue, "", queue))
         if (tube := self._stats(queue)) is None:
             raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
@@ -135,7 +145,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         return {"tube": tube, "kind": self._kind(exchange), **route}
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> Any:
-        return self._bind(queue, exchange, routing_key)[0]
+        ready, _consumers = self._bind(queue, exchange, routing_key)
+        self.declarations.bindings(queue).add((exchange, routing_key))
+        return ready
 
     def _bind(self, queue: str, exchange: str, routing_key: str) -> tuple[int, int]:
         """Returns the ready messages and the consumers.  A binding that exists costs no commit."""
@@ -158,8 +170,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
 
     def _expiry(self, queue: str) -> dict[str, int]:
         """Return the fields of `bind` that let a durable queue expire, or none."""
-        if ttl_us := self._declared_as(queue).ttl_us:
-            fields = {"ttl": ttl_us}
+        declared = self._declared_as(queue)
+        if declared.ttl_us:
+            fields = {"ttl": min(declared.ttl_us + declared.cached_us, MAX_U32 * SECOND)}
         elif queue.endswith(_DIRECT_SUFFIX):  # Celery never deletes it, and names of workers come and go.
             fields = {"ttl": _DIRECT_EXPIRY_US, "if_empty": True}
         else:
@@ -167,6 +180,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         return fields if self._broker.has_version(4) else {}
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> None:
+        self.declarations.bindings(queue).discard((exchange, routing_key))
         self._broker.propose({"op": "unbind", **self._binding(queue, exchange, routing_key)})
 
     def _bindings(self, exchange: str | None) -> list[tuple[str, str, str]]:
@@ -195,6 +209,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             if_unused and (stats.waiting or stats.reserved or stats.consumers)
         ):
             return 0
+        self.declarations.forget(queue)
         self._broker.propose({"op": "unbind_all", "tube": self._tube(queue)})
         with may_take_effect("the queue's bindings were deleted"):
             count = self.queue_purge(queue)
@@ -211,6 +226,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         """End a temporary queue, unless another process has declared it too."""
         tube = self._tube(queue)
         if (feed := self.feed) and self._declared.pop(queue, None):
+            self.declarations.forget(queue)
             feed.post({"op": "pin", "drop": [tube]})
             self._flush()
 
@@ -218,11 +234,18 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
         route = exchange or "", routing_key or "", self._kind(exchange)
+        skipped = options.get("skipped") or self.declarations.take_skipped()
+        redeclare = partial(self._redeclare, skipped) if skipped else None
         try:
-            publishing.publish(self._broker, self._options, message, *route)
+            publishing.publish(self._broker, self._options, message, *route, redeclare)
         except InvalidArgument:  # The queue may have expired, or been deleted: the next message declares it again.
             self._transport.client.declared_entities.clear()
             raise
+
+    def _redeclare(self, skipped: list[Declaration]) -> None:
+        for declaration in skipped:
+            for exchange, routing_key in list(declaration.bindings):
+                self._bind(declaration.queue, exchange, routing_key)
 
     def create_publish_batch(self, max_size: int) -> publishing.Batch:
         """For `Producer.batch`."""

@@ -125,8 +125,16 @@ def holding_back(broker: Broker) -> Iterator[None]:
         raise
 
 
-def publish(broker: Broker, options: Options, message: dict[str, Any], exchange: str, key: str, kind: str) -> None:
-    """Send a message to an exchange of this kind."""
+def publish(
+    broker: Broker,
+    options: Options,
+    message: dict[str, Any],
+    exchange: str,
+    key: str,
+    kind: str,
+    redeclare: Callable[[], None] | None = None,
+) -> None:
+    """Send a message to an exchange of this kind.  If it reaches no queue, call `redeclare` and send it once more."""
     envelope, properties, headers = dict(message), message["properties"], message["headers"]
     properties["delivery_info"].update(exchange=exchange, routing_key=key)
     body = envelope.pop("body")
@@ -161,6 +169,12 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
             if is_task and kind != "fanout":
                 raise InvalidArgument(f"no queue is bound to exchange {exchange!r} for routing key {key!r}")
 
+    def check_or_repeat(routed: Any) -> None:
+        if request["op"] == "publish" and not routed and redeclare:
+            redeclare()
+            routed = parts.write(broker, request, body, room)
+        check(routed)
+
     try:
         request |= room | _body_of(broker, envelope, body, room)
         if is_control:  # It does not queue behind tasks.
@@ -171,9 +185,9 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
             # Wait first: kombu repeats this message after an error, so it must not be on its way by then.
             if len(here.pending) >= _window(request):
                 _settle(_window(request) // 2)
-            here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
+            here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check_or_repeat))
         else:
-            check(parts.write(broker, request, body, room))
+            check_or_repeat(parts.write(broker, request, body, room))
             broker.is_refusing = False
             if here.is_together:
                 here.pending = []
@@ -245,7 +259,8 @@ class Batch:
         self._has_sent = False
 
     def publish(self, message: dict[str, Any], **options: Any) -> None:
-        self._messages.append(partial(self.channel.basic_publish, message, **options))
+        skipped = self.channel.declarations.take_skipped()
+        self._messages.append(partial(self.channel.basic_publish, message, skipped=skipped, **options))
         if len(self._messages) >= self._max_size:
             self.flush()
 

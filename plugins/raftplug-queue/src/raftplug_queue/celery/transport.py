@@ -17,6 +17,7 @@ from raftplug.errors import ClusterError, Unavailable
 from raftplug_queue.celery import publishing, tools
 from raftplug_queue.celery.broker import broker_of
 from raftplug_queue.celery.channel import Channel, Declared
+from raftplug_queue.celery.declarations import Declarations
 from raftplug_queue.celery.options import options_of
 
 _TURN_S: Final = 0.005  # Of deliveries, before the event loop may send acknowledgements and run its timers.
@@ -58,6 +59,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
         super().__init__(client, **options)
         self.options = options_of(client)
         self.declared: dict[str, Declared] = {}
+        self.declarations = Declarations()
+        client.declared_entities = self.declarations
         self.hub: Any = None
         self._bell: _Bell | None = None
         self._turn = 0

@@ -1,0 +1,61 @@
+"""`Declarations`: kombu's cache of what a connection has declared, for queues that can expire or be deleted."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from kombu import Queue
+
+from raftplug.kit.keepalive import clock
+
+
+class Declaration(NamedTuple):
+    """A queue, the exchanges and routing keys to which it was bound, and the `clock` reading up to which it lasts."""
+
+    queue: str
+    bindings: set[tuple[str, str]]
+    until: float
+
+
+class Declarations(set[int]):
+    """Replaces `Connection.declared_entities`.  kombu skips the declaration of an entity whose hash is in this set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queues: dict[object, Declaration] = {}
+        self._skipped: dict[object, Declaration] = {}
+
+    def __contains__(self, entity: object) -> bool:
+        if not super().__contains__(entity):
+            return False
+        if declaration := self._queues.get(entity):
+            if clock() >= declaration.until:
+                return False
+            self._skipped[entity] = declaration
+        return True
+
+    def note(self, queue: str, seconds: float | None) -> None:
+        """Note that a queue is being declared, and for how long that may be cached; None is no limit."""
+        entity = hash(Queue(queue))
+        until = math.inf if seconds is None else clock() + seconds
+        self.discard(entity)  # kombu adds it once the declaration has succeeded.
+        self._queues[entity] = Declaration(queue, {("", queue), *self.bindings(queue)}, until)
+
+    def bindings(self, queue: str) -> set[tuple[str, str]]:
+        """Return the bindings of a noted queue, for the caller to update."""
+        declaration = self._queues.get(hash(Queue(queue)))
+        return declaration.bindings if declaration else set()
+
+    def forget(self, queue: str) -> None:
+        """Let the next declaration of a queue reach the cluster."""
+        entity = hash(Queue(queue))
+        self.discard(entity)
+        self._queues.pop(entity, None)
+        self._skipped.pop(entity, None)
+
+    def take_skipped(self) -> list[Declaration]:
+        """Return the declarations that kombu has skipped since the last call: those of the present message."""
+        skipped = list(self._skipped.values())
+        self._skipped.clear()
+        return skipped
