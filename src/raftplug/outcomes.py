@@ -13,7 +13,16 @@ from typing import Final, TypeVar
 from raftplug import errors
 from raftplug.errors import NotLeader, Overloaded, RaftplugError, SessionExpired, Unavailable, Unconfirmed
 
-__all__ = ["executed_as", "may_take_effect", "set_executed", "unconfirmed", "was_executed"]
+__all__ = [
+    "UnconfirmedNotLeader",
+    "UnconfirmedOverloaded",
+    "UnconfirmedSessionExpired",
+    "executed_as",
+    "may_take_effect",
+    "set_executed",
+    "unconfirmed",
+    "was_executed",
+]
 
 E = TypeVar("E", bound=BaseException)
 
@@ -87,23 +96,23 @@ def executed_as(answer: bool | None) -> Iterator[None]:
         raise
 
 
-class _UnconfirmedNotLeader(Unconfirmed, NotLeader):
-    pass
+class UnconfirmedNotLeader(Unconfirmed, NotLeader):
+    """The call may take effect, although one of its requests found no leader."""
 
 
-class _UnconfirmedOverloaded(Unconfirmed, Overloaded):
-    pass
+class UnconfirmedOverloaded(Unconfirmed, Overloaded):
+    """The call may take effect, although one of its requests met a full queue."""
 
 
-class _UnconfirmedSessionExpired(Unconfirmed, SessionExpired):
-    pass
+class UnconfirmedSessionExpired(Unconfirmed, SessionExpired):
+    """The call may take effect, although one of its requests had lost its session."""
 
 
 _COUNTERPARTS: Final[dict[type[RaftplugError], type[Unconfirmed]]] = {
     Unavailable: Unconfirmed,
-    NotLeader: _UnconfirmedNotLeader,
-    Overloaded: _UnconfirmedOverloaded,
-    SessionExpired: _UnconfirmedSessionExpired,
+    NotLeader: UnconfirmedNotLeader,
+    Overloaded: UnconfirmedOverloaded,
+    SessionExpired: UnconfirmedSessionExpired,
 }
 
 
@@ -119,7 +128,8 @@ def unconfirmed(error: RaftplugError, note: str) -> RaftplugError:
     """
     for kind, counterpart in _COUNTERPARTS.items():
         if isinstance(error, kind) and not isinstance(error, Unconfirmed):
-            result = counterpart(f"{error}; {note}")
+            reason = str(error).replace("not executed", "not completed")  # That held for one step, not for the call.
+            result = counterpart(f"{reason}; {note}")
             vars(result).update(vars(error))
             vars(result).pop(_ANSWER, None)
             return result

@@ -36,6 +36,8 @@ from support.faulty_world import FakeClient, FaultyWorld
 class Keeper(FakeClient):
     """Acquires a lock once and keeps it."""
 
+    group = "default"
+
     def __init__(self, world: FaultyWorld, id: str, ttl: float) -> None:
         super().__init__(world, id)
         self.lock = Lock(self, "a", ttl, holder=id)

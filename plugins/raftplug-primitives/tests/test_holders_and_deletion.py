@@ -2,10 +2,12 @@
 
 import asyncio
 import inspect
+import json
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
+from click.testing import CliRunner
 from raftplug_primitives import (
     AsyncLock,
     AsyncLockingQueue,
@@ -15,15 +17,18 @@ from raftplug_primitives import (
     Lease,
     Lock,
     LockingQueue,
+    NotHeld,
     Primitives,
     Queue,
     Value,
     callers,
+    commands,
     machine,
 )
 from raftplug_primitives._compat import lacks_operation
 
-from raftplug import ApplyContext
+from raftplug import ApplyContext, Future, was_executed
+from raftplug.errors import NotLeader, Unconfirmed
 
 
 async def directly(lock):
@@ -116,6 +121,90 @@ def test_a_lease_excludes_a_process_with_the_same_host_name_and_id(virtual, monk
     monkeypatch.setattr(callers, "_process", {})
     other = Lease(virtual.client, "hourly")
     assert not other.obtain() and not other.release()
+
+
+@pytest.mark.parametrize("holder", [None, "named"])
+@pytest.mark.parametrize("end", [Lease.release, Lease.obtain])
+def test_a_lease_is_not_held_after_another_object_has_ended_it(virtual, holder, end):
+    lease = Lease(virtual.client, "shared", 60, holder)
+    unrelated = Lease(virtual.client, "unrelated", 60, holder)
+    assert lease.obtain() and unrelated.obtain() and end(Lease(virtual.client, "shared", 1, holder))
+    virtual.wait_until(Lease(virtual.client, "shared", holder="other").obtain)
+    assert not lease.is_held() and unrelated.is_held()
+
+
+def test_an_expired_lease_does_not_release_a_later_one(virtual):
+    expired = Lease(virtual.client, "shared", 1)
+    later = Lease(virtual.client, "shared", 60)
+    assert expired.obtain()
+    virtual.sleep(2)
+    assert later.obtain() and not expired.release() and not expired.release()
+    assert later.is_held() and later.release()
+
+
+def test_a_thread_that_was_refused_does_not_hold_the_lock_but_may_release_it(virtual):
+    lock = Lock(virtual.client, "shared")
+    assert lock.acquire()
+    assert not virtual.spawn(lambda: lock.acquire(0.1) or lock.is_held()).result()
+    assert not lock.acquire(0) and lock.is_held()
+    assert virtual.spawn(lambda: not lock.acquire(0) and lock.release()).result()
+
+
+@pytest.mark.parametrize("kind", [AsyncLock, AsyncRLock])
+def test_a_task_that_timed_out_does_not_hold_the_lock(virtual, kind):
+    lock = kind(virtual.client, "shared")
+
+    async def late():
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(lock.acquire(), 0.05)
+        assert not lock.is_held()
+        with pytest.raises(NotHeld):
+            _ = lock.token
+
+    async def run():
+        await lock.acquire()
+        await asyncio.create_task(late())
+        assert lock.is_held()
+
+    virtual.run(run())
+
+
+@pytest.mark.parametrize("acquire", [directly, in_a_task])
+def test_only_its_owner_reenters_and_releases_through_wait_for(virtual, acquire):
+    async def run():
+        lock = AsyncRLock(virtual.client, "reentrant")
+
+        async def child():
+            return await asyncio.wait_for(lock.acquire(0), 60)
+
+        assert await acquire(lock) and await asyncio.wait_for(lock.acquire(0), 60) and await lock.acquire(0)
+        assert not await asyncio.create_task(child())
+        for _ in range(3):
+            assert await lock.locked() and await asyncio.wait_for(lock.release(), 60)
+        assert not await lock.locked()
+
+    virtual.run(run())
+
+
+def test_a_refused_release_does_not_deny_its_effect(virtual, monkeypatch):
+    lock = Lock(virtual.client, "outage", ttl=3)
+    assert lock.acquire()
+    refusal = Future()
+    refusal.set_exception(NotLeader("no leader took the transition: it was not executed"))
+    monkeypatch.setattr(virtual.client, "propose_async", lambda *_: refusal)
+    with pytest.raises(Unconfirmed) as caught:
+        lock.release()
+    assert was_executed(caught.value) is None
+    assert "not executed" not in str(caught.value) and not caught.typename.startswith("_")
+
+
+def test_whatever_takes_space_is_listed(virtual):
+    Counter(virtual.client, "hits").add()
+    Value(virtual.client, "a/b").set(1)
+    Queue(virtual.client, "jobs").put(1)
+    result = CliRunner().invoke(commands.primitives, ["ls", "--redis", virtual.url, "--json"], catch_exceptions=False)
+    rows = [(row["kind"], row["name"]) for row in json.loads(result.stdout)["result"]]
+    assert rows == [("counter", "hits"), ("value", "a/b"), ("queue", "jobs")]
 
 
 def test_counters_and_queues_can_be_deleted(virtual, monkeypatch):

@@ -96,6 +96,9 @@ class Client(forks.OfOneProcess):
             forgets a name after seven days without a write, or beyond `Settings.max_sessions`.  Gaps are allowed.
         plugins: the source of the transport; by default the installed plugins.
 
+    Attributes:
+        group: the group's name.
+
     Raises:
         InvalidArgument: an argument is invalid.
         TransportError: the Redis cannot be used as it is configured.
@@ -140,6 +143,7 @@ class Client(forks.OfOneProcess):
     def _open(self, parameters: Parameters, cluster: Cluster | None, id: str | None) -> None:
         self._parameters = parameters
         self._group = parameters.group
+        self.group: str = parameters.group
         self._settings = parameters.settings
         self._is_upgraded = False
         self._clock = parameters.clock

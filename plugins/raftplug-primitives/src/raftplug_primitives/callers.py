@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
-from types import MethodType
+from types import CoroutineType, MethodType
 from typing import Any, Final, TypeVar, cast
 
 from raftplug.kit.forks import notice, on_fork
@@ -25,6 +25,7 @@ _Use = tuple[weakref.ref[Any], weakref.ref[Any]]  # An object, and a task that h
 
 _MOST_USES: Final = 64  # That a context remembers.
 _uses: ContextVar[tuple[_Use, ...]] = ContextVar("raftplug_primitives_uses", default=())  # The latest first.
+_makers: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()  # Tasks, by coroutine.
 _process: dict[None, str] = {}  # At most one item: `setdefault` is atomic.
 on_fork(_process.clear)
 
@@ -52,12 +53,39 @@ def lineage_of(caller: Owner, resource: object) -> list[Owner]:
     return lineage
 
 
+def principal_of(caller: Owner) -> Owner:
+    """The task that called a method, if the caller is a task that only runs this method; otherwise the caller."""
+    if isinstance(caller, threading.Thread) or caller.get_coro() not in _makers:
+        return caller
+    return _makers[caller.get_coro()]() or caller
+
+
+def waiter_of(caller: Owner) -> Owner:
+    """The principal if it waits for the caller in `asyncio.wait_for`; otherwise the caller.
+
+    Only Python 3.11 starts a task there.  Any other task may go on beside its principal, and so is its rival.
+    """
+    principal = principal_of(caller)
+    if isinstance(principal, threading.Thread):
+        return caller
+    step: object = principal.get_coro()
+    while isinstance(step, CoroutineType) and step.cr_frame is not None:
+        is_wait_for = step.cr_code is asyncio.tasks.wait_for.__code__
+        if is_wait_for and id(caller) in map(id, step.cr_frame.f_locals.values()):
+            return principal
+        step = step.cr_await
+    return caller
+
+
 class _NotingCaller(partial[Any]):
     """A `partial`, because `inspect.iscoroutinefunction` sees through no other wrapper on Python 3.11."""
 
     def __call__(self, resource: Any, /, *args: Any, **kwargs: Any) -> Any:
-        resource._lineage()
-        return self.func(resource, *args, **kwargs)
+        caller = resource._lineage()[0]
+        call = self.func(resource, *args, **kwargs)
+        if not isinstance(caller, threading.Thread):
+            _makers[call] = weakref.ref(caller)
+        return call
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else MethodType(self, instance)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from raftplug.cli import Target, emit, request_options, target
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, QueryFailed, UpgradePending
 from raftplug.facade import sync
 from raftplug.system import require_posix
 from raftplug_primitives.arguments import seconds_of
@@ -138,7 +138,25 @@ def list_elections(target: Target, timeout: float, as_json: bool) -> None:
 
 @click.group("primitives")
 def primitives() -> None:
-    """Demonstrate fencing tokens."""
+    """List what a group stores, or demonstrate fencing tokens."""
+
+
+@primitives.command("ls")
+@request_options()
+def list_names(target: Target, timeout: float, as_json: bool) -> None:
+    """List the counters, maps, queues and all else that takes space until it is deleted."""
+    with target.connect() as client:
+        try:
+            found = sync(read)(client, {"op": "names"}, timeout)
+        except QueryFailed as error:
+            raise UpgradePending("the listing needs a newer raftplug-primitives on the nodes") from error
+    emit([_named(kind, name) for kind, name in found], as_json)
+
+
+def _named(kind: str, name: str) -> dict[str, str]:
+    if kind == "map" and "/" in name:  # Sets, values and barriers are maps too, with their kind before their name.
+        kind, name = name.split("/", 1)
+    return {"kind": kind, "name": name}
 
 
 @primitives.command("demo")

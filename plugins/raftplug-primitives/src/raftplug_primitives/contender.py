@@ -30,7 +30,7 @@ from raftplug.kit.guards import Repair
 from raftplug.kit.keepalive import clock, keepalive
 from raftplug.outcomes import may_take_effect, set_executed
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
-from raftplug_primitives.callers import Owner, lineage_of, process_identity
+from raftplug_primitives.callers import Owner, lineage_of, principal_of, process_identity, waiter_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
 from raftplug_primitives.requests import (
     REQUEST_S,
@@ -132,7 +132,7 @@ class Contender:
     def is_held(self) -> bool:
         """Whether this object certainly holds the resource.  It sends no request."""
         hold = self._hold
-        return hold is not None and hold.is_held()
+        return hold is not None and hold.is_held() and not hold.is_hidden(self._lineage())
 
     @property
     def token(self) -> int:
@@ -194,7 +194,7 @@ class Contender:
 
     def _held(self) -> Ticket:
         hold = self._hold
-        if hold is None:
+        if hold is None or hold.is_hidden(self._lineage()):
             raise NotHeld(self.name)
         hold.claim(self._lineage())
         return hold
@@ -371,7 +371,15 @@ class Contender:
             own = self._own(self._granted)
             if timeout is None and self._kind == "lock" and self._limit and own is not None and own.is_held():
                 raise InvalidArgument(f"deadlock: the caller already holds {self.name!r}; use an RLock")
-            return (yield from self._contend(end_of(self._client, timeout)))
+            principal = principal_of(self._caller())
+            taken = None
+            try:
+                taken = yield from self._contend(end_of(self._client, timeout))
+                return taken
+            finally:
+                if not isinstance(taken, Ticket):
+                    for other in (*self._waiting, *self._granted):
+                        other.hide_from(principal)
         process = process_identity()
         call = object()
         try:
@@ -529,7 +537,7 @@ class Reentrant(Contender):
     """A contender whose owning thread or task may acquire it again; the last release gives it back."""
 
     def _take(self, timeout: float | None) -> Steps[Ticket | dict[str, Any]]:
-        own = self._own(self._granted)
+        own = self._reentered()
         if own is None:
             return (yield from super()._take(timeout))
         if not own.is_held():
@@ -537,9 +545,18 @@ class Reentrant(Contender):
         self._granted.append(own)
         return own
 
+    def _reentered(self) -> Ticket | None:
+        """The ticket that the caller certainly owns.  Heirs do not count: a wrong guess would admit two tasks."""
+        principal = waiter_of(self._caller())
+        for each in self._granted[::-1]:
+            is_returned = each.principal is principal and each.is_orphan() and each.is_held()
+            if (each.owner is principal or is_returned) and not each.is_inherited():
+                return each
+        return None
+
     def _releasable(self) -> Ticket | None:
         hold = self._hold
-        if hold is not None and hold.owner is not self._caller() and not hold.is_orphan():
+        if hold is not None and hold.owner is not waiter_of(self._caller()) and not hold.is_orphan():
             raise NotHeld(self.name)
         return hold
 

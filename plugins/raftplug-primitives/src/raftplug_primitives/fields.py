@@ -106,6 +106,7 @@ QUERIES: Final = Ops(
         "list": {"kind": _resource_kind},
         "holders": {"kind": _resource_kind, "name": _text, "cursor": or_none(list_of(whole))},
         "groups": {},
+        "names": {},
         "members": {"name": _text},
         "size": {"name": _text},
         "counter": {"name": _text},

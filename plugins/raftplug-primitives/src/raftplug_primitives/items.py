@@ -68,6 +68,10 @@ class Maps:
         """The items of a map, in the order in which their keys were added."""
         return self._maps[name].items if name in self._maps else {}
 
+    def names(self) -> list[str]:
+        """The names of all maps."""
+        return list(self._maps)
+
     def changed_at(self, name: str) -> int:
         """The index of the entry that changed the map last; 0 if it is empty."""
         return self._maps[name].changed_at if name in self._maps else 0

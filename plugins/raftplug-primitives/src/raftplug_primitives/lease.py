@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from typing import Any
 
@@ -15,6 +16,7 @@ from raftplug_primitives.callers import process_identity
 from raftplug_primitives.errors import NotHeld
 from raftplug_primitives.fields import lease_ticket
 from raftplug_primitives.requests import REQUEST_S, proposed, read
+from raftplug_primitives.shares import Claim, changing
 
 
 @cache
@@ -54,7 +56,8 @@ class _Lease:
         self._ttl = ttl_of(ttl)
         self._given_holder = None if holder is None else holder_of(holder)
         self._token = 0
-        self._deadline = 0.0
+        self._unreleased = 0  # The token of the last `obtain`, until this object has released that very lease.
+        self._claim: Claim | None = None
         self._process = process_identity()
 
     @property
@@ -69,7 +72,9 @@ class _Lease:
 
     def is_held(self) -> bool:
         """Whether the holder certainly has the lease.  It sends no request."""
-        return bool(self._token) and clock(self._client) < self._deadline and process_identity() == self._process
+        if not self._token or self._claim is None:
+            return False
+        return clock(self._client) < self._claim.deadline and process_identity() == self._process
 
     @property
     def token(self) -> int:
@@ -88,6 +93,16 @@ class _Lease:
         Raises:
             ClusterError: the group cannot be reached.
         """
+        self._unreleased = 0
+        with changing((self._client.group, self._ticket), clock(self._client) + BELIEF * self._ttl) as claim:
+            self._token = yield from self._take_or_extend()
+        self._unreleased = self._token
+        self._claim = claim
+        self._process = process_identity()
+        return bool(self._token) and clock(self._client) < claim.end
+
+    def _take_or_extend(self) -> Steps[int]:
+        """Return the token, or 0 if another holder has the lease."""
         acquire = {
             "op": "acquire",
             "kind": "lock",
@@ -101,7 +116,6 @@ class _Lease:
         }
         answer: dict[str, Any] | None = None
         while answer is None:
-            sent = clock(self._client)
             if (
                 yield from proposed(
                     self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl}, self._request_s
@@ -116,10 +130,7 @@ class _Lease:
                     raise
                 except TransitionFailed:  # Another process of the same holder was first.
                     continue
-        self._token = answer["token"] or 0
-        self._deadline = sent + BELIEF * self._ttl
-        self._process = process_identity()
-        return self.is_held()
+        return answer["token"] or 0
 
     def _release(self) -> Steps[bool]:
         """Release the lease.  Return False if this holder no longer had it.
@@ -129,8 +140,16 @@ class _Lease:
         """
         if self._token and self._process != process_identity():  # It was obtained before a fork, and is the parent's.
             return False
+        may_be_replaced = self._given_holder is None and self._unreleased and not self.is_held()
         self._token = 0
-        return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s))  # type: ignore[no-any-return]
+        if may_be_replaced:  # Unrelated code of this process may have obtained the lease since.
+            found = yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
+            if found is None or found["token"] != self._unreleased:
+                return False
+        with changing((self._client.group, self._ticket), -math.inf):
+            was_held = yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s)
+        self._unreleased = 0
+        return bool(was_held)
 
 
 class Lease(_Lease):

@@ -79,6 +79,8 @@ class RLock(Reentrant, Lock):
 class AsyncRLock(Reentrant, AsyncLock):
     """As `RLock`, for asyncio: the owner is a task."""
 
+    release = noting_caller(AsyncLock.release)
+
 
 class WriteLock(Lock):
     """An exclusive lock, the same as `Lock`.  It excludes a `ReadLock` of the same name."""

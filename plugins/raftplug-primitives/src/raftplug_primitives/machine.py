@@ -515,6 +515,22 @@ class Primitives(StateMachine):
         """The groups that were created."""
         return Listing(None, len(self._groups), list(self._groups).__getitem__, 8)
 
+    def _ask_names(self) -> Listing:
+        """The kind and name of everything that takes space until it is deleted."""
+        queues = sorted(name for (_, name), queue in self._queues.items() if queue.items)
+        stored = {
+            "counter": list(self._counters),
+            "group": list(self._groups),
+            "map": self._maps.names(),
+            "queue": queues,
+        }
+        kinds: list[str] = []
+        names: list[str] = []
+        for kind, found in stored.items():
+            kinds += [kind] * len(found)
+            names += found
+        return Listing(None, len(names), lambda position: [kinds[position], names[position]], 16)
+
     def _ask_members(self, name: str) -> Listing:
         """The members of a group, with their tickets, and whether it was created."""
         members = self._queue("group", name).holders

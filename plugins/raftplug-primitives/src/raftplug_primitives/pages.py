@@ -15,6 +15,7 @@ WHOLE: Final[dict[str, Callable[[Any, list[Any]], Any]]] = {
     "queue": lambda holders, rows: {"holders": rows[:holders], "waiting": rows[holders:]},
     "list": lambda _, rows: sorted(rows, key=itemgetter("name")),
     "groups": lambda _, rows: rows,
+    "names": lambda _, rows: sorted(rows),
     "members": lambda exists, rows: rows if exists else None,
 }
 """For each query that lists, how its answer is made of the head and all rows."""

@@ -9,7 +9,7 @@ from weakref import WeakSet
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
-from raftplug_primitives.callers import Owner, has_ended
+from raftplug_primitives.callers import Owner, has_ended, principal_of
 
 _ID_BYTES: Final = 9  # Encoded.
 
@@ -25,16 +25,20 @@ class Ticket(Hold):
     Attributes:
         item: the queue item that the ticket holds, if any.
         owner: the thread or task that asked for it.
+        principal: the owner, or the task for which it asked.
+        refused: None, or those who failed to acquire the same object while this ticket existed.
         heirs: those to whom it passes when the owner ends, the nearest first.
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
     """
 
-    __slots__ = ("heirs", "item", "owner", "rivals")
+    __slots__ = ("heirs", "item", "owner", "principal", "refused", "rivals")
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
         super().__init__(new_ticket(), ttl)
         self.item: Any = None
         self.owner = owner
+        self.principal = principal_of(owner)
+        self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
 
@@ -58,6 +62,21 @@ class Ticket(Hold):
         if self.rivals is None:
             self.rivals = WeakSet()
         self.rivals.add(rival)
+
+    def hide_from(self, caller: Owner) -> None:
+        """Note that a caller has failed to acquire, so that it does not take this ticket for its own."""
+        if self.refused is None:
+            self.refused = WeakSet()
+        self.refused.add(caller)
+
+    def is_hidden(self, lineage: list[Owner]) -> bool:
+        """Whether the caller, or a task for which it acts, was refused while another had this ticket."""
+        for caller in lineage:
+            if caller is self.principal or caller is self.user():
+                return False
+            if caller in (self.refused or ()):
+                return True
+        return False
 
     def is_orphan(self) -> bool:
         """Whether its thread or task has ended."""
