@@ -5,7 +5,7 @@ COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE ./
 COPY src src
 COPY plugins plugins
 RUN python -m venv /opt/raftplug \
-    && RAFTPLUG_REQUIRE_EXT=1 /opt/raftplug/bin/pip install --no-cache-dir . \
+    && RAFTPLUG_REQUIRE_EXT=1 /opt/raftplug/bin/pip install --no-cache-dir '.[encryption]' \
     && /opt/raftplug/bin/pip install --no-cache-dir \
         ./plugins/raftplug-kv ./plugins/raftplug-primitives ./plugins/raftplug-http ./plugins/raftplug-tcp \
         ./plugins/raftplug-queue ./plugins/raftplug-grpc ./plugins/raftplug-sqlite

@@ -702,11 +702,12 @@ def test_a_plugin_can_neither_take_a_built_in_command_nor_share_one() -> None:
     assert "expected a list of click commands" in row(found, "c")["errors"][0]
 
 
-def test_a_plugin_keeps_a_command_whose_name_raftplug_took_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    own = click.Command("objects", callback=lambda: click.echo("the plugin's"), help="List our objects.")
+@pytest.mark.parametrize("name", ["objects", "key"])
+def test_a_plugin_keeps_a_command_whose_name_raftplug_took_later(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    own = click.Command(name, callback=lambda: click.echo("the plugin's"), help="List our objects.")
     monkeypatch.setattr(plugins, "_default", registered(Gives(commands=[own])))
-    assert run("objects").stdout == "the plugin's\n"
-    listed = [line.split(None, 1)[1] for line in run("--help").stdout.splitlines() if line.startswith("  objects ")]
+    assert run(name).stdout == "the plugin's\n"
+    listed = [line.split(None, 1)[1] for line in run("--help").stdout.splitlines() if line.startswith(f"  {name} ")]
     assert listed == ["List our objects."]
     assert not any(plugin["errors"] for plugin in json.loads(run("plugins", "--json").stdout)["plugins"])
 

@@ -410,7 +410,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
     assert list(status) == [*STATUS, "cluster", "waiting", "backup_ms", "groups", "group_count"]
     host = {"address", "urls", "disk", "scrub", "damage", "certificates", "machine_version", "code", "replica", "ready"}
-    keys = {*NODE, *host, "problem_details", "metrics", "sizes", "peer_states"}
+    keys = {*NODE, *host, "problem_details", "metrics", "sizes", "peer_states", "keys"}
     assert all(set(node) == keys for node in status["nodes"])
     assert [node["id"] for node in status["nodes"]] == list(PEERS)
     assert status["quorum"] == {"needed": 2, "reachable": 3}
@@ -419,7 +419,8 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert text[1].split() == [name.upper() for name in NODE]
     assert text[5].split() == ["NODE", "STATE", "QUOTA", "HISTORY", "LOG", "SNAPSHOT", "SESSIONS"]
     assert all(" B " in line for line in text[6:9]) and all("iB of " in line for line in text[10:13])
-    assert len(text) == 15 and text[14].split()[:3] == ["g", "ok", leader]
+    assert text[14].split()[:3] == ["g", "ok", leader]
+    assert text[15:] == ["traffic: neither signed nor encrypted"]
 
     other = next(name for name in PEERS if name != leader)
     three.kill(other)
@@ -440,7 +441,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert done.returncode == 1
     text = done.stdout.splitlines()
     assert text[0].startswith("group g: waiting for quorum: 1 of 3 up")
-    assert {line.startswith("remedy for ") for line in text[5:-8]} == {True}
+    assert {line.startswith("remedy for ") for line in text[5:-9]} == {True}
 
     three.kill(*three.nodes)
     done = three.run("status")

@@ -87,7 +87,8 @@ def test_commands_work_and_the_key_rotates(url, start, tmp_path):
         succeeded(invoke(*command.split(), "--url", url))
     wait_until(lambda: invoke("status", "--url", url).returncode == 0, "a healthy status")
     assert "TCP to n1, n2, n3" in invoke("doctor", "--url", url).stdout
-    for keys in ([KEY, "n" * 32], ["n" * 32, KEY], ["n" * 32]):
+    new = "encrypt:" + "n" * 32
+    for keys in ([KEY, new], [new, KEY], [new]):
         for node in nodes:
             node.rotate_key(keys)
         count = append(url, key=keys)

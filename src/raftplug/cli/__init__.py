@@ -77,11 +77,12 @@ _SHORT_HELP: Final = {
     "bench": "Compare the pure-Python core with the Cython core.",
     "sim": "Run deterministic simulations with fault injection.",
     "doctor": "Check the Redis server, the disk and the installation.",
+    "key": "Create a cluster key that encrypts all traffic.",
     "config": "Check a configuration file.",
 }
 _MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
 # Commands that are newer than release 0.5.0.  A plugin may have had such a name first, and then keeps it.
-_REPLACEABLE: Final = frozenset({"objects"})
+_REPLACEABLE: Final = frozenset({"key", "objects"})
 # The packages in plugins/ that add commands, for the error when one is missing.
 _PACKAGES: Final = {
     "election": "raftplug-primitives",

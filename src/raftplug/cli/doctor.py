@@ -10,7 +10,8 @@ import shutil
 import statistics
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +26,9 @@ from raftplug.storage.owner import refuse_planted
 from raftplug.system import require_posix, sync_data
 from raftplug.transport.cluster import Cluster, transport_url, trust, with_defaults
 from raftplug.urls import REDIS_SCHEMES, FromFiles, each_of, scheme_of
-from raftplug.wire.cluster_key import VARIABLE, cluster_keys
+from raftplug.wire.cluster_key import VARIABLE, Key, cluster_keys
+from raftplug.wire.directory_record import is_authentic
+from raftplug.wire.key_report import Reports, describe_rotation, describe_traffic, keys_in, report_keys
 
 _OK: Final = "ok"
 _NOTE: Final = "note"  # About speed, or unknown: needs no action.
@@ -69,7 +72,7 @@ def command(
     """Check the Redis server, the disk and the installation.
 
     "FAIL" means that a node would not run. "warn" marks a problem that will cause failures later and also needs action.
-    "note" concerns performance, or something that could not be checked.
+    "note" concerns performance, an unfinished key rotation, or something that could not be checked.
 
     \b
     Exit codes: 0 no action needed; 1 a check failed or warned; 2 usage error.
@@ -79,13 +82,19 @@ def command(
       raftplug doctor --redis redis://localhost:6379 --data-dir n1
     """
     url = None if url is None else transport_url(url, None, None)
-    own = [_key(url, key), *_disk(data_dir), _core(), _python(), *_plugins()]
+    key_check = _key(url, key)
+    own = [*_disk(data_dir), _core(), _python(), *_plugins()]
     servers = [None] if url is None else each_of(url)
     checks = [
         replace(check, check=f"{check.check} #{number}") if len(servers) > 1 else check
         for number, server in enumerate(servers, 1)
         for check in _redis(server, prefix, key)
-    ] + own
+    ]
+    is_reachable = all(check.result != _FAIL for check in checks)
+    checks.append(key_check)
+    if key_check.result != _FAIL:
+        checks += _traffic(url if is_reachable else None, prefix, cluster_keys(key))
+    checks += own
     failed = [check for check in checks if check.result in (_WARN, _FAIL)]
     if as_json:
         output.emit_json({"ok": not failed, "checks": [asdict(check) for check in checks]})
@@ -96,15 +105,11 @@ def command(
         raise click.exceptions.Exit(1)
 
 
-def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Check]:
-    if url is None:
-        yield _Check("redis", _NOTE, "not checked", "give its URL with --redis")
-        return
+def _open(url: str, prefix: str, signed: bool) -> Cluster:
     from raftplug._base.settings import Settings
     from raftplug.plugins import default
 
-    signed = key is not None or VARIABLE in os.environ
-    cluster = with_defaults(
+    return with_defaults(
         default().open_cluster(
             url,
             signed=signed,
@@ -114,6 +119,14 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
             settings=Settings(),
         )
     )
+
+
+def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Check]:
+    if url is None:
+        yield _Check("redis", _NOTE, "not checked", "give its URL with --redis")
+        return
+    signed = key is not None or VARIABLE in os.environ
+    cluster = _open(url, prefix, signed)
     try:
         if scheme_of(url) not in REDIS_SCHEMES:
             yield from _transport(cluster, key)
@@ -183,6 +196,37 @@ def _key(url: str | None, given: options.KeyOption) -> _Check:
     if url is None or require_key(url, keys):
         return _Check("cluster key", _OK, "none; optional with a local Redis")
     return _Check("cluster key", _WARN, "none", output.with_options(warning or ""))
+
+
+def _traffic(url: str | None, prefix: str, keys: Sequence[Key]) -> Iterator[_Check]:
+    """Check whether traffic is encrypted, by the given keys and by those that the nodes at `url` announce."""
+    try:
+        announced = _announced_keys(url, prefix, keys) if url and keys else {}
+    except Exception as error:  # A plugin's transport may raise anything.
+        yield _Check("traffic", _NOTE, "not checked", f"the directory cannot be read: {described(error)}")
+        return
+    reports = {"this command": report_keys(keys), **announced}
+    if None in reports.values():
+        advice = "a node whose keys are unknown uses another key, or an earlier release"
+        yield _Check("traffic", _NOTE, describe_traffic(reports), advice)
+    else:
+        yield _Check("traffic", _OK, describe_traffic(reports))
+    if rotation := describe_rotation(reports):
+        advice = "give every node and client old,new, then new,old, then only the new key"
+        yield _Check("key rotation", _NOTE, f"unfinished: {rotation}", advice)
+
+
+def _announced_keys(url: str, prefix: str, keys: Sequence[Key]) -> Reports:
+    """Return the keys of each node in the directory.  They are unknown unless one of `keys` signed its record."""
+    with closing(_open(url, prefix, signed=True)) as cluster:
+        trust(cluster, keys)
+        deadline = time.monotonic() + _CONNECT_S
+        while not (cluster.directory() and cluster.directory_is_complete()) and time.monotonic() < deadline:
+            cluster.wait(_CONNECT_S / 20)
+        records = [each for each in cluster.directory() if isinstance(each, dict) and each.get("groups")]
+    # Another cluster under the prefix may have the same ids, so an authentic record wins.
+    authentic = {str(each.get("id")): keys_in(each) for each in records if is_authentic(each, keys)}
+    return {id: authentic.get(id) for id in sorted(str(each.get("id")) for each in records)}
 
 
 def _seen(seen: dict[str, Any]) -> Iterator[_Check]:

@@ -15,6 +15,7 @@ from raftplug.client.status import COLUMNS, has_quorum, own_problems
 from raftplug.client.status_groups import unavailable
 from raftplug.errors import RaftplugError
 from raftplug.problems import problems_in
+from raftplug.wire.key_report import describe_rotation, describe_traffic
 
 _COLUMNS: Final = (*COLUMNS, "liveness")
 _OPTIONAL: Final = ("contact_ms", "commit", "core", "applied", "term")  # Left out in this order, if there is no room.
@@ -69,6 +70,9 @@ def command(
     The next tables show each node's addresses, free disk space, first certificate to expire, installed machine
     version and code, and then the groups, worst first: at most 20, or 100 with --json. A group that waits to be founded
     does not affect the exit code.
+
+    The line "traffic" says whether messages are encrypted, and another shows an unfinished rotation of the cluster key.
+    With --json, each node has "keys".
 
     A conflict is a group with two logs: two leaders in one term, leaders with no voter in common, or two running
     clusters. With --json, conflicts are listed under "conflicts".
@@ -155,10 +159,19 @@ def _show_details(status: dict[str, Any]) -> None:
         output.table(_OF_SCRUBS, scrubs)
     _gap()
     _show_groups(status)
+    _show_traffic(status)
     if status.get("backup_ms"):
         output.say(f"last backup of group {status['group']}: {_date(status['backup_ms'] // 1000)}")
     if status.get("cluster"):
         output.say(f"cluster {status['cluster']}")
+
+
+def _show_traffic(status: dict[str, Any]) -> None:
+    reports = {str(node["id"]): node.get("keys") for node in status["nodes"]}
+    if any(keys is not None for keys in reports.values()):
+        output.say(f"traffic: {describe_traffic(reports)}")
+    if rotation := describe_rotation(reports):
+        output.say(f"unfinished key rotation: {rotation}")
 
 
 def _gap() -> None:

@@ -14,6 +14,7 @@ from raftplug._base.ids import Id, listed
 from raftplug.client.status_conflicts import conflict_in, with_conflicts
 from raftplug.client.status_groups import merge_groups, summaries_in, views_of_groups
 from raftplug.problems import Problem, coded, columns, fitted, problems_in
+from raftplug.wire.key_report import keys_in
 from raftplug.wire.obstacle import (
     NOT_ACKNOWLEDGING,
     OF_DISK,
@@ -234,7 +235,7 @@ def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any], gr
 
 
 def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[str, Any]:
-    """The addresses, disk, scrubs and certificates of a node.  The cluster remembers the URLs of a silent one."""
+    """The addresses, disk, scrubs, keys and certificates of a node.  The cluster remembers the URLs of a silent one."""
     if "addresses" not in row and "addresses" not in reference:  # Before release 0.3.0.
         return {}
     found: dict[str, Any] = {
@@ -242,6 +243,7 @@ def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[
         "urls": [],
         "disk": None,
         "certificates": [],
+        "keys": keys_in(row),
         "scrub": None,
         "damage": None,
     }

@@ -70,7 +70,7 @@ from raftplug.wire.framing import split_frame as split_frame
 from raftplug.wire.outbox import Outbox as Outbox
 from raftplug.wire.outbox import Sender as Sender
 from raftplug.wire.outbox import ids_bytes as ids_bytes
-from raftplug.wire.signing import has_mac as has_mac
+from raftplug.wire.signing import open_frame as open_frame
 
 Channel: Any
 Tail: Any

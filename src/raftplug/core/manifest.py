@@ -30,7 +30,7 @@ SOURCES: Final = {
     "core/requester.py": "Requester",
     "core/pipeline.py": "Calls Waker answer append_proposals ends_at execute now_us",
     "core/notices.py": "Notices",
-    "wire/signing.py": "has_mac",
+    "wire/signing.py": "open_frame",
     "wire/outbox.py": "Outbox Sender ids_bytes",
     "transport/redis/fast_path.py": "RedisFastPath",
     "node/trust/admission.py": "Admission",

@@ -187,7 +187,6 @@ class Parts:
             refusals=self.refusals,
             sender=self.sender,
             outbox=self.outbox,
-            keys=keys,
         )
         self.admission: Admission = core.Admission(
             handshake, self.peers, self.measurements.received, self.nonces, keys, FRAMES_AHEAD

@@ -69,6 +69,7 @@ from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Storage, Write
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key
+from raftplug.wire.key_report import report_keys
 
 _logger = logging.getLogger("raftplug")
 _VERIFY_US: Final = 500_000  # The time between two checks that the data directory's files are still there.
@@ -225,6 +226,7 @@ class NodeLoop:
             send=self.releases.send_note,
         )
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
+        self._key_reports = report_keys(keys)
         self._refused_keys = RefusedKeys(self.refusals, self.releases.send_note, self._election_us)
         self.overview = Overview(
             drivers=self.drivers,
@@ -292,6 +294,7 @@ class NodeLoop:
     def sign_with(self, keys: Sequence[Key]) -> None:
         """Sign with the first of `keys` from now on.  It is the list that the loop was given, changed in place."""
         self._sender.key = keys[0]
+        self._key_reports = report_keys(keys)
         trust(self.cluster, keys)
         self._announcements.announce_at_once()
         self._turn.arm_timers(0)
@@ -767,6 +770,7 @@ class NodeLoop:
             **self.health.joining(now),
             "scrub": self.scrubber and self.scrubber.plain(),
             "unheard": self._probes.unheard,
+            "keys": self._key_reports,
             "key_refused_by": self._refused_keys.refusing(now),
         }
         node_problems += self.health.problems(now)

@@ -114,7 +114,8 @@ class Node(forks.OfOneProcess):
         prefix: the prefix of every Redis key.
         settings: timeouts and limits; the defaults suit a local network.
         key: the cluster's key, at least 16 bytes, the same for every node and client; or two while it is rotated: the
-            first signs, both verify.  None takes RAFTPLUG_CLUSTER_KEY.  Without any, a Redis must be on a loopback
+            first sends, both are accepted.  One that begins with `encrypt:` encrypts, and any other only signs.
+            None takes RAFTPLUG_CLUSTER_KEY.  Without any, a Redis must be on a loopback
             address or a unix socket.
         cluster: the cluster's name, such as "prod": a node or client of another name is refused.  None takes
             RAFTPLUG_CLUSTER, if that is set.  Or an open transport, in place of `url`.
@@ -538,13 +539,17 @@ class Node(forks.OfOneProcess):
         return contextlib.nullcontext() if self._services is None else self._services.standby(reason)
 
     def rotate_key(self, key: KeyInput) -> None:
-        """Replace the cluster key without a restart.  With two keys, the first signs and both verify.
+        """Replace the cluster key without a restart.  With two keys, the first sends and both are accepted.
 
         Raises:
-            InvalidArgument: the key is invalid, or the node was created without one.
+            InvalidArgument: the key is invalid or needs a missing package, or the node was created without one.  The
+                node keeps its keys.
         """
         self._require_own_process()
-        keys = cluster_keys(key)
+        try:
+            keys = cluster_keys(key)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"the previous keys stay in use: {error}") from None
         loop = self._runtime.loop
         if not (keys and self._keys):
             raise InvalidArgument("adding or removing the cluster key needs a restart")

@@ -4,6 +4,8 @@ framing.py           the bytes of a frame (framing.pxi is the compiled form of t
 frames.py            encodes and decodes frames, with their signatures
 outbox.py            collects the items of the next frames
 signing.py           the MAC; cluster_key.py reads and checks the key
+encryption.py        encrypts frames, if the key asks for it
+key_report.py        tells whether traffic is encrypted, and how far a rotation is
 description.py       what a cluster stores about itself: name, groups, machines and addresses
 renewal.py           corrects the numbers of frames
 directory_record.py  the record by which a node announces itself

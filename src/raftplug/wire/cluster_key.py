@@ -1,18 +1,20 @@
 """The cluster key: where a process reads it, and what it signs.
 
-A key signs every frame of the cluster's nodes and clients.  Each process receives it as `key=` of `Node` and `Client`,
-from the file of a command's `--key-file`, or from the environment::
+A key signs every frame of the cluster's nodes and clients, or encrypts it if the key begins with `encrypt:`.  Each
+process receives it as `key=` of `Node` and `Client`, from the file of a command's `--key-file`, or from the
+environment::
 
-    python -c "import secrets; print(secrets.token_hex(32))" > cluster.key
+    raftplug key cluster.key
     RAFTPLUG_CLUSTER_KEY=$(cat cluster.key) raftplug node …
 
 To rotate it, give every process both keys, the old one first; then to each the new one first; then the new one alone.
-In any text a comma, white space or a line's end separates two keys.  A text with a colon, a semicolon
+In any text a comma, white space or a line's end separates two keys.  A text with another colon, a semicolon
 or a bar is refused: two keys with the wrong separator would be read as one, which no other process accepts.
 """
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import os
 import re
@@ -25,15 +27,23 @@ from raftplug._base.constants import MAC_BYTES as MAC_BYTES
 from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
 from raftplug.wire import signing
+from raftplug.wire.encryption import FrameCipher
 from raftplug.wire.signing import is_signed as is_signed
 
 VARIABLE: Final = "RAFTPLUG_CLUSTER_KEY"
+ENCRYPT: Final = "encrypt:"
 LEAST_BYTES: Final = 16
 _MOST_KEYS: Final = 2
 _FILE_BYTES: Final = 4096
-HINT: Final = 'make one with: python -c "import secrets; print(secrets.token_hex(32))"'
+HINT: Final = (
+    "make one with `raftplug key FILE`, or one that does not encrypt with: "
+    'python -c "import secrets; print(secrets.token_hex(32))"'
+)
+INSTALL: Final = "pip install 'raftplug[encryption]'"
 _SEPARATOR: Final = re.compile(r"[,\s]+")
 _WRONG_SEPARATOR: Final = re.compile(r"[:;|]")
+_LIKE_ENCRYPT: Final = re.compile(r"""(^|[,\s])["']?encrypt(ed|ion)?:""", re.IGNORECASE)
+_BOM: Final = "\ufeff"
 
 KeyInput = bytes | str | Sequence[bytes | str]
 """A key, or two during a rotation: the first signs, both verify.  Text, such as "old,new", is encoded as UTF-8."""
@@ -46,10 +56,12 @@ class Key:
     Args:
         id: 1 to 255, tells keys apart during a rotation; not secret.  0 in a frame means that it is unsigned.
         secret: 16 to 64 bytes.
+        cipher: encrypts the frames; None if they are only signed.
     """
 
     id: int
     secret: bytes = field(repr=False)
+    cipher: FrameCipher | None = field(default=None, repr=False, compare=False)
 
     def mac_of(self, data: bytes, purpose: bytes) -> bytes:
         """Return the MAC of `data`: keyed BLAKE2b, 16 bytes.
@@ -66,12 +78,15 @@ def cluster_keys(given: KeyInput | None = None, environ: Mapping[str, str] = os.
 
     Args:
         given: a key, at least 16 bytes, or a sequence of two; None reads RAFTPLUG_CLUSTER_KEY.  In a text, a comma,
-            white space or a line's end separates two.  Bytes are always one key.
+            white space or a line's end separates two.  Bytes are one key, unless they are the text of an
+            encrypting key: those are read as a key file is.
         environ: the environment.
 
     Raises:
-        InvalidArgument: a key is too short or invalid; the text does not repeat it.
+        InvalidArgument: a key is too short or invalid, or needs a missing package; the text does not repeat it.
     """
+    if isinstance(given, bytes):
+        given = _as_text_if_encrypting(given)
     if isinstance(given, str) and len(words := _split(given)) > 1:
         return _keys(words, "key")
     if given is not None:
@@ -112,22 +127,52 @@ def _keys(given: Sequence[bytes | str], where: str) -> tuple[Key, ...]:
     return tuple(_key(value, where) for value in given)
 
 
+def _as_text_if_encrypting(given: bytes) -> bytes | str:
+    """Decode the bytes of a key file with an encrypting key.  Its line end and byte-order mark are no part of a key."""
+    try:
+        text = reading.decode(given, "key")
+    except InvalidArgument:
+        return given
+    return text if _LIKE_ENCRYPT.search(text) else given
+
+
 def _key(given: bytes | str, where: str) -> Key:
     if not isinstance(given, bytes | str):
         raise InvalidArgument(f"{where}: a key must be bytes or text, not {type_name(given)}")
+    if isinstance(given, bytes):
+        given = _as_text_if_encrypting(given)
+    data = given if isinstance(given, bytes) else given.strip().encode("utf-8", "surrogatepass")
+    unmarked = data.removeprefix(codecs.BOM_UTF8)
+    encrypts = unmarked.startswith(ENCRYPT.encode())
+    if encrypts:
+        data = unmarked
+    elif _LIKE_ENCRYPT.match(unmarked.lstrip().decode("latin-1")):  # Its owner expects encryption, so it must not sign.
+        raise InvalidArgument(f"{where}: an encrypting key must begin with exactly {ENCRYPT!r}")
     if isinstance(given, str):
-        given = given.strip()
-        if len(_split(given)) > 1:  # A key file would give two keys for this text.
-            raise InvalidArgument(f"{where}: a key in a list must not contain a comma or whitespace; {HINT}")
-        found = _WRONG_SEPARATOR.search(given)
-        if found is not None:
-            raise InvalidArgument(
-                f"{where}: a key must not contain {found[0]!r}; separate two keys with a comma; {HINT}"
-            )
-    data = given if isinstance(given, bytes) else given.encode("utf-8", "surrogatepass")
-    if len(data) < LEAST_BYTES:
-        raise InvalidArgument(f"{where}: a key of {len(data)} bytes is too short, at least {LEAST_BYTES}; {HINT}")
-    # Hashed, so that a key may have any length and its id reveals nothing about the secret.
+        _refuse_separators(given.strip(), where)
+    size = len(data.removeprefix(ENCRYPT.encode()))
+    if size < LEAST_BYTES:
+        after = f" after {ENCRYPT!r}" if encrypts else ""
+        raise InvalidArgument(f"{where}: a key of {size} bytes{after} is too short, at least {LEAST_BYTES}; {HINT}")
+    # Hashed, so that a key may have any length and its id reveals nothing about the secret.  The prefix is included, so
+    # no secret serves both an encrypting and a signing key.
     secret = hashlib.blake2b(data, digest_size=32, person=b"raftplug secret").digest()
     number = hashlib.blake2b(data, digest_size=8, person=b"raftplug key id").digest()
-    return Key(1 + int.from_bytes(number, "little") % 255, secret)
+    return Key(1 + int.from_bytes(number, "little") % 255, secret, _cipher(secret, where) if encrypts else None)
+
+
+def _refuse_separators(text: str, where: str) -> None:
+    if len(_split(text)) > 1:  # A key file would give two keys for this text.
+        raise InvalidArgument(f"{where}: a key in a list must not contain a comma or whitespace; {HINT}")
+    found = _WRONG_SEPARATOR.search(text.removeprefix(_BOM).removeprefix(ENCRYPT))
+    if found is not None:
+        raise InvalidArgument(f"{where}: a key must not contain {found[0]!r}; separate two keys with a comma; {HINT}")
+
+
+def _cipher(secret: bytes, where: str) -> FrameCipher:
+    try:
+        return FrameCipher(secret)
+    except ImportError as error:
+        raise InvalidArgument(
+            f"{where}: an encrypting key needs the package cryptography ({error}): {INSTALL}"
+        ) from None

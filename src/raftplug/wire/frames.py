@@ -8,6 +8,7 @@ A frame is a fixed header, two ids, any number of items and a MAC::
     MAC                                                                         16 bytes, over everything before
 
 Only magic, version and key id are read before the MAC is verified.  `raftplug.wire.framing` reads and writes the rest.
+`raftplug.wire.encryption` has the form of an encrypted frame.
 """
 
 from __future__ import annotations
@@ -19,22 +20,16 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftplug import core
-from raftplug._base.constants import LIMIT, MAC_BYTES, NO_MAC
+from raftplug._base.constants import LIMIT, MAC_BYTES
 from raftplug._base.ids import Id
 from raftplug.core import Sender as Sender
 from raftplug.errors import MalformedMessage
 from raftplug.wire.cluster_key import Key
-from raftplug.wire.framing import HEADER, MAGIC, VERSION
 from raftplug.wire.outbox import address as address
 from raftplug.wire.outbox import addressed as addressed
+from raftplug.wire.signing import NO_KEY as NO_KEY
+from raftplug.wire.signing import OTHER_KEY as OTHER_KEY
 
-OTHER_KEY: Final = (
-    "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
-)
-NO_KEY: Final = (
-    "a signed frame, and no cluster key is here: every node and client needs the same RAFTPLUG_CLUSTER_KEY, or none"
-)
-_BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096
 
 Send = Callable[[Id, int, bytes], None]
@@ -76,19 +71,13 @@ def decode_frame(data: bytes, keys: Sequence[Key] = ()) -> Frame:
         keys: the accepted keys; without any, only unsigned frames are accepted.
 
     Raises:
-        MalformedMessage: it is no frame, or none of the keys signed it.
+        MalformedMessage: it is no frame, or none of the keys signed or encrypted it.
     """
-    if len(data) < HEADER.size + MAC_BYTES:
-        raise MalformedMessage("a frame that is too short")
-    if not data.startswith(_BEGINNING):
-        raise MalformedMessage("not a frame of this version")
-    # One text for every sender: an unverified frame proves nothing about its sender, and status shows one line.
-    if keys and not core.has_mac(data, keys):
-        raise MalformedMessage(OTHER_KEY)
-    if not keys and data[3]:
-        raise MalformedMessage(NO_KEY)
-    if not keys and not data.endswith(NO_MAC):
-        raise MalformedMessage("a frame whose MAC is wrong")
+    return parse_frame(core.open_frame(data, keys))
+
+
+def parse_frame(data: bytes) -> Frame:
+    """Parse a frame that `open_frame` has returned.  Raises MalformedMessage."""
     return _frame(core.split_frame(data, len(data) - MAC_BYTES, _read_id, _item))
 
 

@@ -17,6 +17,8 @@ HEADER: Final = Struct("<2sBB16s16sQQQ")
 _ITEM: Final = Struct("<QBI")
 MAGIC: Final = b"RP"
 VERSION: Final = 1
+FRAME_BEGINNING: Final = MAGIC + bytes((VERSION,))
+SHORTEST_FRAME: Final = HEADER.size + len(NO_MAC)
 _UUID_BYTES: Final = 16
 _SEQUENCE_AT: Final = HEADER.size - 8
 

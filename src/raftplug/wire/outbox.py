@@ -30,7 +30,7 @@ class Sender:
         directory_id: of its data directory, 16 bytes; zeros for a client.
         boot: how often the directory was opened.
         nonce: random, 63 bits, another one after each start.
-        key: signs the frames; None leaves them unsigned.
+        key: signs or encrypts the frames; None leaves them unsigned.
         sequence: the number of frames since the start.
     """
 
@@ -86,6 +86,9 @@ class Sender:
             self.ids_to(target),
             items,
         )
+        if key is not None and key.cipher is not None:
+            encrypted: bytes = key.cipher.encrypt(data)
+            return encrypted
         mac: bytes = NO_MAC if key is None else mac_of(key, data, FRAME_PURPOSE)
         return data + mac
 

@@ -1,13 +1,25 @@
-"""MACs with a cluster key: keyed BLAKE2b.  Written in Cython's pure-Python mode; both cores have it."""
+"""Authentication with a cluster key: MACs of keyed BLAKE2b, and the check of a received frame.
+
+Written in Cython's pure-Python mode; both cores have it.
+"""
 
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from hmac import compare_digest
-from typing import Any
+from typing import Any, Final
 
-from raftplug._base.constants import FRAME_PURPOSE, MAC_BYTES
+from raftplug._base.constants import FRAME_PURPOSE, MAC_BYTES, NO_MAC
 from raftplug.core import _cy as cython
+from raftplug.errors import MalformedMessage
+from raftplug.wire.framing import FRAME_BEGINNING, SHORTEST_FRAME
+
+OTHER_KEY: Final = (
+    "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
+)
+NO_KEY: Final = (
+    "a signed frame, and no cluster key is here: every node and client needs the same RAFTPLUG_CLUSTER_KEY, or none"
+)
 
 
 def _new_hash(secret: bytes, purpose: bytes) -> Any:
@@ -36,6 +48,32 @@ def is_signed(data: object, mac: Any, key_id: object, keys: Sequence[Any], purpo
 
 
 @cython.ccall
-def has_mac(data: bytes, keys: Sequence[Any]) -> cython.bint:
-    """Whether one of the keys signed a frame."""
-    return is_signed(data[:-MAC_BYTES], data[-MAC_BYTES:], data[3], keys, FRAME_PURPOSE)
+def open_frame(data: bytes, keys: Sequence[Any]) -> bytes:
+    """Authenticate a received frame, and return it in clear text.  Without keys, it must be unsigned.
+
+    Raises:
+        MalformedMessage: it is no frame, or none of the keys signed or encrypted it.
+    """
+    if len(data) < SHORTEST_FRAME:
+        raise MalformedMessage("a frame that is too short")
+    if not data.startswith(FRAME_BEGINNING):
+        raise MalformedMessage("not a frame of this version")
+    key_id = data[3]
+    if not keys:
+        if key_id:
+            raise MalformedMessage(NO_KEY)
+        if not data.endswith(NO_MAC):
+            raise MalformedMessage("a frame whose MAC is wrong")
+        return data
+    # The two keys of a rotation may have the same id, so both are tried.  Another thread may swap them, hence the copy.
+    for key in tuple(keys):
+        if key.id != key_id:
+            continue
+        if key.cipher is not None:
+            clear_text: bytes | None = key.cipher.decrypt(data)
+            if clear_text is not None:
+                return clear_text
+        elif compare_digest(data[-MAC_BYTES:], mac_of(key, data[:-MAC_BYTES], FRAME_PURPOSE)):
+            return data
+    # One text for every sender: an unverified frame proves nothing about its sender, and status shows one line.
+    raise MalformedMessage(OTHER_KEY)

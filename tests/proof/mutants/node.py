@@ -5,7 +5,6 @@ from mutants.mutant import Mutant
 LOOP = "node/loop.py"
 PEERS = "node/peers/peers.py"
 COMMIT = "node/group_commit.py"
-FRAMES = "wire/frames.py"
 SENDERS = "node/trust/incarnations.py"
 THREADS = "_util/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
@@ -63,17 +62,42 @@ MUTANTS = (
     ),
     Mutant(
         "a frame's signature is not verified",
-        FRAMES,
-        "decode_frame",
-        "if keys and not core.has_mac(data, keys):",
-        "if False:",
+        "wire/signing.py",
+        "open_frame",
+        "compare_digest(data[-MAC_BYTES:], mac_of(key, data[:-MAC_BYTES], FRAME_PURPOSE))",
+        "True",
     ),
     Mutant(
         "only the first of two keys is accepted",
         "wire/signing.py",
-        "is_signed",
-        "for key in keys:",
+        "open_frame",
+        "for key in tuple(keys):",
         "for key in keys[:1]:",
+        tests=("tests/wire/test_encryption.py::test_two_keys_with_one_id_are_both_accepted",),
+    ),
+    Mutant(
+        "an encrypting key accepts a signed frame",
+        "wire/signing.py",
+        "open_frame",
+        "elif compare_digest",
+        "if compare_digest",
+        tests=("tests/wire/test_encryption.py::test_an_encrypting_key_accepts_only_what_it_encrypted",),
+    ),
+    Mutant(
+        "a forged frame enters the cache of subkeys",
+        "wire/encryption.py",
+        "FrameCipher.decrypt",
+        "cached or self._derive(scope)",
+        "self._subkeys.setdefault(scope, self._derive(scope))",
+        tests=("tests/wire/test_encryption.py::test_only_authentic_frames_enter_the_bounded_cache",),
+    ),
+    Mutant(
+        "the IV follows from the header",
+        "wire/encryption.py",
+        "FrameCipher.encrypt",
+        "os.urandom(IV_BYTES)",
+        "header[-IV_BYTES:]",
+        tests=("tests/wire/test_encryption.py::test_clones_of_a_sender_repeat_no_iv",),
     ),
     Mutant(
         "an older boot is accepted",

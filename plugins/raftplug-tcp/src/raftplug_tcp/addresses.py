@@ -67,7 +67,7 @@ def require_loopback(*addresses: Address | None) -> None:
     if not all(each.is_loopback() for each in addresses if each):
         raise InvalidArgument(
             "tcp:// beyond this machine's loopback needs a cluster key, the same for every node and client, in "
-            'RAFTPLUG_CLUSTER_KEY or key=; make one with: python -c "import secrets; print(secrets.token_hex(32))"'
+            "RAFTPLUG_CLUSTER_KEY or key=; make one with `raftplug key FILE`"
         )
 
 

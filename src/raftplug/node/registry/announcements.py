@@ -17,6 +17,7 @@ from raftplug.transport.cluster import Cluster
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import NodeRecord, farewell, sign_record
 from raftplug.wire.frames import Sender
+from raftplug.wire.key_report import report_keys
 
 _logger = logging.getLogger("raftplug")
 _EVERY_US: Final = 3_000_000
@@ -119,6 +120,8 @@ class Announcements:
             "nonce": self._sender.nonce,
             "at": self._wall_ms(),
         }
+        if self._keys:
+            record["keys"] = report_keys(self._keys)
         if own.cluster_names:
             record["name"] = list(own.cluster_names)
         if (address := self._cluster.own_address()) is not None:

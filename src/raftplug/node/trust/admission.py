@@ -15,14 +15,14 @@ from array import array
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftplug._base.constants import DISPLACED, NO_MAC, NODE_HEARTBEAT, RENEW
+from raftplug._base.constants import DISPLACED, NODE_HEARTBEAT, RENEW
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import MalformedMessage
 
 if not cython.compiled:
     from raftplug.wire.framing import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
-    from raftplug.wire.signing import has_mac
+    from raftplug.wire.signing import open_frame
 
 # The size of a replay window.  A sender numbers its frames to all receivers in one series, so a receiver may see only
 # every second or fourth number.  With a prime, those still spread over all slots.
@@ -150,13 +150,14 @@ class Admission:
             WrongDirectory: the frame says that the others know this node by another data directory.
         """
         try:
-            process: Process | None = self._by_origin.get(frame_origin(data))
-            # Anybody can copy an origin, so the cached trust holds only for a frame with the same ids and a valid MAC.
-            if process is None or not has_ids(data, process.ids) or not self._is_authentic(data):
-                process = self._identify(data, now)
+            frame: bytes = open_frame(data, self._keys)
+            process: Process | None = self._by_origin.get(frame_origin(frame))
+            # The origin does not include the ids, and the cached trust holds only for those that were judged.
+            if process is None or not has_ids(frame, process.ids):
+                process = self._identify(frame, now)
                 if process is None:
                     return None
-            self.items = frame_items(data, len(process.ids))
+            self.items = frame_items(frame, len(process.ids))
             traffic: list[Any] | None = self._traffic.get(process.source)
             if traffic is not None:
                 traffic[0] += 1
@@ -177,10 +178,6 @@ class Admission:
     def refuse(self, reason: str) -> None:
         """Count an invalid frame or item."""
         self._handshake.refusals.add(reason)
-
-    @cython.cfunc
-    def _is_authentic(self, data: bytes) -> cython.bint:
-        return has_mac(data, self._keys) if self._keys else data.endswith(NO_MAC)
 
     @cython.cfunc
     def _identify(self, data: bytes, now: cython.longlong) -> Process | None:

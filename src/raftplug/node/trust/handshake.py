@@ -2,7 +2,7 @@
 
 A process is trusted if its frame passes three checks:
 
-1. It is intact, and signed with the cluster's key if there is one.
+1. It is intact, and made with the cluster's key if there is one.  `Admission` checks that for every frame.
 2. It is for this node, and of this cluster (see `replica.members.cluster_identity`).
 3. It comes from the latest *incarnation*, or start, of the sender's data directory (see `incarnations`).
 
@@ -24,8 +24,7 @@ from raftplug.node.trust.incarnations import Incarnations, boot_wanted, incarnat
 from raftplug.node.trust.refusals import Refusals
 from raftplug.replica.members.cluster_identity import BELIEVED, FOREIGN, ClusterIdentity, greeting
 from raftplug.storage.interface import Identity
-from raftplug.wire.cluster_key import Key
-from raftplug.wire.frames import Frame, decode_frame
+from raftplug.wire.frames import Frame, parse_frame
 from raftplug.wire.releases import Releases
 from raftplug.wire.renewal import RENEWAL, sequence_to_use
 
@@ -42,7 +41,6 @@ class Handshake:
         refusals: counts refused frames.
         sender: has the nonce and the sequence number of this process's own frames.
         outbox: queues the answers.
-        keys: of the cluster.
     """
 
     identity: Identity
@@ -52,16 +50,15 @@ class Handshake:
     refusals: Refusals
     sender: Sender
     outbox: Outbox
-    keys: Sequence[Key]
 
     def judge(self, data: bytes, now: int) -> Frame | None:
-        """Return the decoded frame if its sender is trusted, else None.
+        """Parse an authentic frame in clear text, and return it if its sender is trusted, else None.
 
         Raises:
-            MalformedMessage: it is damaged, or not signed with our key.
+            MalformedMessage: it cannot be parsed.
             WrongDirectory: it says that the others know this node by another data directory.
         """
-        frame = decode_frame(data, self.keys)
+        frame = parse_frame(data)
         verdict = self._judge_cluster(frame)
         if verdict == FOREIGN:
             return None
