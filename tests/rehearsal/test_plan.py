@@ -161,3 +161,56 @@ def test_the_sums_account_for_every_number():
         lost = sum(int(each.before.sum or 0) for each in found if each.before)
         assert gained - lost == sum(new) - sum(old), seed
         assert not changes(before, copy.deepcopy(before)), seed
+
+
+class First(raftplug.Replicated):
+    def __init__(self):
+        self.cents = 0
+
+    @raftplug.replicated
+    def add(self, cents):
+        self.cents += cents
+
+
+class Third(raftplug.Replicated):
+    version = 3
+
+    def __init__(self):
+        self.balance = 0
+
+    def migrate(self, old_version):
+        if old_version == 1:
+            self.balance = self.cents
+
+    @raftplug.replicated
+    def add(self, cents):
+        self.balance += cents
+
+
+class Second(Third):
+    version = 2
+
+    def __init__(self):
+        self.cents = 0
+        self.balance = 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
+    def machine(kind):
+        named = type("App", (kind,), {})
+        return raftplug.keyed(named) if is_keyed else named
+
+    steps = [(Second, ["added balance"], {"cents": 7, "balance": 7}), (Third, ["dropped cents"], {"balance": 7})]
+    with VirtualCluster(machine(First)) as cluster:
+        cluster.client.propose({"key": "a", "call": ["add", 7]} if is_keyed else ["add", 7])
+        for number, (kind, planned, exported) in enumerate([*steps, (Third, [], {"balance": 7})]):
+            cluster.client.backup(path := tmp_path / str(number))
+            (group,) = json.loads(rehearse(path, kind.__name__, "--json").stdout)["groups"]
+            assert [f"{each['kind']} {each['path']}" for each in group["plan"]] == planned
+            cluster._machine = machine(kind)
+            for node in list(cluster.nodes):
+                cluster.restart(node)
+            cluster.sleep(10)
+            assert [each["state"] for each in raftplug.export_objects(cluster.client)] == [exported]

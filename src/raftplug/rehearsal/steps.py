@@ -12,9 +12,10 @@ from typing import IO, Any, Final
 
 from raftplug._machine.adapters import MigrationFailed, subject_of
 from raftplug.classes import calls
+from raftplug.classes.evolution.undeclared import SUPERSEDED
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.classes.stored.contents import Contents, object_in_plain_data
+from raftplug.classes.stored.contents import Contents, StoredObject, object_in_plain_data
 from raftplug.classes.stored.values import Instance
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
@@ -146,14 +147,16 @@ def _states(reader: Reader) -> Iterator[Instance]:
         yield object_in_plain_data(reader.data()).body.subject
         return
     for stored in Contents(reader.stream(), EnumDecoder).objects():
-        yield stored.body.subject
+        yield stored.without_superseded().body.subject
 
 
 def _state_in(pieces: Iterable[bytes]) -> Instance:
     """Decode the snapshot of one object."""
     decoder = EnumDecoder(pieces)
-    decoder.header()
-    return decoder.next_body().subject
+    header = decoder.header()
+    superseded = frozenset(header["interface"].get(SUPERSEDED, ()))
+    stored = StoredObject(None, header["version"], decoder.next_body(), superseded=superseded)
+    return stored.without_superseded().body.subject
 
 
 def _try_messages(machine: ReplicatedMachine, report: Report) -> None:
