@@ -23,6 +23,9 @@ from raftplug._compat.class_rules import rules_of_snapshot
 from raftplug.classes.evolution import timer_edits
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside
+from raftplug.classes.evolution.edits import Declarations
+from raftplug.classes.evolution.history import MACHINE_OWNER
+from raftplug.classes.evolution.obstacles import refusal
 from raftplug.classes.evolution.timer_edits import call_of
 from raftplug.classes.snapshots import Loader
 from raftplug.classes.state import State
@@ -119,8 +122,11 @@ class Filling:
         loader.aside = Aside(early_fields(definition.types, stored, only_unknown=not migrates))
         loader.completers = [additions]
         if not is_upgrade:
-            for refusal in state.check_interface(version, stored).values():
-                raise refusal
+            attributes = {MACHINE_OWNER: state.initial_names}
+            declarations = Declarations(type(state.subject), definition, attributes, stored, is_newer)
+            if declarations.conflicts:
+                raise refusal(conflict.text for conflict in declarations.conflicts)
+            declarations.warn_of_dropped()
             state.follow(rules_of_snapshot(stored))
         state.rules.limit(additions, definition.migrates and is_newer)
         state.read(loader, stored)

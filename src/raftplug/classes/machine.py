@@ -44,6 +44,7 @@ from raftplug.classes.evolution.other_classes import differs_in_other_classes_on
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
+from raftplug.classes.ledger.kept_classes import is_kept
 from raftplug.classes.ledger.ledger import OTHER
 from raftplug.classes.outline import outline_of
 from raftplug.classes.retries import Resolution
@@ -486,7 +487,11 @@ class ReplicatedMachine(Executor, Adapter):
         if "objects" in head:
             raise InvalidArgument(f"the state has one object per key: run raftplug.keyed({type_name(self)})")
         with self.store.loading(frames):
-            self.state.load(frames.rest())
+            state = self.state
+            with state.replacing():
+                state.load(frames.rest())
+                if head.get("ledger"):
+                    state.shaper.guard.check_sent(state.version, state.interface, partial(is_kept, self.store))
             self._bare = None
         self.ledger = legacy.new_ledger(self.store, self._count, head.get("ledger"))
         self._measure()

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
 
@@ -70,14 +70,9 @@ class Shaper:
 
     def load(self, loader: Loader, checks: bool) -> None:
         """Take the state of a snapshot; with `checks`, raise if this code could not run it."""
-        interface = loader.header["interface"]
-        if checks:
-            self.guard.check_declarations(loader, interface)
-        with self.guard.watching_load(loader) if checks else nullcontext():
-            self._read(loader, interface)
-        self._fit_to_code(loader)
-        if checks:
-            self._state.check_values(loader)
+        with self.guard.watching_load(loader) if checks else self.guard.explaining_load(loader):
+            self._read(loader, loader.header["interface"])
+            self._fit_to_code(loader)
 
     def describe(self, common: Interface) -> None:
         """Update the interface by the parts that all keyed objects share, which change no stored value."""
@@ -174,6 +169,7 @@ class Shaper:
             yield
 
         self.guard.require_visible_methods(schema)
+        self.guard.require_converted_values(schema)
         if undeclared.HAS_COPIES in old:
             undeclared.drop_copied_extra_fields(state.subject, self._types)
         if additions.has_incomplete():

@@ -286,11 +286,10 @@ class State(Atomic):
         has_early = self.interface.get("early") or "early_fields" in self.interface
         known = self.interface["classes"] if self.rules.checks_classes and not has_early else None
         if USAGE in self.interface:
-            # The earlier class could not load a named tuple that has lost fields.
-            shortened = edits.shortened_tuples(self.definition, self.interface)
-            if shortened:
+            unfit = edits.unfit_classes(self.definition, self.interface)
+            if unfit:
                 classes = known or self.definition.interface["classes"]
-                known = {name: fields for name, fields in classes.items() if name not in shortened}
+                known = {name: fields for name, fields in classes.items() if name not in unfit}
         self.commit.known = known
         try:
             return self.atomically(work, *arguments)
@@ -377,14 +376,6 @@ class State(Atomic):
             return self.load_next(loader, layout, chain, body)
 
         return read
-
-    def check_interface(self, version: int, interface: dict[str, Any]) -> dict[type, InvalidArgument]:
-        """Raise if this code cannot run a state of this version and interface.
-
-        Return the errors that apply only if the state has an object of some class, by that class.
-        """
-        is_newer = version < self.definition.version
-        return edits.check_interface(type(self.subject), self.definition, self.initial_names, interface, is_newer)
 
     def check_values(self, loader: Loader) -> None:
         """After `read`, raise if this code lacks the method of a timer, or the class of a value that it uses."""

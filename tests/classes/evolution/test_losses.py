@@ -3,7 +3,6 @@
 import re
 import sys
 import textwrap
-import types
 from pathlib import Path
 
 import pytest
@@ -13,86 +12,7 @@ from raftplug import errors
 from raftplug._machine.adapters import MigrationFailed
 from raftplug.testing import VirtualCluster
 from support.carts import Driven
-
-PRELUDE = """
-import dataclasses, enum, typing
-from dataclasses import dataclass
-from decimal import Decimal
-import attrs, pydantic
-from raftplug import Replicated, Types, logged, replicated
-"""
-WALLET = """
-class App(Replicated):
-    version = {version}
-    def __init__(self):
-        {init}
-    @replicated
-    def deposit(self, amount):
-        {deposit}
-    def read(self):
-        return {read}
-"""
-
-
-def wallet(name="balance", more="", version=1, init=None, deposit=None, read=None, above=""):
-    """Return the source of a class that keeps a sum in `self.<name>`."""
-    source = WALLET.format(
-        version=version,
-        init=init or f"self.{name} = 0",
-        deposit=deposit or f"self.{name} += amount",
-        read=read or f"self.{name}",
-    )
-    return textwrap.dedent(above) + source + textwrap.indent(textwrap.dedent(more), "    ")
-
-
-def lazy(name, **parts):
-    """Only `deposit` assigns its attribute."""
-    deposit = f"self.{name} = getattr(self, '{name}', 0) + amount"
-    return wallet(**{"init": "self.owner = None", "deposit": deposit, "read": f"getattr(self, '{name}', 0)", **parts})
-
-
-def migrate(statement):
-    return f"def migrate(self, old_version):\n    {statement}\n"
-
-
-def class_in(source):
-    module = sys.modules["edited_wallet"] = types.ModuleType("edited_wallet")
-    exec(PRELUDE + source, vars(module))  # noqa: S102
-    return module.App
-
-
-class Group:
-    """One machine, single or keyed, whose object "a" has had a deposit of 100."""
-
-    def __init__(self, directory):
-        self._directory = directory
-
-    def start(self, source, protocol=5):
-        self.driven = Driven(class_in(source), self._directory, logs_schemas=False)
-        self.driven.machine.effects_for(True, protocol)
-        self.driven.logs_schemas = True
-        self.driven.lead()
-        self._source = source
-        self.driven.call("a", "deposit", 100)
-
-    def deploy(self, source, upgrades=True):
-        self.driven.restart(class_in(source))
-        self._source = source
-        if upgrades:
-            self.driven.upgrade()
-            self.driven.sleep(1)
-
-    def refuses(self, source, text):
-        """The earlier code must still have its data afterwards."""
-        before = self.read()
-        pieces = self.driven.snapshot()
-        with pytest.raises(errors.RaftplugError, match=text):
-            self.driven.restart(class_in(source), pieces)
-        self.driven.restart(class_in(self._source), pieces)
-        assert self.read() == before
-
-    def read(self):
-        return self.driven.read("a", "read")
+from support.edited_wallets import RECORDS, Group, class_in, lazy, migrate, rows, wallet
 
 
 @pytest.fixture(params=["single", "keyed"])
@@ -146,7 +66,7 @@ def test_a_property_that_became_an_attribute_can_be_rolled_back(group):
 @pytest.mark.parametrize("new", [lazy("total"), wallet("total", init="self.owner, self.total = None, 0")])
 def test_an_attribute_that_only_a_method_assigns_cannot_be_renamed(group, new):
     group.start(lazy("balance"))
-    group.refuses(new, r"the state has App\.balance, and the class has total")
+    group.refuses(new, r"the state has App\.balance, .* has gained total")
 
 
 def test_such_an_attribute_does_not_keep_an_edit_from_adding_another(group):
@@ -173,7 +93,7 @@ def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
     group.start(wallet(init="self.balance, self.owner = 0, None"))
     group.deploy(wallet(init="self.owner = None", deposit="pass", read="0"))
     added = {"name": "total", "init": "self.total, self.owner = 0, None"}
-    group.refuses(wallet(**added), r"the state has App\.balance, and the class has total")
+    group.refuses(wallet(**added), r"the state has App\.balance, .* has gained total")
     group.deploy(wallet(**added, version=2, more=migrate("self.total = self.balance")))
     assert group.read() == 100
 
@@ -182,8 +102,8 @@ def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
 def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
     group.start(wallet())
     group.deploy(wallet(init=BOTH, version=version))
-    group.refuses(wallet("total", version=version), "never got its values")
-    group.refuses(wallet("total", version=version + 1), "never got its values")
+    group.refuses(wallet("total", version=version), "leaves behind")
+    group.refuses(wallet("total", version=version + 1), "leaves behind")
     group.deploy(wallet("total", version=version + 1, more=migrate("self.total = self.balance; del self.balance")))
     assert group.read() == 100
 
@@ -243,25 +163,6 @@ def test_the_version_is_known_in_reads_and_properties():
         raftplug.logged.version()
 
 
-RECORDS = {
-    "dataclass": "@dataclass\nclass Row:",
-    "slots": "@dataclass(slots=True)\nclass Row:",
-    "frozen": "@dataclass(frozen=True)\nclass Row:",
-    "tuple": "class Row(typing.NamedTuple):",
-    "attrs": "@attrs.frozen\nclass Row:",
-    "model": "class Row(pydantic.BaseModel):",
-    "frozen model": "class Row(pydantic.BaseModel, frozen=True):",
-}
-
-
-def rows(form, body="amount: int = 0", made="Row(amount=amount)", read="self.rows[0].amount", **parts):
-    """Return the source of a class that keeps each deposit in a record."""
-    above = RECORDS.get(form, form) + "\n" + textwrap.indent(body, "    ")
-    return wallet(
-        **{"above": above, "init": "self.rows = []", "deposit": f"self.rows.append({made})", "read": read, **parts}
-    )
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("old", RECORDS)
 def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
@@ -306,7 +207,7 @@ def test_the_attribute_of_a_nested_object_cannot_move_behind_a_property(group):
 def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
     parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
-    group.refuses(wallet("purse.cash", **parts), r"App\.balance, and the class has Purse\.cash")
+    group.refuses(wallet("purse.cash", **parts), r"App\.balance, .* has gained Purse\.cash")
     group.deploy(wallet("purse.cash", migrate("self.purse.cash = self.balance"), 2, **parts), upgrades=False)
     with pytest.raises(errors.UpgradePending):
         group.read()
@@ -314,7 +215,7 @@ def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     assert group.read() == 100
 
 
-@pytest.mark.parametrize("protocol", [4, 5])
+@pytest.mark.parametrize("protocol", [5, 6])
 def test_the_numbers_of_a_flag_cannot_move(group, protocol):
     def rights(members):
         above = f"Right = enum.Flag('Right', '{members}')"
@@ -330,7 +231,7 @@ def test_a_group_that_reaches_protocol_5_records_the_usage_of_its_code(group):
     group.start(lazy("balance"), protocol=4)
     assert b"usage" not in b"".join(group.driven.snapshot())
     group.deploy(lazy("balance"))
-    group.refuses(lazy("total"), "total instead")
+    group.refuses(lazy("total"), "gained total")
 
 
 def nested(statements, signature="amount", body="", read="getattr(self.rows[0], 'new', 'absent')", **parts):
@@ -400,7 +301,7 @@ AS_PROPERTY = "\n@property\ndef amount(self): return self._amount\n"
 )
 def test_the_renamed_attribute_of_a_plain_class_is_refused(group, decorator, old, new):
     group.start(listed(decorator, old))
-    group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*instead")
+    group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*leaves behind")
 
 
 def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
@@ -412,7 +313,7 @@ def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(gro
     group.start(listed("", plain("amount")))
     group.deploy(listed("", plain("amount", "fee", body="fee = 0")))
     group.driven.call("a", "deposit", 5)
-    group.refuses(listed("", plain("amount", "tax", body="tax = 0")), r"Row\.fee.*tax instead")
+    group.refuses(listed("", plain("amount", "tax", body="tax = 0")), r"Row\.fee.*gained tax")
     group.deploy(listed("", plain("amount")))
     assert group.read() == 100
 
@@ -643,7 +544,7 @@ def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_me
     assert group.read() == 100
 
 
-@pytest.mark.parametrize("protocol", [4, 5])
+@pytest.mark.parametrize("protocol", [5, 6])
 def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
     def rights(members):
         above = f"Right = enum.Flag('Right', {members})"

@@ -170,9 +170,9 @@ def notebook(version=1, attribute="notes", fields=("text",), timer="_ring", slot
 @pytest.mark.parametrize(
     ("edit", "text"),
     [
-        ({"attribute": "comments"}, "the state has Notebook.notes, and the class has comments instead"),
+        ({"attribute": "comments"}, "the state has Notebook.notes, .* has gained comments"),
         ({"attribute": "comments", "version": 2}, "keep notes for this version"),
-        ({"fields": ["memo"], "slots": True, "version": 2}, "the state has Note.text, and the class has memo instead"),
+        ({"fields": ["memo"], "slots": True, "version": 2}, "the state has Note.text, .* has gained memo"),
         ({"fields": ["text", "required"]}, "stored objects lack the new field Note.required"),
         ({"timer": "_other"}, "pending timers call Notebook._ring"),
     ],

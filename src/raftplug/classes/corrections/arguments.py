@@ -14,9 +14,10 @@ from typing import Any, Final
 from raftplug import codec
 from raftplug.classes import calls
 from raftplug.classes.corrections.conversion import DEEPEST, Converter, NoForm, is_deeper, is_tagged
-from raftplug.classes.corrections.expectations import UNKNOWN, Place, resolved
+from raftplug.classes.corrections.expectations import Place
 from raftplug.classes.definition import definition_of
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.annotations import UNKNOWN, resolved
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import TAGS
 

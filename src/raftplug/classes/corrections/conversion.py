@@ -25,18 +25,11 @@ from raftplug._machine.failures import stops
 from raftplug._util.foreign import SECRET, short
 from raftplug.classes.corrections import validation
 from raftplug.classes.corrections.alignment import aligned
-from raftplug.classes.corrections.expectations import (
-    UNKNOWN,
-    Choice,
-    Place,
-    annotations_of,
-    choices_of,
-    class_of,
-    sample,
-)
+from raftplug.classes.corrections.expectations import Choice, Place, choices_of, class_of, sample
 from raftplug.classes.corrections.scalars import SCALARS
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.annotations import UNKNOWN, annotations_of
 from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, is_model, is_text, shape_of
 from raftplug.typed.stored import standard
 from raftplug.typed.types import FACTORIES, TAGS, Types

@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
-import sys
-import textwrap
 import typing
 from collections import abc
 from collections.abc import Iterable
-from functools import cache
-from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
+from types import NoneType, UnionType
+from typing import Any, Final, NamedTuple, get_args, get_origin
 
-from raftplug.typed.shapes import is_model
+from raftplug.typed.annotations import UNKNOWN
 from raftplug.typed.types import STANDS_FOR
-
-UNKNOWN: Final[Any] = object()
-"""Stands for a missing annotation, or a missing stored value."""
 
 _EXAMPLES_PER_CLASS: Final = 8
 # The class that a new value gets if an annotation names only its interface.
@@ -115,46 +107,3 @@ def choices_of(annotation: Any) -> list[Choice]:
     if isinstance(origin, type):
         return [Choice(_CONCRETE.get(origin, origin), arguments)]
     return []
-
-
-@cache
-def annotations_of(kind: Any) -> dict[str, Any]:
-    """Return the annotations of a class's attributes: in its body, and as `self.name: T = …` in its `__init__`."""
-    if is_model(kind):
-        return {name: field.annotation for name, field in kind.model_fields.items()}
-    found = {}
-    for base in reversed(kind.__mro__[:-1]):
-        names = {**vars(sys.modules.get(base.__module__, typing)), base.__name__: base}
-        for name, written in (_in_constructor(base) | _in_body(base)).items():
-            found[name] = resolved(written, names)
-    return found
-
-
-def _in_body(kind: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        return get_annotations(kind, format=Format.FORWARDREF)
-    return inspect.get_annotations(kind)
-
-
-def _in_constructor(kind: type) -> dict[str, str]:
-    """Return the annotations in a class's own `__init__`.  Python does not keep them, so this reads the source."""
-    try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(vars(kind)["__init__"])))
-    except (KeyError, OSError, TypeError, SyntaxError):
-        return {}  # It has none, or a generated one.
-    found = {}
-    for node in ast.walk(tree):
-        match node:
-            case ast.AnnAssign(target=ast.Attribute(value=ast.Name(id="self"), attr=name), annotation=annotation):
-                found[name] = ast.unparse(annotation)
-    return found
-
-
-def resolved(written: Any, names: dict[str, Any]) -> Any:
-    """Evaluate one annotation.  A name that only a type checker imports makes it UNKNOWN, and spares the others."""
-    try:
-        return get_type_hints(SimpleNamespace(__annotations__={"value": written}), names)["value"]
-    except Exception:
-        return UNKNOWN

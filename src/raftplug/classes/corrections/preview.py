@@ -11,7 +11,7 @@ from raftplug import codec
 from raftplug._util.foreign import short
 from raftplug.classes.corrections.conversion import DEEPEST, Converter, is_deeper, parse
 from raftplug.classes.corrections.execution import decoded, require_attributes, revision_of, stored_attributes
-from raftplug.classes.corrections.expectations import UNKNOWN, Place
+from raftplug.classes.corrections.expectations import Place
 from raftplug.classes.corrections.merging import Merge
 from raftplug.classes.corrections.type_changes import step_to, type_changes
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
@@ -19,6 +19,7 @@ from raftplug.classes.tracking.carried import reached
 from raftplug.classes.tracking.current import Tracked, here
 from raftplug.classes.tracking.nested import timer_arguments
 from raftplug.errors import InvalidArgument, InvalidTransition, UpgradePending
+from raftplug.typed.annotations import UNKNOWN
 
 if TYPE_CHECKING:
     from raftplug.classes.machine import ReplicatedMachine

@@ -31,9 +31,11 @@ other_classes.py   compares schemas without the classes of other packages
 
 **Refusing edits.**
 
-guard.py           runs the checks of a load or an upgrade
+guard.py           judges the code by what a load finds, and gives all obstacles at once
+obstacles.py       their form
 edits.py           the checks that compare declarations
 losses.py          the checks that depend on what the state really holds
+stored_types.py    compares stored values with changed annotations
 history.py         what a state remembers of earlier edits
 parameters.py      whether stored timers still pass their arguments to the same parameters
 

@@ -13,11 +13,13 @@ usage    describes the code of a schema:
          migrated  the places that `migrate` mentions
          plain     by plain class, the attributes that its constructor assigns; they are places too
          flags     by Flag class, the `flag_number` of each member
+         types     by place, the text of its annotation (`stored_types.py`); only from protocol 6 on
 history  belongs to the state:
          since     for each place, the number of the edit that added it; 0 if the state began with it
          moved     the places that a `migrate` has mentioned
          dropped   the places that edits, other than rollbacks, have removed since the version last rose
          earlier   the `identity` of the last few schemas, which tells a rollback from a new edit
+         retyped   checksums of the last few "types" in this version, for the same purpose
          awaited   while a later version waits to take effect: its number, and the places that its `migrate` mentions
 """
 
@@ -147,13 +149,40 @@ def continued(old: Interface, new: Interface, is_upgrade: bool) -> Interface:
         "dropped": sorted(dropped.difference(places)),
         "earlier": earlier,
     }
+    retyped = [] if is_upgrade else _earlier_types(old, new)
+    if retyped:
+        history["retyped"] = retyped
     return {USAGE: new[USAGE], HISTORY: history}
+
+
+def _earlier_types(old: Interface, new: Interface) -> list[int]:
+    """Return the key `retyped` of a state that takes a schema of its version."""
+    earlier: list[int] = old.get(HISTORY, {}).get("retyped", [])
+    types = recorded_types(old)
+    if types is None or types == recorded_types(new):
+        return earlier
+    return list(dict.fromkeys([_checksum_of_types(types), *earlier]))[:_MOST_EARLIER]
+
+
+def recorded_types(interface: Interface) -> dict[str, str] | None:
+    """Return the texts of the annotations, by place; None before protocol 6."""
+    types: dict[str, str] | None = interface.get(USAGE, {}).get("types")
+    return types
+
+
+def had_types(interface: Interface, types: dict[str, str]) -> bool:
+    """Return whether code with these annotations has run the state before, in its present version."""
+    return _checksum_of_types(types) in interface.get(HISTORY, {}).get("retyped", ())
+
+
+def _checksum_of_types(types: dict[str, str]) -> int:
+    return crc32(repr(sorted(types.items())).encode())
 
 
 def awaiting(old: Interface, new: Interface, version: int) -> Interface:
     """Return the key `history` of a state that takes the schema `new` of a version that is not in effect yet.
 
-    If a still later version arrives first, `losses.check_steps` can then tell whether it has kept this `migrate`.
+    If a still later version arrives first, `losses.lost_steps` can then tell whether it has kept this `migrate`.
     """
     if USAGE not in new or "shape" not in old:
         return {}

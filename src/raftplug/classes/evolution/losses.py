@@ -1,4 +1,4 @@
-"""Refuses an edit after which a value that the state really holds would be out of reach, or differ.
+"""Finds the values that a state really holds, and that an edit would put out of reach.
 
 Only stored data counts as stored data.  A property, a method or a constant of the same name holds no stored value.
 
@@ -22,7 +22,8 @@ as "since", "moved" and "dropped".
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
+from numbers import Number
 from types import MemberDescriptorType
 from typing import Any, Final
 
@@ -37,11 +38,11 @@ from raftplug.classes.evolution.history import (
     plain_attributes,
 )
 from raftplug.classes.evolution.inner import InnerClass
+from raftplug.classes.evolution.obstacles import Conflict, left_behind
 from raftplug.classes.evolution.plain import has_instance_dict
 from raftplug.classes.evolution.schemas import ClassSchema, fields_of
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.tracking.current import warn
-from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, shape_of
 
 _ABSENT: Final = object()
@@ -57,6 +58,9 @@ class LossCheck:
         own, usage: the schema of this code, and the names that it mentions.
         stored: the interface of the state.
         is_newer: whether the class has a later version than the state.
+
+    Attributes:
+        obstacles: by place, what `finish` and `require_defaults` have found, with the remedy.
     """
 
     def __init__(
@@ -73,6 +77,8 @@ class LossCheck:
         self._was_assigned = set(stored[USAGE]["assigned"]) if USAGE in stored else None
         self._removed = {place for place in self._history["since"] if place not in self._declared}
         self._added = self._new_places()
+        self.obstacles: dict[str, str] = {}
+        self._values: Mapping[str, Any] = {}  # The attributes of the loaded object, also the provisional ones.
         self._held: dict[str, set[str]] = {}  # By class, the fields that its stored objects have.
         self._common: dict[str, set[str]] = {}  # Those that all of them have.
         self._model_dicts: list[tuple[str, str, Mapping[str, Any]]] = []  # The class, EXTRA or PRIVATE, and that dict.
@@ -124,12 +130,19 @@ class LossCheck:
         places = [*self._history["since"], *self._history["dropped"]]
         for owner in self._classes:
             self._held[owner] = self._was_assigned | {name_of(place) for place in places if owner_of(place) == owner}
-        try:
-            self.finish(attributes=set())
-            self.require_defaults(nested)
-        except InvalidArgument:
-            return True
-        return False
+        self.finish(attributes=(), values={})
+        self.require_defaults(nested)
+        return bool(self.obstacles)
+
+    def concerns_objects(self, conflict: Conflict) -> bool:
+        """Return whether the load has met an object that a conflict concerns."""
+        fields = self._held.get(conflict.owner)
+        return fields is not None and (conflict.concerns_all or conflict.name in fields)
+
+    def has_private_twin(self, place: str) -> bool:
+        """Return whether this edit gives a stored name's class the same name with other leading underscores."""
+        others = [new for new in self._added if new != place and owner_of(new) == owner_of(place)]
+        return any(name_of(new).lstrip("_") == name_of(place).lstrip("_") for new in others)
 
     def note(self, owner: str, fields: dict[str, Any], record: object = None) -> None:
         """Note the stored fields of one object of the class `owner`, during the load."""
@@ -139,8 +152,9 @@ class LossCheck:
             if key in fields:
                 self._model_dicts.append((owner, key, fields[key]))  # The load fills it later.
 
-    def finish(self, attributes: set[str]) -> None:
-        """After the load of a state with these attributes, raise InvalidArgument if a value would be lost."""
+    def finish(self, attributes: Collection[str], values: Mapping[str, Any]) -> None:
+        """After the load of a state with these stored attributes, find the values that would be lost."""
+        self._values = values
         held = {place_of(MACHINE_OWNER, name) for name in attributes}
         for owner, key, values in self._model_dicts:
             if owner in self._classes and values:
@@ -159,7 +173,7 @@ class LossCheck:
                 self._check_abandoned(place)
 
     def require_defaults(self, nested: Mapping[str, InnerClass]) -> None:
-        """After the load: raise InvalidArgument if only the user can say what objects get for a new attribute."""
+        """After the load: find the new attributes for which only the user can say what objects get."""
         for owner, inner in nested.items():
             had = self._stored.get("fields", {}).get(owner)
             if had is None:
@@ -169,7 +183,7 @@ class LossCheck:
                     continue
                 doubt = inner.doubt_about(name, had)
                 if doubt is not None:
-                    raise InvalidArgument(
+                    self.obstacles[place_of(owner, name)] = (
                         f"stored objects lack {owner}.{name}, and {doubt}: give it a default in the class body, or "
                         "raise the version and assign it in migrate"
                     )
@@ -178,7 +192,7 @@ class LossCheck:
             owner = owner_of(place)
             is_missing = owner in plain_attributes(self._own) and self._stays_missing(owner, name_of(place))
             if is_missing and self._member(place) is _ABSENT:
-                raise self._lacking(place)
+                self.obstacles[place] = self._lacking(place)
 
     def _stays_missing(self, owner: str, name: str) -> bool:
         """Return whether a stored object lacks an attribute, and `migrate` will not assign it."""
@@ -189,21 +203,21 @@ class LossCheck:
         """Return whether `migrate` has yet to run on this state, and mentions this name."""
         return self._is_newer and self._usage.migrates(name)
 
-    def _lacking(self, place: str) -> InvalidArgument:
-        """Return the error for a new attribute of a plain class."""
+    def _lacking(self, place: str) -> str:
+        """Describe a new attribute of a plain class."""
         kind = self._classes[owner_of(place)]
         remedy = "raise the version and assign it in migrate"
         # Slots leave no room for a value in the class body, and attrs moves it into the constructor.
         if not hasattr(kind, name_of(place)) and not hasattr(kind, "__attrs_attrs__"):
             remedy = f"give it a default in the class body, or {remedy}"
-        return InvalidArgument(f"stored objects lack {place}, which only a new object gets from __init__: {remedy}")
+        return f"stored objects lack {place}, which only a new object gets from __init__: {remedy}"
 
     def _check_model(self, owner: str, key: str, values: Mapping[str, Any]) -> None:
         """Refuse to turn a model with extra fields or private attributes into a class that cannot read them."""
         layout = shape_of(self._classes[owner])
         had_them = key in fields_of(self._stored).get(owner, ())
         if had_them and not hasattr(layout.kind, "model_fields"):
-            raise InvalidArgument(
+            self.obstacles[place_of(owner, key)] = (
                 f"stored objects of {owner} have {next(iter(values))}, which only a pydantic model can read: keep the "
                 "model, raise the version, and convert its objects to a class with another name in migrate"
             )
@@ -220,7 +234,7 @@ class LossCheck:
             # The methods choose by the version, as in a proper rename, but `migrate` does not fill the new place.
             is_switched = self._is_newer and self._usage.switches(name_of(place), name_of(new))
             if is_left or (is_switched and not self._usage.migrates(name_of(new))):
-                raise self._renamed(place, new)
+                self._leaves(place, [new])
 
     def _is_abandoned(self, place: str) -> bool:
         """Return whether this code has no use for a stored place that it does not declare."""
@@ -260,27 +274,47 @@ class LossCheck:
     def _check_abandoned(self, place: str) -> None:
         """Refuse to abandon the values in a place, if the user may expect them elsewhere."""
         # This edit adds a place, which may be the new name.  An earlier `migrate` excuses only an unrelated one.
-        if self._added:
-            related = [new for new in self._added if _are_related(place, new)]
+        added = [new for new in self._added if self._could_replace(new, place)]
+        if added:
+            related = [new for new in added if _are_related(place, new)]
             is_moved = self._is_newer and place in self._history["moved"] and place in self._removed
             if related or not is_moved:
-                candidates = related or self._added
-                raise self._renamed(place, candidates[0])
+                self._leaves(place, related or added)
+                return
         if self._is_computed(place):
             # A stored attribute hides a method for ever, whereas a property merely replaces it.
             is_property = inspect.isdatadescriptor(self._member(place))
             if not (self._is_newer and is_property):
-                raise InvalidArgument(
+                remedy = "to give up the stored values" if is_property else "and delete the attribute in migrate"
+                self.obstacles[place] = (
                     f"the state has {self._title(place)}, and the class has a property or method of that name, which "
-                    "is not the stored value: give that another name, or raise the version, and move the values "
-                    "and delete the attribute in migrate"
+                    f"is not the stored value: give that another name, or raise the version {remedy}"
                 )
         # An earlier edit may have added the new name, in a rename that takes two deployments.
         if place in self._removed and place not in self._history["moved"]:
             since = self._history["since"]
             for new in sorted(self._declared):
                 if since.get(new, 0) > since[place] and _are_related(place, new):
-                    raise self._renamed(place, new)
+                    self._leaves(place, [new])
+
+    def _could_replace(self, new: str, old: str) -> bool:
+        """Return whether it could matter that a new place does not get the value of an abandoned one.
+
+        No call changes an attribute that an earlier edit has dropped, so its value can be compared with the new one's.
+        """
+        is_attribute = owner_of(old) == MACHINE_OWNER and name_of(old) in self._values
+        if not is_attribute or old not in self._history["dropped"]:
+            return True
+        value = self._values[name_of(old)]
+        if value is None or (isinstance(value, Collection) and not value):
+            return False
+        initial = self._values.get(name_of(new)) if owner_of(new) == MACHINE_OWNER else None
+        if initial is None:
+            return True  # Nothing shows what it is meant to hold.
+        for scalar in (bool, Number, str):
+            if isinstance(value, scalar) or isinstance(initial, scalar):
+                return isinstance(value, scalar) and isinstance(initial, scalar) and value != initial
+        return True
 
     def _member(self, place: str) -> Any:
         """Return what the body of the class has under this name."""
@@ -295,15 +329,13 @@ class LossCheck:
         """Return a place as messages name it, with the name of its class."""
         return place if owner_of(place) else self._classes[MACHINE_OWNER].__name__ + place
 
-    def _renamed(self, old: str, new: str) -> InvalidArgument:
-        """Return the error for what looks like a rename from one place to another."""
-        name = name_of(old)
-        title = name_of(new) if owner_of(new) == owner_of(old) else self._title(new)
-        return InvalidArgument(
-            f"the state has {self._title(old)}, and the class has {title} instead, which never got its values: keep "
-            f"{name} for this version, raise the version, and move the values in migrate; if they are not needed, "
-            f"delete {name} there"
-        )
+    def _leaves(self, old: str, added: list[str]) -> None:
+        """Note that the values of a place are left behind, and may belong in one of the added ones."""
+        owner = owner_of(old)
+        kind = self._classes[owner]
+        titles = [name_of(new) if owner_of(new) == owner else self._title(new) for new in added]
+        is_frozen = owner != MACHINE_OWNER and shape_of(kind).is_frozen
+        self.obstacles.setdefault(old, left_behind(kind, owner or kind.__name__, name_of(old), titles, is_frozen))
 
 
 def is_newly_idle(place: str, own: Interface, stored: Interface) -> bool:
@@ -346,12 +378,8 @@ def fields_turned_methods(records: Mapping[str, Shape], own: Interface, stored: 
     return found
 
 
-def check_steps(title: str, own: ClassSchema, stored: Interface, stored_version: int) -> None:
-    """Check that a class which skips a version of the state still has the step of `migrate` for that version.
-
-    Raises:
-        InvalidArgument: the state has met the code of that version, whose `migrate` did more than this one.
-    """
+def lost_steps(title: str, own: ClassSchema, stored: Interface, stored_version: int) -> Iterator[str]:
+    """Yield an obstacle if the class skips a version that the state has met, and whose `migrate` did more."""
     skips_a_version = own.version > stored_version + 1
     if not skips_a_version:
         return
@@ -361,10 +389,11 @@ def check_steps(title: str, own: ClassSchema, stored: Interface, stored_version:
     version, migrated = history.history_of(stored).get("awaited", (own.version, ()))
     for place in untouched:
         if version < own.version and place in migrated:
-            raise InvalidArgument(
+            yield (
                 f"the state still has version {stored_version}, and {title}.migrate has lost the step to version "
                 f"{version}, which used {name_of(place)}: keep that step until the group has migrated"
             )
+            return
     # An old backup has never met the skipped version, so nothing tells whether that had a step.
     fields = fields_of(stored)
     had = history.places_of({**stored, "fields": fields})
@@ -380,26 +409,22 @@ def check_steps(title: str, own: ClassSchema, stored: Interface, stored_version:
         )
 
 
-def check_flags(own: Interface, stored: Interface) -> None:
-    """Raise InvalidArgument if a member of a Flag has another number.  Flags are stored and sent as their numbers."""
+def renumbered_flags(own: Interface, stored: Interface) -> Iterator[Conflict]:
+    """Yield each member of a Flag that has another number.  Flags are stored and sent as their numbers."""
     for name, numbers in own[USAGE]["flags"].items():
-        if USAGE in stored:
-            had = stored[USAGE]["flags"].get(name, {})
-        else:
-            had = _automatic_numbers(stored["classes"].get(name, []), numbers)
-        for member, number in had.items():
+        if USAGE not in stored:  # Only the order was recorded, which does not tell the numbers.
+            members = stored["classes"].get(name, [])
+            if own["classes"].get(name, [])[: len(members)] != members:
+                warn("the members of %s have moved: stored flags keep their meaning only if the numbers stay", name)
+            continue
+        for member, number in stored[USAGE]["flags"].get(name, {}).items():
             if member in numbers and numbers[member] != number:
-                raise InvalidArgument(
+                text = (
                     f"{name}.{member} was stored as {number}, and is {numbers[member]} now, so stored flags would "
                     "change their meaning: keep the order and the numbers of the members, and add new ones at the end"
                 )
-
-
-def _automatic_numbers(members: list[str], numbers: dict[str, int | str]) -> dict[str, int | str]:
-    """Guess the stored numbers of a Flag from its order, all that was recorded before protocol 5, if it uses auto()."""
-    if [*numbers.values()] != [history.flag_number(1 << position) for position in range(len(numbers))]:
-        return {}
-    return {member: history.flag_number(1 << position) for position, member in enumerate(members)}
+                yield Conflict(name, member, text, concerns_all=True)
+                break
 
 
 def _are_related(old: str, new: str) -> bool:

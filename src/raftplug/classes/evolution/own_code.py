@@ -18,6 +18,7 @@ from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.other_classes import without_classes
 from raftplug.classes.evolution.schemas import ClassSchema, Interface
+from raftplug.classes.evolution.stored_types import StoredTypes
 from raftplug.classes.evolution.timer_matching import KnownTimer
 from raftplug.classes.evolution.usage import Usage
 from raftplug.classes.rules import PRESENT, Rules
@@ -42,6 +43,7 @@ class OwnCode:
     Attributes:
         kind: the class.
         layouts: the fields of its declared classes, by their stored names.
+        classes: those classes, and under the empty name the class itself.
     """
 
     def __init__(self, state: State, earlier_defaults: NestedDefaults) -> None:
@@ -50,6 +52,7 @@ class OwnCode:
         self._types = state.definition.types
         self.kind = type(state.subject)
         self.layouts = schemas.record_layouts(self._types)
+        self.classes = {history.MACHINE_OWNER: self.kind} | {name: layout.kind for name, layout in self.layouts.items()}
         self._schemas: dict[tuple[bool, bool], ClassSchema | None] = {}  # By the rules that matter.
 
     @cached_property
@@ -66,10 +69,16 @@ class OwnCode:
             if not layout.names and hasattr(layout.kind, MACHINE)
         }
 
+    @cached_property
+    def stored_types(self) -> StoredTypes:
+        """The annotations of the attributes and fields."""
+        return StoredTypes(self.classes)
+
     def reuse(self, other: OwnCode) -> None:
         """Take the results that were computed for another instance of the same class."""
         self._schemas = dict(other._schemas)
         self.usage = other.usage
+        self.stored_types = other.stored_types
 
     def schema(self, rules: Rules) -> ClassSchema | None:
         """Return the schema under a group's rules; None if no snapshot could hold the initial state."""
@@ -137,9 +146,16 @@ class OwnCode:
         return {field: body for field, body in bodies.items() if body}
 
     def _nested_defaults(self, name: str) -> dict[str, Any]:
-        if self._state.rules.guards_values:
-            return self.nested[name].defaults
-        return self._earlier_defaults(self.layouts[name].kind, self._types)
+        rules = self._state.rules
+        kind = self.layouts[name].kind
+        if not rules.guards_values:
+            return self._earlier_defaults(kind, self._types)
+        inner = self.nested[name]
+        if not rules.has_faithful_records:
+            return inner.defaults
+        # A backup from before protocol 5 gets what its release gave it.  A later state that needs these is refused.
+        earlier = self._earlier_defaults(kind, self._types)
+        return {field: value for field, value in earlier.items() if not self.usage.migrates(field)} | inner.defaults
 
     def _dump_value(self, value: Any) -> bytes:
         """Return the body of a snapshot whose only attribute is this value, or b"" if it cannot be stored.
@@ -199,6 +215,7 @@ class OwnCode:
         if state.rules.guards_values:
             interface[history.USAGE] = history.described_usage(self.usage, interface, self._types)
         if state.rules.has_faithful_records:
+            interface[history.USAGE]["types"] = self.stored_types.texts
             interface[undeclared.UNDECLARED] = sorted(undeclared.among(self.usage.used, interface))
         return interface
 

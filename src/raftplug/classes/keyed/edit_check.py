@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,10 +25,12 @@ from raftplug._machine.failures import stops
 from raftplug._util.foreign import described, short, type_name
 from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.history import USAGE
+from raftplug.classes.evolution.obstacles import refusal
 from raftplug.classes.evolution.parameters import Parameters, check_parameters, own_parameters, public_parameters
 from raftplug.classes.evolution.schemas import record_layouts
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.migration_steps import EMPTY
+from raftplug.classes.ledger.kept_classes import is_kept
 from raftplug.classes.store import Row
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from raftplug.classes.keyed.machine import KeyedMachine
 
 _logger = logging.getLogger("raftplug")
+_MOST_OBSTACLES: Final = 50
 _UNTIL_MIGRATED: Final = "until raftplug_machine_objects_migrating is 0"
 
 
@@ -126,6 +130,32 @@ class EditCheck:
             return schema.interface
         interface: dict[str, Any] = self._schema_versions.header(self._version_of_new_objects())["interface"]
         return interface
+
+    def has_other_annotations(self) -> bool:
+        """Return whether an annotation has changed.  Code that differs only in those may have the same fingerprint."""
+        guard = self._machine.state.shaper.guard
+        return bool(guard.unconverted_types(self._group.version, self._last_interface()))
+
+    def check_sent(self) -> None:
+        """Refuse code that conflicts with a value in a waiting message or a kept outcome."""
+        machine = self._machine
+        interface = self._schema_versions.header(self._version_of_new_objects())["interface"]
+        machine.state.shaper.guard.check_sent(self._group.version, interface, partial(is_kept, machine.store))
+
+    def check_objects(self, keys: Iterable[str]) -> None:
+        """Refuse code that could not run all of these objects.  Name each obstacle once, with its first object."""
+        first_keys: dict[str, str] = {}
+        for key in keys:
+            try:
+                self.check_object(key)
+            except InvalidArgument as error:
+                cause = error.__cause__ or error
+                for obstacle in getattr(cause, "obstacles", [described(cause)]):
+                    first_keys.setdefault(obstacle, key)
+            if len(first_keys) >= _MOST_OBSTACLES:
+                break
+        if first_keys:
+            raise refusal(f"object {short(key)}: {obstacle}" for obstacle, key in first_keys.items())
 
     def check_object(self, key: str, parameters: Parameters | None = None) -> None:
         """Refuse code that could not run this object; the key "" stands for a new one.

@@ -474,7 +474,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         definition = self.state.definition
         if group.needs_migrate and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
-        if group.checked_code != self._code:
+        if group.checked_code != self._code or EditCheck(self).has_other_annotations():
             self._check_edited_code(keys, head)
             group.checked_code = self._code
         self.state.parameters = EditCheck(self).check_timers(self.keys(), head.get(PARAMETERS))
@@ -494,6 +494,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             check.check_object("")  # The template for new objects.
         elif self._steps.count:
             self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next schema.
+        check.check_sent()
         if not in_use:
             return
         check.check_steps(in_use, head.get("migrate", []))
@@ -503,9 +504,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
             check.check_schema_versions(in_use)  # This spares the start a pass over all rows.
 
     def _check_objects(self, keys: Iterable[str]) -> None:
-        check = EditCheck(self)
-        for key in keys:
-            check.check_object(key)
+        EditCheck(self).check_objects(keys)
 
     # Reports
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from raftplug.classes.evolution.history import plain_attributes
+from raftplug.classes.evolution.history import plain_attributes, recorded_types
 from raftplug.classes.evolution.schemas import ClassSchema, Interface
 from raftplug.classes.evolution.timer_matching import identities
 
@@ -116,7 +116,7 @@ class Steps:
             return True  # The first sweep adds every row to the checksums.
         old = self.schema.interface
         new = schema.interface
-        if _changes_plain_classes(old, new):
+        if _changes_plain_classes(old, new) or _changes_annotations(old, new):
             return True  # Each object's history must record the edit.
         if self.schema.version != schema.version:
             return True
@@ -164,6 +164,12 @@ class Steps:
     def has_upgrades(self) -> bool:
         """Return whether a pending step raises the version."""
         return any(step.upgrade for step in self._pending)
+
+
+def _changes_annotations(old: Interface, new: Interface) -> bool:
+    """Return whether an annotation is replaced or removed, so that a return to it must be known as a rollback."""
+    types = recorded_types(new) or {}
+    return any(types.get(place) != text for place, text in (recorded_types(old) or {}).items())
 
 
 def _changes_plain_classes(old: Interface, new: Interface) -> bool:

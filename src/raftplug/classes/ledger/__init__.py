@@ -8,6 +8,7 @@ idempotency_records.py   idempotency records: the outcomes of calls with idempot
 once.py                  a request with such a key, as a node reads it
 request_fingerprints.py  request fingerprints, which tell the retry of a call from another call with the same key
 backlog.py               the outbox: messages that calls have emitted, until a worker acknowledges them
+kept_classes.py          whether a message or an outcome has a value of some class
 history.py               the defaults of the fields that edits have added since those outcomes and messages were stored
 description.py           describes this code's classes for that history
 alarms.py                the index of the keyed objects that have timers on the wall clock

@@ -1,0 +1,195 @@
+"""Compares stored values with the annotations that an edit has changed.
+
+Python does not enforce annotations, and many programs store what theirs do not allow.  So only a *changed* annotation
+is compared: after `status: str` became `status: Status`, the methods no longer recognize a stored "blocked".  From
+protocol 6 on, a schema records each annotation as a text for that purpose.
+"""
+
+from __future__ import annotations
+
+import enum
+import typing
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import date, datetime
+from itertools import repeat
+from types import NoneType, UnionType
+from typing import Any, Final, get_args, get_origin
+
+from raftplug.classes.evolution.history import MACHINE_OWNER, name_of, owner_of, place_of
+from raftplug.classes.tracking.carried import reached
+from raftplug.typed.annotations import annotations_of, constructor_annotations
+from raftplug.typed.shapes import has_fields, is_model, shape_of
+from raftplug.typed.types import STANDS_FOR
+
+_WRAPPERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_ALSO_ALLOWED: Final[dict[type, tuple[type, ...]]] = {float: (int,), complex: (int, float)}  # As for a type checker.
+_DEPTH: Final = 6  # Of the containers within one annotation, which may be recursive.
+
+
+class StoredTypes:
+    """The annotations of this code's classes, which are given by their stored names.
+
+    Attributes:
+        texts: by place, the annotation in a form that does not depend on its spelling.
+    """
+
+    def __init__(self, classes: Mapping[str, type]) -> None:
+        self._classes = classes
+        self._annotations: dict[str, Any] = {}
+        for owner, kind in classes.items():
+            found = annotations_of(kind)
+            if owner != MACHINE_OWNER and not has_fields(kind):
+                found = constructor_annotations(kind) | found
+            self._annotations |= {place_of(owner, name): annotation for name, annotation in found.items()}
+        texts = {place: _text(self._annotations[place]) for place in sorted(self._annotations)}
+        self.texts = {place: text for place, text in texts.items() if text != "Any"}
+
+    def changed(self, recorded: Mapping[str, str]) -> dict[str, str]:
+        """Return the recorded text of each place whose annotation differs now; it is empty if there was none."""
+        return {place: recorded.get(place, "") for place, text in self.texts.items() if recorded.get(place) != text}
+
+    def misfits(self, attributes: dict[str, Any], timers: Any, changed: Mapping[str, str]) -> dict[str, str]:
+        """Describe each of the `changed` places in which a state has a value that does not fit."""
+        found = {}
+        for place, value in self._values(attributes, timers, changed):
+            if place in found:
+                continue
+            kind: Any = self._classes[owner_of(place)]
+            # A None that the earlier annotation did not allow either, as in `count: int = None`, is not this edit's.
+            allows_none = "None" not in changed[place]
+            allows_enum_values = is_model(kind) and bool(kind.model_config.get("use_enum_values"))
+            misfit = _Fit(allows_none, allows_enum_values).misfit(value, self._annotations[place], _DEPTH)
+            if misfit is not None:
+                title = f"{kind.__name__}.{name_of(place)}"
+                found[place] = f"{title} is now annotated as {self.texts[place]}, which a stored {misfit} does not fit"
+        return found
+
+    def _values(self, attributes: dict[str, Any], timers: Any, places: Iterable[str]) -> Iterator[tuple[str, Any]]:
+        """Yield each stored value in these places, after its place."""
+        by_class: dict[type, list[str]] = {}
+        for place in places:
+            if owner_of(place) != MACHINE_OWNER:
+                by_class.setdefault(self._classes[owner_of(place)], []).append(place)
+            elif name_of(place) in attributes:
+                yield place, attributes[name_of(place)]
+        if not by_class:
+            return
+        for stored in reached([attributes, timers], skipped=()).values():
+            for place in by_class.get(stored.__class__, ()):
+                fields = shape_of(stored.__class__).read(stored)
+                if name_of(place) in fields:
+                    yield place, fields[name_of(place)]
+
+
+class _Fit:
+    """Compares values with annotations.  The fields of an object are places of their own, so it enters no object."""
+
+    def __init__(self, allows_none: bool, allows_enum_values: bool) -> None:
+        self._allows_none = allows_none
+        self._allows_enum_values = allows_enum_values
+
+    def misfit(self, value: Any, annotation: Any, depth: int) -> str | None:
+        """Return the name of the class of a value, or of a part of it, that does not fit; None if all of it fits."""
+        if not depth or (value is None and self._allows_none):
+            return None
+        found: str | None = _class_of(value).__name__
+        for kind, arguments in _alternatives(annotation):
+            if self._is_instance(value, kind, arguments):
+                inner = (self.misfit(part, hint, depth - 1) for part, hint in _parts(value, kind, arguments))
+                found = next(filter(None, inner), None)
+                if found is None:
+                    break
+        return found
+
+    def _is_instance(self, value: Any, kind: Any, arguments: tuple[Any, ...]) -> bool:
+        if kind is Any:
+            return True
+        if kind is typing.Literal:
+            return value in arguments
+        if typing.is_typeddict(kind):
+            return isinstance(value, dict)
+        if kind is date and isinstance(value, datetime):
+            return False  # It is a subclass, but equals no date.
+        if kind is tuple and arguments and ... not in arguments:
+            return isinstance(value, tuple) and len(value) == len(arguments)
+        if self._allows_enum_values and issubclass(kind, enum.Enum):
+            return any(value in (member, member.value) for member in kind)
+        try:
+            return issubclass(_class_of(value), (kind, *_ALSO_ALLOWED.get(kind, ())))
+        except TypeError:  # A protocol, which only a type checker can test.
+            return True
+
+
+def _class_of(value: Any) -> type:
+    kind: type = STANDS_FOR.get(type(value), value.__class__)
+    return kind
+
+
+def _parts(value: Any, kind: Any, arguments: tuple[Any, ...]) -> Iterator[tuple[Any, Any]]:
+    """Yield the items of a container, each with its annotation."""
+    if typing.is_typeddict(kind):
+        yield from ((value[key], hint) for key, hint in annotations_of(kind).items() if key in value)
+    elif not arguments or kind is typing.Literal or has_fields(kind):
+        return
+    elif isinstance(value, dict):
+        for items, hint in zip((value.keys(), value.values()), arguments, strict=False):
+            yield from zip(items, repeat(hint))
+    elif kind is tuple and ... not in arguments:
+        yield from zip(value, arguments, strict=True)
+    elif isinstance(value, _COLLECTIONS):
+        yield from zip(value, repeat(arguments[0]))
+
+
+def _alternatives(annotation: Any) -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return each class that an annotation allows, with its arguments.  `Any` stands for what cannot be tested."""
+    origin = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
+    if annotation is None:
+        return [(NoneType, ())]
+    if origin in (typing.Union, UnionType):
+        return [alternative for member in arguments for alternative in _alternatives(member)]
+    if origin in _WRAPPERS and arguments:
+        return _alternatives(arguments[0])
+    if isinstance(annotation, typing.NewType):
+        return _alternatives(annotation.__supertype__)
+    if type(annotation).__name__ == "TypeAliasType":  # The statement `type`, from Python 3.12 on.
+        try:
+            return _alternatives(annotation.__value__)
+        except NameError:  # It has a name that only a type checker imports.
+            return [(Any, ())]
+    # Many of pydantic's classes, such as EmailStr, only name a validation and have no instances.
+    is_class = isinstance(origin, type) and not origin.__module__.startswith(("pydantic.", "pydantic_"))
+    return [(origin, arguments)] if is_class or origin is typing.Literal else [(Any, ())]
+
+
+def _text(annotation: Any, depth: int = _DEPTH) -> str:
+    if annotation is ... or not depth:
+        return "..."
+    texts = set()
+    for kind, arguments in _alternatives(annotation):
+        if kind is typing.Literal:
+            parts = sorted(map(repr, arguments))
+        elif typing.is_typeddict(kind):
+            # Halving the depth keeps the text of a recursive one short.
+            parts = sorted(f"{key}: {_text(hint, depth // 2)}" for key, hint in annotations_of(kind).items())
+        else:
+            parts = [_text(argument, depth - 1) for argument in arguments]
+        name = "None" if kind is NoneType else kind.__name__
+        texts.add(f"{name}[{', '.join(parts)}]" if parts else name)
+    return " | ".join(sorted(texts))
+
+
+def stored_flags(roots: Iterable[Any]) -> set[type]:
+    """Return the Flag classes of which these containers reach a value."""
+    found: set[type] = set()
+    for holder in reached(roots, skipped=()).values():
+        if isinstance(holder, dict):
+            parts: Iterable[Any] = [*holder, *holder.values()]
+        elif isinstance(holder, _COLLECTIONS):
+            parts = holder
+        else:
+            parts = shape_of(holder.__class__).read(holder).values()
+        found.update(type(part) for part in parts if isinstance(part, enum.Flag))
+    return found
