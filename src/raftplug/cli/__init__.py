@@ -29,7 +29,6 @@ import click
 from raftplug._util.foreign import described, text_of
 from raftplug.cli import output
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.outcomes import was_executed
 
 if TYPE_CHECKING:
     from raftplug.cli.options import SECONDS as SECONDS
@@ -179,8 +178,7 @@ def _one_line_errors() -> Iterator[None]:
         text = described(error)
         is_machines = isinstance(error, TransitionFailed | QueryFailed)  # A state machine's text stays as it is.
         output.error(text if is_machines else output.with_options(text))
-        is_usage_error = isinstance(error, InvalidArgument) and was_executed(error) is False
-        raise click.exceptions.Exit(2 if is_usage_error else 1) from None
+        raise click.exceptions.Exit(2 if isinstance(error, InvalidArgument) else 1) from None
     except click.exceptions.NoArgsIsHelpError:
         raise
     except click.UsageError as error:
