@@ -214,3 +214,30 @@ def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
                 cluster.restart(node)
             cluster.sleep(10)
             assert [each["state"] for each in raftplug.export_objects(cluster.client)] == [exported]
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeypatch):
+    path = backup_of(tmp_path / "b", is_keyed, [("a", 1), ("b", 2)])
+
+    @dataclass
+    class Line:
+        price: str
+        currency: str
+
+    class Edited(raftplug.Replicated):
+        def __init__(self):
+            self.balance = 0
+            self.lines = []
+            self.status = "OPEN"
+
+        @raftplug.replicated
+        def add(self, line: Line):
+            self.balance += 1
+            self.lines.append(line)
+
+    monkeypatch.setitem(globals(), "Edited", Edited)
+    (group,) = json.loads(rehearse(path, "Edited", "--json").stdout)["groups"]
+    assert list(group["obstacles"].values()) == [2 if is_keyed else 1] * 3, group
+    shown = rehearse(path, "Edited").stderr
+    assert all(name in shown for name in ("Line.price", "Line.currency", "cents"))
