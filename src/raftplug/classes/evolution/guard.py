@@ -6,6 +6,7 @@ that no checksum notices.  The rules themselves are in `edits.py`, `losses.py` a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -122,9 +123,13 @@ class EditGuard:
             where = "in a waiting message or the kept result of a call"
             raise refusal(f"{where}, {conflict.text}" for conflict in conflicts if conflict.owner in kept)
 
+    def has_other_types(self, version: int, stored: Interface) -> bool:
+        """Return whether this code declares fields, annotations or flags that stored values may not fit."""
+        return bool(self._conflicts(version, stored) or self._unconverted_types(version, stored))
+
     def could_lose_values(self, version: int, stored: Interface) -> bool:
         """Return whether `watching_load` could refuse a state with this version and interface, for what it holds."""
-        if self._conflicts(version, stored) or self.unconverted_types(version, stored):
+        if self.has_other_types(version, stored):
             return True
         own = self._code.schema(PRESENT)
         if own is None or self._was_accepted(stored):
@@ -174,12 +179,15 @@ class EditGuard:
     # Types
 
     def _changed_flags(self, own: ClassSchema, stored: Interface) -> list[str]:
-        """After a load, describe the renumbered Flags that the state holds."""
+        """After a load, describe the renumbered Flags that the state holds, or that callers send or get."""
         conflicts = list(losses.renumbered_flags(own.interface, stored))
         if not conflicts:
             return []
         held = stored_flags([self._attributes(), self._state.timers.table])
-        classes = self._state.definition.types.classes()
+        definition = self._state.definition
+        classes = definition.types.classes()
+        in_signatures = re.findall(r"\w+", str([*definition.writes.values(), *definition.reads.values()]))
+        held.update(kind for kind in classes.values() if kind.__name__ in in_signatures)
         return [conflict.text for conflict in conflicts if classes[conflict.owner] in held]
 
     def _changed_types(self, stored: Interface) -> dict[str, str]:
@@ -195,7 +203,7 @@ class EditGuard:
         assigned = stored[history.USAGE]["assigned"]
         return {place: text for place, text in changed.items() if place in places or name_of(place) in assigned}
 
-    def unconverted_types(self, version: int, stored: Interface) -> dict[str, str]:
+    def _unconverted_types(self, version: int, stored: Interface) -> dict[str, str]:
         """Return those of the changed annotations whose values no pending `migrate` may convert."""
         changed = self._changed_types(stored)
         if version == self._state.definition.version:
@@ -204,7 +212,7 @@ class EditGuard:
 
     def _misfits(self, version: int, stored: Interface) -> dict[str, str]:
         """After a load, return by place the changed annotations that stored values do not fit."""
-        changed = self.unconverted_types(version, stored)
+        changed = self._unconverted_types(version, stored)
         found = self._code.stored_types.misfits(self._attributes(), self._state.timers.table, changed)
         remedy = "raise the version and convert the values in migrate, or let the annotation allow both types"
         return {place: f"{text}: {remedy}" for place, text in found.items()}

@@ -131,10 +131,10 @@ class EditCheck:
         interface: dict[str, Any] = self._schema_versions.header(self._version_of_new_objects())["interface"]
         return interface
 
-    def has_other_annotations(self) -> bool:
-        """Return whether an annotation has changed.  Code that differs only in those may have the same fingerprint."""
+    def has_other_types(self) -> bool:
+        """Return whether a declared type has changed, which need not change the code's fingerprint."""
         guard = self._machine.state.shaper.guard
-        return bool(guard.unconverted_types(self._group.version, self._last_interface()))
+        return guard.has_other_types(self._group.version, self._last_interface())
 
     def check_sent(self) -> None:
         """Refuse code that conflicts with a value in a waiting message or a kept outcome."""

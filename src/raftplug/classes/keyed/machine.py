@@ -474,7 +474,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         definition = self.state.definition
         if group.needs_migrate and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
-        if group.checked_code != self._code or EditCheck(self).has_other_annotations():
+        if group.checked_code != self._code or EditCheck(self).has_other_types():
             self._check_edited_code(keys, head)
             group.checked_code = self._code
         self.state.parameters = EditCheck(self).check_timers(self.keys(), head.get(PARAMETERS))

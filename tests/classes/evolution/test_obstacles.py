@@ -1,0 +1,288 @@
+"""An edit is refused only for what is stored, with all obstacles at once, and each remedy works as it is printed."""
+
+import sys
+
+import pytest
+
+from raftplug import errors
+from raftplug._machine.adapters import MigrationFailed
+from support.edited_wallets import RECORDS, Group, class_in, migrate, rows, wallet
+
+
+@pytest.fixture(params=["single", "keyed"])
+def group(request, tmp_path):
+    made = Group(tmp_path if request.param == "keyed" else None)
+    yield made
+    made.driven.machine.store.close()
+    del sys.modules["edited_wallet"]
+
+
+def annotated(annotation, value="amount", **parts):
+    above = "Level = enum.Enum('Level', 'LOW')\nclass Named(typing.TypedDict):\n    a: str"
+    return wallet(above=above, init=f"self.balance: {annotation} = 0", deposit=f"self.balance = {value}", **parts)
+
+
+@pytest.mark.parametrize(
+    ("old", "value", "unfit", "fit"),
+    [
+        ("int", "1", "Decimal", "float"),
+        ("str", "'LOW'", "Level", "Level | str"),
+        ("str", "'a'", "typing.Literal['b']", "pydantic.EmailStr"),
+        ("list[int]", "[1]", "set[int]", "typing.Sequence[int]"),
+        ("dict", "{'a': [1, 'b']}", "dict[str, list[int]]", "typing.Mapping[str, list[int | str]]"),
+        ("dict", "{'a': 1}", "Named", "OnlyForTypeCheckers"),
+        ("tuple", "(1, 2)", "tuple[int, int, int]", "tuple[int, ...]"),
+        ("set", "{frozenset([1])}", "set[int]", "set[frozenset[int]]"),
+        ("int | None", "None", "int", "typing.Optional[str]"),
+        ("int", "'loose'", "float", "str"),
+    ],
+)
+def test_stored_values_must_fit_a_changed_annotation_unless_it_is_a_rollback(group, old, value, unfit, fit):
+    group.start(annotated(old, value), protocol=6)
+    before = group.read()
+    group.refuses(annotated(unfit, value), r"App\.balance is now annotated")
+    for annotation in (fit, old):
+        group.deploy(annotated(annotation, value))
+        assert group.read() == before
+
+
+@pytest.mark.parametrize("form", [*RECORDS, "class Row:"])
+def test_the_annotations_of_every_kind_of_record_count(group, form):
+    body = "amount: {}" if form in RECORDS else "def __init__(self, amount: {}): self.amount = amount"
+    group.start(rows(form, body.format("int"), more="types = Types(Row)"), protocol=6)
+    group.refuses(rows(form, body.format("str"), more="types = Types(Row)"), r"Row\.amount .* str, .* stored int")
+
+
+def test_calls_wait_for_a_conversion_which_must_be_complete(group):
+    group.start(annotated("int"), protocol=6)
+    group.deploy(annotated("str", version=2, more=migrate("self.balance += 0")), upgrades=False)
+    with pytest.raises(errors.UpgradePending):
+        group.read()
+    with pytest.raises(MigrationFailed, match="convert every such value"):
+        group.driven.upgrade()
+    for _ in range(2):
+        group.deploy(annotated("str", version=2, more=migrate("self.balance = str(self.balance)")))
+        assert group.read() == "100"
+
+
+def test_one_refusal_has_all_obstacles(group):
+    group.start(rows("dataclass", init="self.rows = []; self.a = self.b = 1"), protocol=6)
+    with pytest.raises(errors.InvalidArgument) as raised:
+        group.driven.restart(class_in(rows("dataclass", "amount: str\nfee: int", init="self.rows = []; self.c = 1")))
+    names = ("App.a,", "App.b,", "Row.amount is", "field Row.fee")
+    assert [sum(name in text for text in raised.value.obstacles) for name in names] == [1, 1, 1, 1]
+
+
+SENT = [(f"{RECORDS[form]}\n    vat: int", "vat", "tax") for form in ("frozen", "tuple", "dataclass")]
+SENT.append(("Row = enum.Flag('Row', 'A B')", "A B", "B A"))
+
+
+@pytest.mark.parametrize(("above", "old", "new"), SENT)
+def test_a_class_can_be_edited_freely_until_a_value_of_it_is_kept(group, above, old, new):
+    source = wallet(above=above, more="@replicated\ndef send(self): logged.emit(Row(1))")
+    group.start(source, protocol=6)
+    group.deploy(source.replace(old, new))
+    group.driven.call("a", "send")
+    group.refuses(source, "in a waiting message")
+
+
+def test_a_flag_that_callers_send_keeps_its_numbers(group):
+    source = wallet(above="Right = enum.Flag('Right', 'A B')", more="def allows(self, right: Right): return True")
+    group.start(source, protocol=6)
+    group.refuses(source.replace("A B", "B A"), r"Right\.A was stored as 1")
+
+
+@pytest.mark.parametrize("value", ["None", "{}", "'code'", "5"])
+def test_a_dropped_value_that_cannot_belong_in_a_later_attribute_is_no_obstacle(group, value):
+    group.start(wallet(init=f"self.balance = 0; self.coupon = {value}"), protocol=6)
+    group.deploy(wallet())
+    group.deploy(wallet(init="self.balance = 0; self.notes = []"))
+    assert group.read() == 100
+
+
+def constructed(lines, body="", base="(Replicated)", more="", **parts):
+    body += f"\ndef __init__(self, amount):\n    self.amount = Decimal(amount)\n    {lines}"
+    return rows(f"class Row{base}:", body, more="types = Types(Row)\n" + more, **parts)
+
+
+def flags(members):
+    above = f"Right = enum.Flag('Right', dict({members}))"
+    return wallet(above=above, deposit="self.balance = Right.B", read="100 * (self.balance is Right.B)")
+
+
+TOTAL = wallet(init="self.balance = self.total = 0")
+PROPERTY = "@property\ndef total(self): return self.balance\n"
+METHOD = "def total(self): return self.balance\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (flags("B=2, A=1"), flags("A=1, B=2")),
+        (TOTAL, wallet(more=PROPERTY, read="self.total")),
+        (constructed(""), constructed("self.new = 100", read="self.rows[0].new")),
+    ],
+    ids=["sorted flag", "property", "nested constant"],
+)
+def test_a_state_of_release_050_takes_the_edits_that_it_accepted(group, old, new):
+    group.start(old, protocol=4)
+    for _ in range(2):
+        group.deploy(new)
+        assert group.read() == 100
+
+
+def listing(name, init=None, **parts):
+    init = init or f"self.{name} = []"
+    return wallet(init=init, deposit=f"self.{name}.append(amount)", read=f"sum(self.{name})", **parts)
+
+
+def colors(members, name="RED", **parts):
+    above = f"class Color(enum.Enum):\n    {members}"
+    deposit = f"self.sums[Color.{name}] += amount"
+    init = "self.sums = dict.fromkeys(Color, 0)"
+    return wallet(above=above, init=init, deposit=deposit, read="sum(self.sums.values())", **parts)
+
+
+def timed(method, more):
+    return wallet(deposit=f"self.balance += amount; logged.call_later(0.5, self.{method}, [1], 2)", more=more)
+
+
+def converted(form, body, value):
+    """Return two versions: one converts each `Row` to an `Entry`, and the next drops the class `Row`."""
+    entry = "@dataclass\nclass Entry:\n    amount: int\n"
+    step = migrate(f"self.rows = [Entry({value}) for row in self.rows]")
+    second = entry + rows(form, body, "Entry(amount)", version=2, more="types = Types(Row)\n" + step)
+    return second, entry + rows("class Unused:", "pass", "Entry(amount)", version=3)
+
+
+# Each deposit changes the list of the first row only, so the second row shows whether they share it.
+TAGS = {
+    "deposit": "self.rows[0].tags.append(isinstance(self.rows[0], Row))",
+    "read": "self.rows[0].amount + len(self.rows[1].tags)",
+}
+TAGGING = {"version": 2, "more": migrate("for row in self.rows: row.tags = []"), **TAGS}
+BOTH = "self.old = []; self.new = []"
+MOVED = listing("new", BOTH, version=2, more=migrate("self.new = self.old"))
+HIDING = "@property\ndef old(self): return self.new"
+REQUIRED = "tags: list\namount: int = 0"
+FACTORY = "amount: int = 0\ntags: list = dataclasses.field(default_factory=list)"
+RING = "def _ring(self, a, b): pass\n"
+PRIVATE = "amount: int = 0\n_seen: list = []"
+NOTED = "amount: int = 0\nnote: str = ''"
+MERGE = migrate("self.sums[Color.RED] += self.sums.pop(Color.ROSE)")
+# The words of the remedy, the stored code, the refused edit, and the deployments that follow the remedy.
+REMEDIES = [
+    ("move the values in migrate", listing("old"), listing("new"), MOVED, listing("new", version=3)),
+    (
+        "only in a later version",
+        listing("old"),
+        listing("new", more=HIDING),
+        MOVED,
+        listing("new", more=HIDING, version=3),
+    ),
+    (
+        "delete total there",
+        TOTAL,
+        wallet(init="self.balance = 0; self.new = []"),
+        wallet(init="self.balance = self.total = 0; self.new = []", version=2, more=migrate("del self.total")),
+    ),
+    (
+        "delete note there",
+        rows("slots", NOTED),
+        rows("slots", FACTORY),
+        rows("slots", FACTORY + "\nnote: str = ''", version=2, more=migrate("for row in self.rows: del row.note")),
+    ),
+    (
+        "only keep note",
+        rows("frozen", NOTED),
+        rows("frozen", "amount: int = 0\nfee: int = 0"),
+        rows("frozen", NOTED + "\nfee: int = 0"),
+    ),
+    (
+        "give that another name",
+        TOTAL,
+        wallet(more=PROPERTY),
+        wallet(more=PROPERTY.replace("total", "sum"), read="self.sum"),
+    ),
+    ("to give up the stored values", TOTAL, wallet(more=PROPERTY), wallet(more=PROPERTY, read="self.total", version=2)),
+    (
+        "delete the attribute in migrate",
+        TOTAL,
+        wallet(more=METHOD),
+        wallet(more=METHOD + migrate("del self.total"), read="self.total()", version=2),
+    ),
+    ("to drop it, raise App.version", rows("tuple", NOTED), rows("tuple"), rows("tuple", version=2)),
+    ("a constant default", rows("tuple"), rows("tuple", "note: str\namount: int = 0"), rows("tuple", NOTED)),
+    ("a default factory", rows("dataclass"), rows("dataclass", REQUIRED), rows("dataclass", FACTORY, **TAGS)),
+    ("assign it in migrate", rows("dataclass"), rows("dataclass", REQUIRED), rows("dataclass", REQUIRED, **TAGGING)),
+    *(
+        (
+            words,
+            constructed("", base=base),
+            constructed("self.tags = []", base=base),
+            constructed("self.tags = []", base=base, **parts),
+        )
+        for base in ("", "(Replicated)")
+        for words, parts in [
+            ("default in the class body", {"body": "tags = []", **TAGS}),
+            ("assign it in migrate", TAGGING),
+        ]
+    ),
+    (
+        "convert the values in migrate",
+        rows("dataclass"),
+        rows("dataclass", "amount: list[int]"),
+        rows(
+            "dataclass",
+            "amount: list[int]",
+            "Row([amount])",
+            "self.rows[0].amount[0]",
+            version=2,
+            more=migrate("for row in self.rows: row.amount = [row.amount]"),
+        ),
+    ),
+    ("allow both types", rows("frozen"), rows("frozen", "amount: str = ''"), rows("frozen", "amount: str | int = ''")),
+    ("add new ones at the end", flags("A=1, B=2"), flags("A=1, C=2, B=4"), flags("A=1, B=2, C=4")),
+    ("as an alias", colors("RED = 1"), colors("ROSE = 1", "ROSE"), colors("ROSE = 1; RED = ROSE", "ROSE")),
+    (
+        "merge the entries in migrate",
+        colors("RED = 1; ROSE = 2"),
+        colors("RED = 1; ROSE = 1"),
+        colors("RED = 1; ROSE = 2", version=2, more=MERGE),
+    ),
+    (
+        "give the new form another name",
+        timed("_ring", RING),
+        timed("_ring", RING.replace("a, b", "b, a")),
+        timed("_bell", RING + "def _bell(self, b, a): pass"),
+    ),
+    (
+        "Row=ItsClass",
+        rows("dataclass"),
+        rows("@dataclass\nclass Entry:", made="Entry(amount)"),
+        rows("@dataclass\nclass Entry:", made="Entry(amount)", more="types = Types(Row=Entry)"),
+    ),
+    ("stay a mutable class", rows("dataclass"), rows("tuple"), rows("slots")),
+    ("keep that method", timed("_ring", RING), wallet(), wallet(more=RING), wallet()),
+    ("must stay frozen", rows("frozen"), rows("dataclass"), *converted("frozen", "amount: int = 0", "row.amount")),
+    (
+        "a class with another name",
+        rows("model", PRIVATE),
+        rows("dataclass"),
+        *converted("model", PRIVATE, "row.amount"),
+    ),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", REMEDIES, ids=lambda remedy: remedy[0])
+def test_a_remedy_works_as_printed_and_after_a_restart(group, remedy):
+    words, stored, refused, *deployments = remedy
+    group.start(stored, protocol=6)
+    group.driven.call("a", "deposit", 0)
+    group.refuses(refused, words)
+    for source in deployments:
+        for _ in range(2):
+            group.deploy(source)
+            group.driven.call("a", "deposit", 0)
+            assert group.read() == 100
