@@ -55,9 +55,6 @@ def test_a_key_encrypts_in_a_list_after_a_mark_and_with_random_bytes():
     [
         (ENCRYPTING[:-1], "15 bytes after 'encrypt:'"),
         (f"encrypt: {SIGNING}", "0 bytes after 'encrypt:'"),
-        (f"Encrypt:{SIGNING}", "exactly 'encrypt:'"),
-        (f"{SIGNING},ENCRYPTED:{SIGNING}", "exactly 'encrypt:'"),
-        (f'"{ENCRYPTING}"', "exactly 'encrypt:'"),
         (f"encrypt:{ENCRYPTING}", "not contain ':'"),
         (f"{ENCRYPTING};{SIGNING}", "not contain ';'"),
     ],
@@ -66,6 +63,15 @@ def test_a_near_miss_is_refused_and_not_repeated(form, text, why):
     with pytest.raises(InvalidArgument, match=why) as caught:
         cluster_keys(form(text))
     assert SIGNING[:10] not in str(caught.value)
+
+
+@pytest.mark.parametrize("text", [f"Encrypt:{SIGNING}", f"{SIGNING},ENCRYPTED:{SIGNING}", f'"{ENCRYPTING}"'])
+def test_a_misspelt_prefix_is_refused_in_text_and_signs_with_a_warning_in_bytes(text, caplog):
+    with pytest.raises(InvalidArgument, match="exactly 'encrypt:'") as caught:
+        cluster_keys(text)
+    [key] = cluster_keys(text.encode())
+    assert key.cipher is None and "only signs" in caplog.text
+    assert SIGNING[:10] not in caplog.text + str(caught.value)
 
 
 def test_a_frame_has_the_documented_format(core):

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import codecs
 import hashlib
+import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -30,6 +31,7 @@ from raftplug.wire import signing
 from raftplug.wire.encryption import FrameCipher
 from raftplug.wire.signing import is_signed as is_signed
 
+_logger = logging.getLogger("raftplug")
 VARIABLE: Final = "RAFTPLUG_CLUSTER_KEY"
 ENCRYPT: Final = "encrypt:"
 LEAST_BYTES: Final = 16
@@ -133,7 +135,9 @@ def _as_text_if_encrypting(given: bytes) -> bytes | str:
         text = reading.decode(given, "key")
     except InvalidArgument:
         return given
-    return text if _LIKE_ENCRYPT.search(text) else given
+    if any(word.startswith(ENCRYPT) for word in _split(text)):
+        return text
+    return given
 
 
 def _key(given: bytes | str, where: str) -> Key:
@@ -146,8 +150,11 @@ def _key(given: bytes | str, where: str) -> Key:
     encrypts = unmarked.startswith(ENCRYPT.encode())
     if encrypts:
         data = unmarked
-    elif _LIKE_ENCRYPT.match(unmarked.lstrip().decode("latin-1")):  # Its owner expects encryption, so it must not sign.
-        raise InvalidArgument(f"{where}: an encrypting key must begin with exactly {ENCRYPT!r}")
+    elif _LIKE_ENCRYPT.search(unmarked.decode("latin-1")):  # Its owner probably expects encryption.
+        advice = f"{where}: an encrypting key must begin with exactly {ENCRYPT!r}"
+        if isinstance(given, str):
+            raise InvalidArgument(advice)
+        _logger.warning("%s; this one only signs", advice)  # Earlier releases accepted any bytes as a signing key.
     if isinstance(given, str):
         _refuse_separators(given.strip(), where)
     size = len(data.removeprefix(ENCRYPT.encode()))
