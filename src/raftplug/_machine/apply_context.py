@@ -150,7 +150,7 @@ class ApplyContext:
             InvalidArgument: a topic is neither str nor bytes.
         """
         for topic in topics:
-            self._touched[topic if type(topic) is str else check_topic(topic)] = None
+            self._touched[topic if type(topic) is str or type(topic) is bytes else check_topic(topic)] = None
 
     def set_tick(self, tick: Tick) -> None:
         """Take over time and entropy from a TICK entry.  For raftplug only."""

@@ -19,7 +19,7 @@ Version 4 keeps the records of empty dicts, and leaves writes with large answers
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from itertools import chain
@@ -124,13 +124,16 @@ class Machine(StateMachine):
             _checked_op(transition, frozenset(values.CHANGES))
             return self._values.apply(transition)
         if self._version > 2:
+            if _is_text_put(transition):
+                self._values.put(transition["key"], transition["value"], partial(self._admit, at))
+                return None
             answers = self._put_each([transition], at)
             if answers:
                 return answers[0]
         op = _checked_op(transition, _TRANSITIONS_BY_VERSION[self._version])
         is_for_store = op == "put" and type(transition.get("key")) is bytes  # Both key spaces have a "put".
         if op in values.CHANGES and not is_for_store:
-            admit = partial(self._admit, at=at) if self._version >= 2 else None
+            admit = partial(self._admit, at) if self._version >= 2 else None
             return self._values.apply(transition, admit)
         if op == "txn" and self._version > 2 and type(transition.get("most_operations")) is int:
             request = {**transition}
@@ -190,22 +193,20 @@ class Machine(StateMachine):
             answers.append(answer)
         return answers
 
-    def _admit(self, growth: int, at: ApplyContext) -> None:
+    def _admit(self, at: ApplyContext, growth: int) -> None:
         """Raise QuotaExceeded unless the state may grow by so many bytes."""
         if self._version >= 2:
             quota.admit(growth, self.size(), at.max_state_bytes)
 
-    def _has_room(self, keys: Collection[bytes], values: Iterable[bytes], at: ApplyContext) -> bool:
-        """Return whether the quota would allow these puts even if all their keys were new."""
-        most = sum(map(len, keys)) + sum(map(len, values)) + quota.KEY_BYTES * len(keys)
-        return not 0 < at.max_state_bytes < self.size() + most
+    def _has_room(self, count: int, size: int, at: ApplyContext) -> bool:
+        """Return whether the quota would allow `count` puts of `size` bytes in all, even if all keys were new."""
+        return not 0 < at.max_state_bytes < self.size() + size + quota.KEY_BYTES * count
 
     def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
         """Raise QuotaExceeded unless the puts fit.  Their exact growth is computed only near the quota."""
-        keys = [request["key"] for request in requests]
-        new_values = [request.get("value", b"") for request in requests]
-        if not self._has_room(keys, new_values, at):
-            self._admit(quota.growth(self._store, requests), at)
+        size = sum(len(request["key"]) + len(request.get("value", b"")) for request in requests)
+        if not self._has_room(len(requests), size, at):
+            self._admit(at, quota.growth(self._store, requests))
 
     def _put_each(self, requests: list[Any], at: ApplyContext) -> list[Any] | None:
         """The fast path: give each put its own revision, with one round of housekeeping, and return the answers.
@@ -213,18 +214,25 @@ class Machine(StateMachine):
         It does nothing, and returns None, unless all requests are plain puts that surely fit the quota.
         """
         keys = []
-        values = []
+        items = []
+        answers = []
+        revision = self._store.revision
+        size = 0
         for request in requests:
             if not _is_plain_put(request):
                 return None
-            keys.append(request["key"])
-            values.append(request["value"])
-        if not self._has_room(keys, values, at):
+            key = request["key"]
+            value = request["value"]
+            revision += 1
+            size += len(key) + len(value)
+            keys.append(key)
+            items.append((key, value))
+            answers.append({"revision": revision})
+        if not self._has_room(len(keys), size, at):
             return None
-        first = self._store.revision + 1
-        self._store_values(zip(keys, values, strict=True), apart=True)
+        self._store_values(items, apart=True)
         self._housekeeping(keys, at)
-        return [{"revision": revision} for revision in range(first, first + len(keys))]
+        return answers
 
     def _txn(self, txn: Request, at: ApplyContext) -> Request:
         """Execute a transaction: its "success" requests if all its compares hold, or else its "failure" requests.
@@ -298,7 +306,7 @@ class Machine(StateMachine):
         if request["remove"]:
             self._formats.remove(prefix)
         elif prefix not in self._formats.prefixes:
-            self._admit(len(prefix) + quota.KEY_BYTES, at)
+            self._admit(at, len(prefix) + quota.KEY_BYTES)
             if self._version < 4:
                 self._formats.drop_empty(self._store)
             self._formats.add(prefix)
@@ -312,7 +320,8 @@ class Machine(StateMachine):
         found = dict(items) if are_bytes else {}
         if not are_bytes or b"" in found:
             raise errors.InvalidRequest("put_all: items must be a list of [key, value], with keys that are not empty")
-        if not self._has_room(found, found.values(), at):
+        size = sum(map(len, found)) + sum(map(len, found.values()))
+        if not self._has_room(len(found), size, at):
             self._admit_puts([{"op": "put", "key": key, "value": value} for key, value in found.items()], at)
         self._store_values(found.items())
         return {"revision": self._revision()}
@@ -340,7 +349,7 @@ class Machine(StateMachine):
             raise errors.OutOfRange("etcdserver: too large lease TTL")
         while not id or (id in self._leases and not request["id"]):
             id = random.getrandbits(62 if self._version < 2 else 53)  # Random, so a restore repeats none.
-        self._admit(0 if id in self._leases else quota.LEASE_BYTES, at)
+        self._admit(at, 0 if id in self._leases else quota.LEASE_BYTES)
         limit = {"most_s": MOST_TTL_S} if self._version > 2 else {}
         try:
             self._leases.grant(id, ttl, at, **limit)
@@ -785,6 +794,13 @@ def _checked_op(request: Any, known: frozenset[str]) -> str:
     if type(op) is not str or op not in known:
         raise ValueError(f"op must be one of {', '.join(sorted(known))}, not {short(op)}")
     return op
+
+
+def _is_text_put(request: Any) -> bool:
+    """Return whether a request is a valid put under a text key."""
+    if type(request) is not dict or type(request.get("key")) is not str:
+        return False
+    return request.get("op") == "put" and "value" in request and len(request) == 3
 
 
 def _is_plain_put(request: Any) -> bool:

@@ -314,24 +314,27 @@ class Store:
             revision = self.revision + 1
             live = block.live
             before = live.get(key)
-            self._pending_keys.append(key)
             block.newest = revision
             if lease:
                 block.has_leases = True
             if before is None:
+                replaced = 0
                 self._insert(block, key, pack(key, value, revision, revision, 1, lease))
             else:
                 _, created, version, former_lease = numbers(before)
                 record = pack(key, value, created, revision, version + 1, lease)
                 live[key] = record
                 block.retire(key, before)
-                self._pending_replaced += len(key) + len(before) + OVERHEAD
+                replaced = len(key) + len(before) + OVERHEAD
                 hash_change = _to_int(record[HASH]) - _to_int(before[HASH])
                 self._add_to_totals(block, hash_change, len(record) - len(before))
                 if former_lease != lease:
                     released.append((former_lease, key))
             if apart:
-                self.end()
+                self._add_revision((key,), replaced)
+            else:
+                self._pending_keys.append(key)
+                self._pending_replaced += replaced
         return released
 
     def _insert(self, block: Block, key: bytes, record: bytes) -> None:
@@ -385,14 +388,18 @@ class Store:
         changed = self._pending_keys
         self._pending_keys = []
         if changed:
-            self.revision += 1
-            self._changes.append(tuple(changed))
-            # `history` counts only what was replaced after the revision `first`.
-            replaced = self._pending_replaced if self._replaced_bytes else 0
-            self._replaced_bytes.append(replaced)
-            self.history += replaced
+            self._add_revision(tuple(changed), self._pending_replaced)
             self._pending_replaced = 0
         return changed
+
+    def _add_revision(self, keys: tuple[bytes, ...], replaced: int) -> None:
+        """Append a revision that changed these keys, and moved so many bytes to the history."""
+        if not self._replaced_bytes:
+            replaced = 0  # `history` counts only what was replaced after the revision `first`.
+        self.revision += 1
+        self._changes.append(keys)
+        self._replaced_bytes.append(replaced)
+        self.history += replaced
 
     def jump(self, revision: int) -> None:
         """Leave a gap after a restore: continue at a higher revision, which changes no key."""

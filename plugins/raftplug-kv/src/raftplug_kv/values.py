@@ -6,11 +6,10 @@ from collections.abc import Callable, Iterator
 from itertools import islice, takewhile
 from typing import Any, Final
 
-import msgpack
 from sortedcontainers import SortedList
 
 from raftplug.kit.ops import Field, Ops, anything, short
-from raftplug.kit.state import ItemSum, copied
+from raftplug.kit.state import ItemSum, copied, size_of
 from raftplug_kv.quota import KEY_BYTES
 
 CHANGES: Final = ("append", "cas", "delete", "put")
@@ -45,10 +44,7 @@ class Values:
     """
 
     def __init__(self) -> None:
-        self._values: dict[str, Any] = {}
-        self._keys: SortedList[str] = SortedList()
-        self.size = 0
-        self.sum = ItemSum(lambda key, default: self._values.get(key, default), lambda: self._values)
+        self.restore({})
 
     def apply(self, transition: dict[str, Any], admit: Admit | None = None) -> Any:
         """Apply a put, delete, append or cas (see docs/kv.md).  Without `admit` no size is limited.
@@ -59,7 +55,7 @@ class Values:
         op = transition["op"]
         key = _OPS.fields(op, transition)["key"]
         if op == "put":
-            self._store(key, copied(transition["value"]), admit)
+            self.put(key, transition["value"], admit)
             return None
         if op == "delete":
             found = key in self._values
@@ -72,7 +68,7 @@ class Values:
             return self._append(key, transition["value"], admit)
         if not same(self._values.get(key), transition["expect"]):
             return False
-        self._store(key, copied(transition["value"]), admit)
+        self.put(key, transition["value"], admit)
         return True
 
     def get(self, request: dict[str, Any]) -> Any:
@@ -95,7 +91,9 @@ class Values:
 
     def restore(self, items: dict[str, Any]) -> None:
         """Replace all items by a dict that nobody else uses."""
-        self._values, self._keys = items, SortedList(items)
+        self._values = items
+        self._keys: SortedList[str] = SortedList(items)
+        self.sum = ItemSum(items.get, items.keys)
         self.sum.reset()
         self.size = self.sum.size() + KEY_BYTES * len(items)
 
@@ -108,13 +106,15 @@ class Values:
         value += addition
         if admit is not None and not is_appendable(key, value):
             raise ValueError(f"append: the value of {short(key)} would exceed {_MOST_APPENDED >> 20} MiB")
-        self._store(key, value, admit)
+        self.put(key, value, admit)
         return value
 
-    def _store(self, key: str, value: Any, admit: Admit | None) -> None:
+    def put(self, key: str, value: Any, admit: Admit | None) -> None:
+        """Store a copy of a value."""
+        value = copied(value)
         is_new = key not in self._values
-        growth = _size(key, value) - (0 if is_new else _size(key, self._values[key]))
-        if admit is not None:
+        growth = _size(key, value) if is_new else size_of(value) - size_of(self._values[key])
+        if growth > 0 and admit is not None:
             admit(growth)
         if is_new:
             self._keys.add(key)
@@ -129,7 +129,7 @@ def is_appendable(key: str, value: Any) -> bool:
 
 
 def _size(key: str, value: Any) -> int:
-    return len(msgpack.packb([key, value])) + KEY_BYTES
+    return size_of([key, value]) + KEY_BYTES
 
 
 def same(a: Any, b: Any) -> bool:
