@@ -109,7 +109,7 @@ def test_the_cores_decode_alike(both_cores: tuple[Any, Any], data: bytes) -> Non
 @given(data=st.binary(max_size=60), times=st.integers(0, 300), at=st.one_of(ints, st.integers(0, 10_000)))
 @SHARED
 def test_the_blocks_of_a_file_agree(both_cores: tuple[Any, Any], data: bytes, times: int, at: int) -> None:
-    for name in ("block_sums", "block_parity"):
+    for name in ("block_sums", "block_parity", "bulk_crc32"):
         results = [outcome(getattr(core, name), data * times, at) for core in both_cores]
         assert results[0] == results[1]
 
@@ -236,6 +236,16 @@ def test_the_sum_of_a_block_is_zlibs_crc32_at_every_length(core: Any, alignment:
     data = memoryview(random.Random(alignment).randbytes(4096 + alignment))[alignment:]
     for length in range(1, 4097):
         assert core.block_sums(data[:length], 0) == zlib.crc32(data[:length]).to_bytes(4, "little"), length
+
+
+def test_the_bulk_checksum_continues_any_other_as_zlibs_does(core: Any) -> None:
+    draw = random.Random(1)
+    data = memoryview(draw.randbytes(1 << 20))
+    for length in (*range(600), 4096, 65_537, len(data)):
+        part = data[draw.randrange(16) :][:length]
+        before = draw.getrandbits(32)
+        assert core.bulk_crc32(part, before) == zlib.crc32(part, before), length
+        assert core.bulk_crc32(bytes(part)) == zlib.crc32(part), length
 
 
 @given(arguments=st.tuples(ints, ints, ints))

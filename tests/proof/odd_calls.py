@@ -376,6 +376,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         ),
         "block_parity": lambda c: (bytes(range(256)) * 40, 100),
         "block_sums": lambda c: (bytes(range(256)) * 40, 100),
+        "bulk_crc32": lambda c: (bytes(range(256)) * 40, 100),
         "now_us": lambda c: (),
     },
 }

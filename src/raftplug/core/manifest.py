@@ -15,7 +15,7 @@ SOURCES: Final = {
     "_core.pyx": "Log Message Progress Ready end_of_block",
     "wire/framing.pxi": "join_frame split_frame",
     "transport/redis/channel.pxi": "Channel pack_command take_sent",
-    "storage/commit_record.pxi": "block_parity block_sums encode_changes encode_record",
+    "storage/commit_record.pxi": "block_parity block_sums bulk_crc32 encode_changes encode_record",
     "storage/tail.pxi": "Tail",
     "core/plain.pxi": "decode decode_run encode pack",
     "replica/apply/checksums.pxi": "checksum_of",

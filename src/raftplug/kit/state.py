@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgpack
 
+from raftplug.core import bulk_crc32
 from raftplug.core import pack as pack_message
 from raftplug.kit.ops import short
 
@@ -18,6 +19,7 @@ __all__ = [
     "ItemSum",
     "check_layout",
     "copied",
+    "crc32",
     "digest_of",
     "hash_of",
     "hashed",
@@ -32,6 +34,8 @@ PIECE_BYTES: Final = 64 << 10
 """The maximum size of a piece of a snapshot stream."""
 _MOST_CHANGED: Final = 256
 _HEADER_BYTES: Final = 9  # The most that msgpack needs for a number or a length.
+_new_hash: Final = blake2b(digest_size=16).copy  # A copy takes a third of the time of a new one.
+_to_int: Final = int.from_bytes
 
 
 def copied(value: Any) -> Any:
@@ -150,7 +154,14 @@ _per_thread: Final = _PerThread()
 
 def hash_of(data: bytes) -> int:
     """Return the hash that one encoded item contributes to `ItemSum.value`."""
-    return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
+    state = _new_hash()
+    state.update(data)
+    return _to_int(state.digest(), "little")
+
+
+def crc32(data: bytes | memoryview, checksum: int = 0) -> int:
+    """Return `zlib.crc32(data, checksum)`.  On the compiled core it is faster for long data, such as a file's pages."""
+    return bulk_crc32(data, checksum)
 
 
 # -- snapshot streams --------------------------------------------------------------------------------------------------

@@ -73,6 +73,11 @@ def encode_record(body: bytes, seed: int, start: int, stamp: tuple[int, int, int
     return b"".join((header, body, padding, proof, CHECKSUM.pack(crc32(proof, seed)), parity)), checksum
 
 
+def bulk_crc32(data: bytes | memoryview, checksum: int = 0) -> int:
+    """Return `zlib.crc32(data, checksum)`, which the compiled core computes several times as fast for long data."""
+    return crc32(data, refusals.whole("checksum", checksum))
+
+
 def block_sums(data: bytes | memoryview, at: int) -> bytes:
     """Return the CRC-32 of each part of `data` that lies in one block of the file, 4 bytes each.
 

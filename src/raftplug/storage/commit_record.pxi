@@ -37,6 +37,7 @@ def block_parity(data, at):
     cdef size_t size, part, i
     cdef const u8 *p
     cdef u8[BLOCK_BYTES] parity
+    cdef u8 *into
     cdef Py_buffer buffer
     PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
     size = <size_t>buffer.len
@@ -44,8 +45,11 @@ def block_parity(data, at):
     memset(parity, 0, BLOCK_BYTES)
     while size:
         part = min(size, BLOCK_BYTES - shift)
-        for i in range(part):
-            parity[shift + i] ^= p[i]
+        into = &parity[shift]
+        for i in range(part // 8):  # With -O1 no compiler vectorizes a loop over bytes.
+            store64(into + 8 * i, load64(into + 8 * i) ^ load64(p + 8 * i))
+        for i in range(part - part % 8, part):
+            into[i] ^= p[i]
         p += part
         size -= part
         shift = 0
@@ -102,6 +106,16 @@ def encode_changes(changes, dict tables not None):
 cdef inline u32 crc(const u8 *p, size_t size, u32 checksum) noexcept nogil:
     """zlib's crc32."""
     return crc_end(p, size, ~checksum)
+
+
+def bulk_crc32(data, checksum=0):
+    """Return `zlib.crc32(data, checksum)`, which the compiled core computes several times as fast for long data."""
+    cdef u32 result = <u32>whole("checksum", checksum)
+    cdef Py_buffer buffer
+    PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
+    result = crc(<const u8 *>buffer.buf, <size_t>buffer.len, result)
+    PyBuffer_Release(&buffer)
+    return result
 
 
 def encode_record(bytes body not None, seed, start, stamp):

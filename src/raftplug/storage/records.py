@@ -288,14 +288,14 @@ class RecordStorage(Storage):
     # -------------------------------------------------------------------- rows
 
     def _sealed(self, table: str, name: str, body: bytes, number: int = 0) -> Put:
-        return _put((table, name, number, _SEAL.pack(crc32(body, _place_check(table, name, number))) + body))
+        return _put((table, name, number, _seal(table, name, number, body) + body))
 
     def _unsealed(self, table: str, name: str, number: int = 0) -> bytes | None:
         value = self._rows.get(table, name, number)
         if value is None:
             return None
         body = value[_SEAL.size :]
-        if value[: _SEAL.size] != _SEAL.pack(crc32(body, _place_check(table, name, number))):
+        if value[: _SEAL.size] != _seal(table, name, number, body):
             raise self._corrupt(name, f"the {table} row fails its checksum")
         return body
 
@@ -828,6 +828,10 @@ class RecordStorage(Storage):
 
 
 @lru_cache(_PLACES_REMEMBERED)
+def _seal(table: str, name: str, number: int, body: bytes) -> bytes:
+    return _SEAL.pack(core.bulk_crc32(body, _place_check(table, name, number)))
+
+
 def _place_check(table: str, name: str, number: int) -> int:
     return crc32(f"{table}/{name}/{number}".encode())
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from zlib import crc32
 
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import Id
+from raftplug.core import bulk_crc32
 from raftplug.errors import MalformedMessage
 from raftplug.storage.interface import Piece, StoredSnapshot
 from raftplug.storage.snapshot_format import LARGEST_PIECE, checked
@@ -100,14 +100,14 @@ def decode_piece(body: bytes) -> tuple[bytes, int, bytes | None]:
     digest, number, here, checksum = _ANSWER.unpack_from(body)
     data = body[_ANSWER.size :]
     has_valid_flag = here == (_HERE if data else _GONE)
-    if not has_valid_flag or len(data) > LARGEST_PIECE or crc32(data, number) != checksum:
+    if not has_valid_flag or len(data) > LARGEST_PIECE or bulk_crc32(data, number) != checksum:
         raise MalformedMessage("a damaged snapshot piece")
     return digest, number, data if here else None
 
 
 def encode_piece(digest: bytes, number: int, data: bytes) -> bytes:
     """Return the body of a PIECE: digest of the snapshot, number and data; no data if the snapshot is gone."""
-    return _ANSWER.pack(digest, number, _HERE if data else _GONE, crc32(data, number)) + data
+    return _ANSWER.pack(digest, number, _HERE if data else _GONE, bulk_crc32(data, number)) + data
 
 
 class _Request(NamedTuple):

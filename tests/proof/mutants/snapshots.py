@@ -18,7 +18,7 @@ MUTANTS = (
         "damaged piece taken",
         "storage/snapshot_transfer.py",
         "decode_piece",
-        " or crc32(data, number) != checksum",
+        " or bulk_crc32(data, number) != checksum",
         "",
     ),
     Mutant(

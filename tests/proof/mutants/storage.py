@@ -24,7 +24,7 @@ MUTANTS = (
         "checksum unchecked",
         STORAGE,
         "RecordStorage._unsealed",
-        "if value[: _SEAL.size] != _SEAL.pack(crc32(body, _place_check(table, name, number))):",
+        "if value[: _SEAL.size] != _seal(table, name, number, body):",
         "if False:",
     ),
     Mutant(

@@ -16,11 +16,11 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
-from zlib import crc32
 
 import apsw
 
 from raftplug.errors import StateDamaged
+from raftplug.kit.state import crc32
 from raftplug.system import read_at
 
 Read = Callable[[int, int], bytes]
@@ -103,7 +103,7 @@ class Checksums:
 
     def total(self) -> int:
         """A checksum of the whole file."""
-        return crc32(self._sums)
+        return crc32(self._sums.tobytes())
 
     def note_appended(self, data: bytes) -> None:
         """Account for any number of bytes at the end of a file that nobody is reading."""
