@@ -4,8 +4,10 @@ RAFTPLUG_REQUIRE_EXT=1 makes a failure an error; RAFTPLUG_NO_EXT=1 asks for pure
 """
 
 import gc
+import multiprocessing
 import os
 import runpy
+import shutil
 import sys
 import sysconfig
 import tempfile
@@ -18,6 +20,9 @@ from setuptools.command.build_ext import build_ext
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
 MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
+MEMORY_PER_JOB = 1536 << 20
+MOST_JOBS = 8
+PROBE_MARK = "the probe was linked"
 
 
 def why_not() -> str:
@@ -43,7 +48,7 @@ def failure_of(text: str, flags: list[str]) -> str:
 
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "probe.c")
-        source.write_text(text)
+        source.write_text(f'{text}const char *mark = "{PROBE_MARK}";\n')
         try:
             compiler = new_compiler()
             customize_compiler(compiler)
@@ -52,7 +57,41 @@ def failure_of(text: str, flags: list[str]) -> str:
             compiler.link_shared_object(objects, str(Path(directory, "probe.out")), extra_postargs=flags)
         except Exception as error:  # each compiler class has its own
             return str(error) or type(error).__name__
+        # A linker that cannot read GCC's intermediate code, such as lld, succeeds with an empty library.
+        if PROBE_MARK.encode() not in Path(directory, "probe.out").read_bytes():
+            return "the linker dropped the code"
     return ""
+
+
+def cgroup_limits(root: Path = Path("/")) -> list[int]:
+    """The memory limits of this process's control groups, of version 1 or 2, and of their ancestors."""
+    groups = {Path()}  # A container sees its own group at the top.
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            group = Path(line.split(":", 2)[-1].lstrip("/"))
+            groups.update([group, *group.parents])
+    top = root / "sys/fs/cgroup"
+    limits = []
+    for group in groups:
+        for file in (top / group / "memory.max", top / "memory" / group / "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # Without a limit, the file is missing or says "max".
+                limits.append(int(file.read_text()))
+    return limits
+
+
+def usable_memory() -> int:
+    """The bytes that the build may use: the host's memory, or less under a control group or `ulimit`."""
+    import resource  # Windows has none.
+
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    ulimits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    return min([physical, *cgroup_limits(), *(limit for limit in ulimits if limit != resource.RLIM_INFINITY)])
+
+
+def jobs() -> int:
+    """How many compilers may run at once."""
+    processors = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return max(1, min(processors, usable_memory() // MEMORY_PER_JOB, MOST_JOBS))
 
 
 def gcc_arguments() -> list[str]:
@@ -71,10 +110,17 @@ def gcc_arguments() -> list[str]:
         flags += ["-fno-tree-pta", "-fno-tree-dse", "-fno-dse"]
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    with suppress(OSError, ValueError):  # A container's limit, if there is one.
-        memory = min(memory, int(Path("/sys/fs/cgroup/memory.max").read_text()))
-    return [*flags, "--param=ggc-min-heapsize=1048576"] if memory >= 3 << 30 else flags
+    if usable_memory() >= 2 * MEMORY_PER_JOB:
+        flags.append("--param=ggc-min-heapsize=1048576")
+    return flags + partition_arguments()
+
+
+def partition_arguments() -> list[str]:
+    """Let GCC's link step divide one file among the processors.  It runs the parts with `make`."""
+    flags = [f"-flto={jobs()}", "-flto-partition=balanced"]
+    if jobs() == 1 or not shutil.which("make") or "-fno-lto" in os.environ.get("CFLAGS", "").split():
+        return []
+    return [] if failure_of("", flags) else flags
 
 
 def compile_arguments() -> list[str]:
@@ -90,35 +136,62 @@ def compile_arguments() -> list[str]:
 
 
 class BuildCore(build_ext):
-    """Says what takes the time.  pip hides a build's output, so the line goes to the terminal, if there is one."""
+    """Compiles the extensions side by side, and says what takes the time."""
 
     def run(self) -> None:
+        # pip hides a build's output, so the line goes to the terminal, if there is one.
         with suppress(OSError), open("/dev/tty", "w") as terminal:
             print("\nraftplug: building the Cython core; the first time takes about a minute", file=terminal)
+        if self.extensions and self.parallel is None:
+            self.parallel = jobs()
         super().run()
 
 
-def translated(name: str, arguments: list[str]) -> Extension:
-    """An extension with its C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
+def extension(name: str, arguments: list[str]) -> Extension:
+    """Describe an extension.  `translate` writes its C source."""
+    source_hash = MANIFEST["source_hash"](PACKAGE, name)
+    return Extension(
+        f"raftplug.{name}",
+        [str(GENERATED / PACKAGE / f"{name}.c")],
+        define_macros=[("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')],
+        extra_compile_args=arguments,
+        extra_link_args=arguments,  # With partitions, the link step generates the code.
+    )
+
+
+def translate(module: Extension) -> None:
+    """Write an extension's C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
 
     Cython would judge by the age of files, and its own are new in each environment that pip builds in.
     """
     import Cython.Build
 
-    source_hash = MANIFEST["source_hash"](PACKAGE, name)
-    source, stamp = GENERATED / PACKAGE / f"{name}.c", GENERATED / f"{name}.stamp"
-    inputs = repr([source_hash, Cython.__version__, arguments, *map(os.environ.get, ("CC", "CFLAGS", "LDFLAGS"))])
-    if not (source.exists() and stamp.exists() and stamp.read_text() == inputs):
-        GENERATED.mkdir(parents=True, exist_ok=True)
-        stamp.unlink(missing_ok=True)
-        gc.disable()  # Collections would take over a quarter of the time.
-        module = Extension(f"raftplug.{name}", [str(PACKAGE / f"{name}.pyx")])
-        Cython.Build.cythonize([module], build_dir=str(GENERATED), force=True)
-        gc.freeze()
-        gc.enable()
-        stamp.write_text(inputs)
-    macros = [("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')]
-    return Extension(f"raftplug.{name}", [str(source)], define_macros=macros, extra_compile_args=arguments)
+    source = Path(module.sources[0])
+    stamp = GENERATED / f"{source.stem}.stamp"
+    variables = [os.environ.get(name) for name in ("CC", "CFLAGS", "LDFLAGS")]
+    inputs = repr([module.define_macros, Cython.__version__, module.extra_compile_args, variables])
+    if source.exists() and stamp.exists() and stamp.read_text() == inputs:
+        return
+    GENERATED.mkdir(parents=True, exist_ok=True)
+    stamp.unlink(missing_ok=True)
+    gc.disable()  # Collections would take over a quarter of the time.
+    original = Extension(module.name, [str(PACKAGE / f"{source.stem}.pyx")])
+    Cython.Build.cythonize([original], build_dir=str(GENERATED), force=True)
+    stamp.write_text(inputs)
+
+
+def translate_all(modules: list[Extension]) -> None:
+    """Translate each extension in a process of its own, so that Cython's memory is free before the compiler starts."""
+    context = multiprocessing.get_context("fork")  # The other methods would run this file again.
+    processes = [context.Process(target=translate, args=[module], name=module.name) for module in modules]
+    for process in processes:
+        process.start()
+        if jobs() == 1:
+            process.join()
+    for process in processes:
+        process.join()
+        if process.exitcode:
+            raise SystemExit(f"raftplug: Cython failed on {process.name}, with exit code {process.exitcode}")
 
 
 def extensions() -> list[Extension]:
@@ -135,7 +208,9 @@ def extensions() -> list[Extension]:
         print(f"\n*** raftplug: PURE PYTHON, several times slower: {reason} ***\n", file=sys.stderr)
         return []
     arguments = compile_arguments() + gcc_arguments()
-    return [translated(name, arguments) for name in MANIFEST["EXTENSIONS"]]
+    modules = [extension(name, arguments) for name in MANIFEST["EXTENSIONS"]]
+    translate_all(modules)
+    return modules
 
 
 setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -117,10 +118,11 @@ def test_debug_information_is_built_only_if_it_is_asked_for(tree: Path, flags: s
 
 def test_a_build_is_reused_until_its_source_or_its_flags_change(tree):
     code = (
-        "import pathlib, runpy, setuptools, Cython.Build\n"
+        "import os, pathlib, runpy, setuptools, Cython.Build\n"
         "def translate(modules, build_dir, force):\n"
         "    path = pathlib.Path(build_dir, modules[0].sources[0]).with_suffix('.c')\n"
-        "    path.parent.mkdir(parents=True, exist_ok=True), path.touch(), print('translated', path.stem)\n"
+        "    path.parent.mkdir(parents=True, exist_ok=True), path.touch()\n"
+        "    os.write(1, f'translated {path.stem}\\n'.encode())\n"
         "Cython.Build.cythonize, setuptools.setup = translate, lambda **_: None\n"
         "runpy.run_path('setup.py')"
     )
@@ -128,13 +130,52 @@ def test_a_build_is_reused_until_its_source_or_its_flags_change(tree):
     def translated(flags=""):
         environment = {**os.environ, "CFLAGS": flags, "RAFTPLUG_NO_EXT": "0"}
         lines = subprocess.check_output([sys.executable, "-c", code], cwd=tree, env=environment, text=True).splitlines()
-        return [line.split()[1] for line in lines if line.startswith("translated")]
+        return sorted((line.split()[1] for line in lines if line.startswith("translated")), reverse=True)
 
     assert translated() == ["_core", "_classes"]
     assert translated() == []
     (tree / "src/raftplug/classes/capture.py").write_text("")
     assert translated() == ["_classes"]
     assert translated("-O2") == ["_core", "_classes"]
+
+
+@pytest.fixture
+def script(tree, monkeypatch):
+    """The functions of setup.py."""
+    monkeypatch.chdir(tree)
+    monkeypatch.setenv("RAFTPLUG_NO_EXT", "1")
+    monkeypatch.setattr("setuptools.setup", lambda **_: None)
+    return runpy.run_path("setup.py")
+
+
+@pytest.mark.parametrize("group", ["", "slice", "slice/unit"])
+@pytest.mark.parametrize(
+    ("line", "file"), [("0::/slice/unit", "{}/memory.max"), ("4:memory:/slice/unit", "memory/{}/memory.limit_in_bytes")]
+)
+def test_the_build_finds_the_memory_limit_of_a_control_group(script, tmp_path, group, line, file):
+    files = {"proc/self/cgroup": line, "sys/fs/cgroup/memory.max": "max", f"sys/fs/cgroup/{file.format(group)}": "4096"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert script["cgroup_limits"](tmp_path) == [4096]
+
+
+def test_a_build_in_one_gigabyte_is_serial_and_collects_garbage(script, monkeypatch):
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1 << 30, 1 << 30))
+    assert script["jobs"]() == 1
+    assert not re.search("-flto|heapsize", str(script["gcc_arguments"]()))
+
+
+def test_a_build_without_make_has_no_partitions(script, monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda _: None)
+    assert script["partition_arguments"]() == []
+
+
+def test_an_error_of_cython_fails_the_build(tree):
+    for source in tree.glob("src/raftplug/_*.pyx"):
+        source.write_text("def (")
+    result = setup(tree, "--name")
+    assert result.returncode == 1 and "Cython failed on raftplug._core" in result.stderr
 
 
 def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
