@@ -24,6 +24,7 @@ from raftplug import bench, codec
 from raftplug.bench import plot, servers
 from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
+from raftplug.bench.members import CLIENT, Members
 from raftplug.bench.record import Record
 from raftplug.cli.bench import _print_by_level
 from raftplug.errors import InvalidArgument
@@ -89,6 +90,7 @@ def test_the_ratios_are_there_each_with_its_pairs(made: tuple[dict[str, Any], st
     data = made[0]
     assert data["ratios"].keys() >= {f"core.w{window}.cython_over_python" for window in (1, 64, 1024)}
     assert "e2e.w1.p50_over_floor" in data["ratios"]
+    assert data["ratios"].keys() >= {"comparison.elections.speedup", "comparison.election_votes.speedup"}
     assert data["ratio_runs"].keys() == data["ratios"].keys()
     for name, value in data["ratios"].items():
         assert value > 0
@@ -150,7 +152,7 @@ def test_the_compiled_core_is_ahead(compiled: None) -> None:
 def test_a_replicated_class_has_a_row_for_both_cores(made: tuple[dict[str, Any], str], compiled: None) -> None:
     rates = {record["core"]: record["value"] for record in made[0]["records"] if record["name"] == "class_calls"}
     assert rates.keys() == {"python", "cython"} and all(rates.values())
-    assert re.search(r"a Replicated class, calls/s( +[\d,.]+){3}x\n", made[1])
+    assert re.search(r"a Replicated class, calls/s( +[\d,.]+){3}x +[\d.]+-[\d.]+\n", made[1])
 
 
 @pytest.mark.slow
@@ -168,9 +170,9 @@ def test_one_screen_compares_the_cores_for_a_machine_on_a_given_redis(compiled, 
     succeeded(done)
     assert not notes(done) and "machine kv, its typical load" in done.stdout and server.url in done.stdout
     lines = done.stdout.splitlines()
-    assert len(lines) <= 24 and lines[0].split() == ["pure", "Python", "Cython", "speed-up"]
-    rows = [line.replace(",", "").split()[-4:] for line in lines if re.search(r"( +[\d,.]+){3}x$", line)]
-    assert len(rows) == 6 and max(map(len, lines[:-4])) <= 80
+    assert len(lines) <= 24 and lines[0].split() == ["pure", "Python", "Cython", "speed-up", "spread"]
+    rows = [line.replace(",", "").split()[-5:-1] for line in lines if re.search(r"( +[\d,.]+){3}x +\S+$", line)]
+    assert len(rows) == 7 and max(map(len, lines[:-4])) <= 80
     for unit, python, cython, speedup in rows:
         ratio = (float(cython) / float(python)) ** (-1 if unit == "ms" else 1)
         assert float(speedup[:-1]) == pytest.approx(ratio, rel=0.07, abs=0.01)
@@ -227,6 +229,18 @@ def test_a_machine_may_print_or_be_slow_and_its_errors_are_named(tmp_path, trans
     assert report["machine"]["state_machine"] == "shop" and bool(report["records"]) == (not code)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["python", "cython"])
+def test_the_client_uses_the_core_of_its_nodes(compiled, server, tmp_path, name):
+    if not sys.platform.startswith("linux"):
+        pytest.skip("reads /proc")
+    with Members(server.url, tmp_path, name, with_client=True) as members:
+        answer = members.tell(CLIENT, "latencies", seconds=0, payload_bytes=16)
+        assert answer["count"] == members.proposed == 1
+        loaded = Path(f"/proc/{members.pids()[CLIENT]}/maps").read_text()
+        assert ("raftplug/_core." in loaded) == (name == "cython")
+
+
 def test_a_wrong_url_is_one_error_without_figures():
     refused(invoke("bench", "--url", "redsi://nowhere"), 1, "cannot use --url redsi://nowhere")
 
@@ -262,7 +276,8 @@ def test_every_panel_of_a_quick_plot_shows_both_cores(made, compiled, tmp_path):
     (tmp_path / "b.json").write_text(json.dumps(made[0]))
     plot.main(str(tmp_path / "b.json"), str(tmp_path / "b.svg"))
     panels = texts_of(tmp_path / "b.svg").split('<g id="axes_')[1:]
-    assert len(panels) == 8 and all("<!-- python" in panel and "<!-- cython" in panel for panel in panels)
+    assert len(panels) == 11
+    assert all(re.search("<!-- (pure P|p)ython", panel) and re.search("<!-- [Cc]ython", panel) for panel in panels)
 
 
 @pytest.mark.slow

@@ -50,7 +50,14 @@ def ask(replica, query):
 
 def test_kv_overwrites_a_bounded_set_of_keys(run):
     _, replica = run("kv", 10_100)
-    assert ask(replica, {"op": "get", "key": "key-7"}) == "value-10007"
+    assert "b'value-10007'" in repr(ask(replica, {"op": "range", "key": b"key-7"}))
+
+
+def test_the_load_of_kv_is_what_its_client_sends(run):
+    _, replica = run("kv", 0)
+    from raftplug_kv.client import put
+
+    assert typical_load(replica.machine)(10_007) == put(b"key-7", b"value-10007")
 
 
 def test_primitives_grants_and_releases_every_lock(run):

@@ -1,4 +1,7 @@
-"""Level `comparison`: the pure-Python core beside the Cython core, from the rules to durable writes."""
+"""Level `comparison`: the pure-Python core beside the Cython core, from the rules to durable writes.
+
+A host's speed changes within seconds.  So a cluster of each core runs at the same time, and they take short turns.
+"""
 
 from __future__ import annotations
 
@@ -6,50 +9,32 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final, NamedTuple
+from statistics import median
+from typing import Final
 
 from raftplug import core as cores
-from raftplug.bench import parts, transports
+from raftplug.bench import durable, parts
 from raftplug.bench.core import Group, entries_per_s
+from raftplug.bench.member import CART
 from raftplug.bench.record import Report, present_cores, rounds
+from raftplug.bench.table import ROWS, SUITE
 from raftplug.bench.workload import Workload
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import EmbeddedServer
 
-SUITE: Final = "comparison"
 _PAYLOAD: Final = bytes(16)
-
-
-class Row(NamedTuple):
-    """A figure's place on the screen.  With the unit "ms", less is better."""
-
-    heading: str
-    label: str
-    unit: str
-
-
-_LOG: Final = "Log replication: three nodes in one process, no disk"
-_VOTES: Final = "Vote counting: five nodes"
-_DURABLE: Final = "Durable writes: three node processes, each syncs its disk"
-ROWS: Final = {
-    "replication_single": Row(_LOG, "one entry at a time", "entries/s"),
-    "replication_batch": Row(_LOG, "in batches of 1,024", "entries/s"),
-    "election_votes": Row(_VOTES, "votes of an election", "tallies/s"),
-    "commit_votes": Row(_VOTES, "acknowledgements of an entry", "commits/s"),
-    "client_p50": Row(_DURABLE, "median latency of a client", "ms"),
-    "throughput": Row(_DURABLE, "throughput, 1,024 at a time", "writes/s"),
-    "class_calls": Row(_DURABLE, "the same, a Replicated class", "calls/s"),
-}
-_LEGEND: Final = (
-    "The durable writes are what an application sees. --machine and --url",
-    "measure them with your state machine and Redis; --full shows every figure.",
-)
-_LEGEND_OF_OWN: Final = ("The durable writes are what an application sees; --full shows every figure.",)
+_MAIN: Final = "throughput"  # The row whose clusters also give the latency of a client.
+_TURNS: Final = 15
+_TURNS_OF_GIVEN_LENGTH: Final = 3  # They may be long.
+_TURN_S: Final = 0.25
+_CLASS: Final = Workload(CART, {}, [["add", "tea"]])
+# `election_votes` times only the test for a majority.  It is in the JSON, but is no row of the table.
+_UNITS: Final = {name: row.unit for name, row in ROWS.items()} | {"election_votes": "tallies/s"}
 
 
 def stages(quick: bool) -> list[str]:
     """What `measure` does before each call of `step`."""
-    return [*["durable writes"] * (_clusters(quick) * len(present_cores())), "log replication", "vote counting"]
+    return [*["durable writes"] * (2 * _clusters(quick)), "log replication", "vote counting"]
 
 
 def measure(
@@ -66,8 +51,8 @@ def measure(
 
     Args:
         url: the transport of the durable writes; None starts a server.
-        workload: their state machine and transitions; None is a counter, with transitions of 16 bytes,
-            and then a `Replicated` class.
+        workload: their state machine and transitions, which a trivial machine follows for reference.  With None,
+            the trivial machine comes first, and then a `Replicated` class.
     """
     warnings: list[str] = []
     with ExitStack() as stack:  # First: a wrong URL or machine is an error at once.
@@ -77,15 +62,20 @@ def measure(
                 url, report.machine["server"] = server.url, server.version
             except TransportError as error:
                 report.skipped.append(f"durable writes: {error}")
-        runs, each_s = [], seconds or (0.4 if quick else 1.0)
-        for _, core in rounds(_clusters(quick), present_cores()):
+        reference = ("trivial_throughput", None) if workload else ("class_calls", _CLASS)
+        turns = _TURNS_OF_GIVEN_LENGTH if seconds else _TURNS
+        runs: list[tuple[str, str, float]] = []
+        for name, load in [(_MAIN, workload), reference] * _clusters(quick):
             if url is not None:
-                for load, value in transports.loads(url, core, directory, each_s, workload, warnings.append):
-                    if load in ROWS:
-                        runs.append((load, core, value / 1000 if ROWS[load].unit == "ms" else value))
-                if workload is None:
-                    rates = transports.class_calls(url, core, directory, seconds or 0.5)
-                    runs += [("class_calls", core, rate) for rate in rates]
+                with ExitStack() as running:
+                    clusters = {
+                        core: running.enter_context(
+                            durable.started(url, core, directory, load, with_client=name == _MAIN)
+                        )
+                        for core in present_cores()
+                    }
+                    runs += _turns(name, clusters, turns, seconds or _TURN_S)
+                    warnings += [writes.warning for writes in clusters.values() if writes.warning]
             step()
         _record(report, runs)
     report.warnings += warnings[-1:]
@@ -99,6 +89,20 @@ def _clusters(quick: bool) -> int:
     return 1 if quick else 3
 
 
+def _turns(
+    name: str, clusters: dict[str, durable.DurableWrites], count: int, seconds: float
+) -> Iterator[tuple[str, str, float]]:
+    """Yield the runs of the throughput `name`, and with the main one those of the client's latency."""
+    for writes in clusters.values():
+        writes.throughput(2 * seconds)  # The warm-up: the state and the caches fill.
+    for _ in range(count):
+        if name == _MAIN:
+            for core, writes in clusters.items():  # A median needs few samples.
+                yield "client_p50", core, 1000 * median(writes.client_latencies(seconds / 5))
+        for core, writes in clusters.items():
+            yield name, core, writes.throughput(seconds)
+
+
 def _replication(count: int, seconds: float) -> Iterator[tuple[str, str, float]]:
     for name, window in (("replication_single", 1), ("replication_batch", 1024)):
         groups = {core: Group(cores.load(core)) for core in present_cores()}
@@ -107,7 +111,12 @@ def _replication(count: int, seconds: float) -> Iterator[tuple[str, str, float]]
 
 
 def _votes(count: int) -> Iterator[tuple[str, str, float]]:
-    for name, nanoseconds in (("election_votes", parts.vote_count_over(5)), ("commit_votes", parts.commit_over(5))):
+    timers = {
+        "elections": parts.election_over(5),
+        "election_votes": parts.vote_count_over(5),
+        "commit_votes": parts.commit_over(5),
+    }
+    for name, nanoseconds in timers.items():
         for _, core in rounds(count, present_cores()):
             yield name, core, 1e9 / nanoseconds(cores.load(core), _PAYLOAD)
 
@@ -118,33 +127,7 @@ def _record(report: Report, measured: Iterable[tuple[str, str, float]]) -> None:
         runs[name][core].append(value)
     for name, of in runs.items():
         for core, values in of.items():
-            report.add(SUITE, name, values, ROWS[name].unit, core=core)
+            report.add(SUITE, name, values, _UNITS[name], core=core)
         if "cython" in of:
-            above, below = ("python", "cython") if ROWS[name].unit == "ms" else ("cython", "python")
+            above, below = ("python", "cython") if _UNITS[name] == "ms" else ("cython", "python")
             report.add_ratio(f"{SUITE}.{name}.speedup", of[above], of[below])
-
-
-def screen(report: Report) -> list[str]:
-    """The lines of the comparison; none if it was not measured."""
-    values = {(each.name, each.core): each.value for each in report.records if each.suite == SUITE}
-    lines, heading = [f"{'':42}{'pure Python':>12}{'Cython':>12}{'speed-up':>12}"], ""
-    for name, row in ROWS.items():
-        if (name, "python") not in values:
-            continue
-        if row.heading != heading:
-            lines += ["", heading := row.heading]
-        python, cython, speedup = values[name, "python"], values.get((name, "cython")), "-"
-        if python and cython:  # Not the median over pairs of runs, which could contradict the row.
-            ratio = python / cython if row.unit == "ms" else cython / python
-            speedup = f"{ratio:.{2 if ratio < 10 else 0}f}x"
-        lines.append(f"  {f'{row.label}, {row.unit}':40}{_figure(python):>12}{_figure(cython):>12}{speedup:>12}")
-    is_users_own = "urls" in report.machine and "load" in report.machine
-    return [*lines, "", *(_LEGEND_OF_OWN if is_users_own else _LEGEND)] if values else []
-
-
-def _figure(value: float | None) -> str:
-    """Three significant digits."""
-    if value is None:
-        return "-"
-    rounded = float(f"{value:.3g}")
-    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"

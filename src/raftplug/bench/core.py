@@ -37,6 +37,14 @@ def filled(core: Any, length: int, payload: bytes = bytes(16)) -> Any:
     return log
 
 
+def voter(core: Any, id: int, ids: tuple[int, ...], length: int = 0) -> Any:
+    """A follower in term 1, with the default settings."""
+    settings = Settings()
+    timers = settings.election_timeout_ms * 1000, settings.heartbeat_ms * 1000
+    limits = Limits(settings.max_append_bytes, settings.window_bytes, settings.window_appends)
+    return core.Raft(id, core.Configuration(ids), filled(core, length), 1, None, 0, *timers, lambda _: 0, limits)
+
+
 class Group:
     """Voters of one group in one process; the first one leads.
 
@@ -57,22 +65,7 @@ class Group:
         *,
         objects: bool = False,
     ) -> None:
-        limits = Settings()
-        self.rafts = [
-            core.Raft(
-                id,
-                core.Configuration(ids),
-                filled(core, length),
-                1,
-                None,
-                0,
-                limits.election_timeout_ms * 1000,
-                limits.heartbeat_ms * 1000,
-                lambda _: 0,
-                Limits(limits.max_append_bytes, limits.window_bytes, limits.window_appends),
-            )
-            for id in ids
-        ]
+        self.rafts = [voter(core, id, ids, length) for id in ids]
         self.leader = self.rafts[0]
         self.applied = length
         self._compact_every = compact_every

@@ -86,20 +86,13 @@ class _Complaint(logging.Handler):
             self.text, self._is_error = record.getMessage(), record.levelno >= logging.ERROR
 
 
-class _Tasks:
-    def __init__(self, node: Node, complaint: _Complaint, directory: Path, stack: contextlib.ExitStack) -> None:
-        self._node = node
+class Proposer:
+    """What the tasks of a node and of a client share: the transitions to propose."""
+
+    def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
         self._directory = directory
         self._stack = stack
-        self._complaint = complaint
         self._given: Load | None = None
-        self._refused, self._reason = 0, ""
-
-    def _wait(self, future: Future) -> None:
-        try:
-            future.result(_PATIENCE_S)
-        except TransitionFailed as error:  # It was written like any other.
-            self._refused, self._reason = self._refused + 1, self._reason or str(error)
 
     def use(self, machine: str, options: dict[str, str], encoded: list[str] | None) -> None:
         """Propose a workload from now on: these transitions in turn, or with None the machine's typical load."""
@@ -110,6 +103,26 @@ class _Tasks:
         if self._given is None:
             return itertools.repeat(transition_of(payload_bytes)).__next__
         return map(self._given, itertools.count(start)).__next__
+
+
+class _Member(Proposer):
+    """Runs a node, and proposes to it."""
+
+    def __init__(self, options: dict[str, Any], stack: contextlib.ExitStack) -> None:
+        super().__init__(Path(options["data_dir"]), stack)
+        if options.get("machine") in (None, CART):
+            options["state_machine"] = Cart() if options.pop("machine", None) else Counter()
+        self._node = stack.enter_context(Node(bootstrap=True, **options))
+        self._complaint = _Complaint()
+        logging.getLogger("raftplug").addHandler(self._complaint)  # After the advice that a start logs.
+        self._first_window = _FIRST_WINDOW
+        self._refused, self._reason = 0, ""
+
+    def _wait(self, future: Future) -> None:
+        try:
+            future.result(_PATIENCE_S)
+        except TransitionFailed as error:  # It was written like any other.
+            self._refused, self._reason = self._refused + 1, self._reason or str(error)
 
     def state(self) -> dict[str, Any]:
         return {"leader": self._node.leader, "cpu_s": time.process_time(), "complaint": self._complaint.text}
@@ -128,7 +141,7 @@ class _Tasks:
         transition, propose = self._transitions(payload_bytes, start), self._node.propose
         waiting: deque[Future] = deque()
         count = self._refused = 0
-        first = _FIRST_WINDOW if self._given else window  # A slow machine must not get more than it can finish.
+        first = self._first_window if self._given else window  # A slow machine must not get more than it can finish.
         begin = perf_counter()
         while (now := perf_counter()) < begin + seconds:
             for _ in range(min(window, first + count) - len(waiting)):
@@ -140,20 +153,21 @@ class _Tasks:
         result = {"per_s": count / (now - begin), "count": count + len(waiting)}
         for future in waiting:
             self._wait(future)
+        result["drained_per_s"] = result["count"] / (perf_counter() - begin)
+        # The next run need not begin slowly: it starts with what the machine has finished in a run, or in a second.
+        self._first_window = max(_FIRST_WINDOW, int(result["drained_per_s"] * min(seconds, 1)))
         return {**result, "refused": self._refused, "reason": self._reason, "led": self._node.is_leader}
 
 
-def main() -> None:
+def serve(start: Callable[[dict[str, Any], contextlib.ExitStack], Proposer]) -> None:
+    """Execute the tasks on stdin.  Each names a method of the object that `start` makes from the options."""
     options = json.loads(sys.argv[1]) | json.loads(os.environ.get(OPTIONS_VARIABLE, "{}"))
-    directory, complaint = Path(options["data_dir"]), _Complaint()
+    directory = Path(options["data_dir"])
     answers = os.fdopen(os.dup(1), "w", closefd=False)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # For what a state machine prints.
-    if options.get("machine") in (None, CART):
-        options["state_machine"] = Cart() if options.pop("machine", None) else Counter()
     try:
-        with Node(bootstrap=True, **options) as node, contextlib.ExitStack() as stack:
-            logging.getLogger("raftplug").addHandler(complaint)  # After the advice that a start logs.
-            tasks = _Tasks(node, complaint, directory, stack)
+        with contextlib.ExitStack() as stack:
+            tasks = start(options, stack)
             for line in sys.stdin:
                 task = json.loads(line)
                 try:
@@ -171,4 +185,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    serve(_Member)

@@ -21,6 +21,8 @@ from raftplug.bench.workload import GROUP, Workload
 from raftplug.errors import Unavailable
 from raftplug.urls import each_of
 
+CLIENT: Final = "client"
+_PROPOSING: Final = ("loop", "window", "until_accepted", "latencies")
 _IDS: Final = ("n1", "n2", "n3")
 _START_S: Final = 30.0
 _STOP_S: Final = 10.0
@@ -31,7 +33,7 @@ class Processes:
     """Processes that execute tasks, lines of JSON, and elect a leader.
 
     Args:
-        commands: id -> the command that starts it.
+        commands: id -> the command that starts it.  The process CLIENT takes no part in the election.
         environment: additional variables.
 
     Raises:
@@ -42,7 +44,8 @@ class Processes:
         self._errors: dict[str, IO[bytes]] = {}  # Files without a name.
         self._processes: dict[str, subprocess.Popen[str]] = {}
         self._launcher = Launcher(Stop.END_OF_INPUT, _STOP_S)
-        self.ids, self.leader = list(commands), ""
+        self.ids = [id for id in commands if id != CLIENT]
+        self.leader = ""
         try:
             for id, command in commands.items():
                 self._errors[id] = tempfile.TemporaryFile()  # noqa: SIM115 (`close` closes it)
@@ -71,7 +74,7 @@ class Processes:
             code = process.wait()
             self._errors[id].seek(0)
             last = "".join(self._errors[id].read().decode(errors="replace").splitlines()[-1:])
-            raise Unavailable(f"the node process {id} ended with {code}: {last}") from None
+            raise Unavailable(f"the process {id} ended with {code}: {last}") from None
         if isinstance(answer, dict) and "error" in answer:
             raise Unavailable(answer["error"])
         return answer
@@ -113,7 +116,7 @@ class Processes:
     def _wait_for_leader(self) -> str:
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:
-            leaders = {self.tell(id, "state")["leader"] for id in self._processes}
+            leaders = {self.tell(id, "state")["leader"] for id in self.ids}
             if len(leaders) == 1 and None not in leaders:
                 return str(leaders.pop())
             time.sleep(0.02)
@@ -121,7 +124,7 @@ class Processes:
 
 
 class Members(Processes):
-    """Three node processes of one cluster.
+    """Three node processes of one cluster, and on request the process CLIENT, all on one core.
 
     Each has its own directory under `directory`, which must be empty.  The last one to end removes `directory`.
 
@@ -129,11 +132,13 @@ class Members(Processes):
         proposed: the number of the workload's next transition.  Whoever proposes transitions advances it.
     """
 
-    def __init__(self, url: str, directory: Path, core: str, workload: Workload | None = None) -> None:
+    def __init__(
+        self, url: str, directory: Path, core: str, workload: Workload | None = None, *, with_client: bool = False
+    ) -> None:
         self.url, self.prefix = url, f"bench-{directory.name}"
         self.proposed = 0
         commands = {}
-        for id in _IDS:
+        for id in (*_IDS, CLIENT) if with_client else _IDS:
             options = {
                 "id": id,
                 "peers": _IDS,
@@ -141,7 +146,8 @@ class Members(Processes):
                 "prefix": self.prefix,
                 "data_dir": str(directory / id),
             }
-            commands[id] = [sys.executable, "-m", "raftplug.bench.member", json.dumps(options)]
+            module = "raftplug.bench.caller" if id == CLIENT else "raftplug.bench.member"
+            commands[id] = [sys.executable, "-m", module, json.dumps(options)]
         private: dict[str, Any] = {"redis": list(each_of(url))}  # Other users can read a command line.
         if workload:
             private["machine"] = workload.machine
@@ -158,12 +164,12 @@ class Members(Processes):
         encoded = None
         if workload.transitions is not None:
             encoded = [codec.encode(transition).hex() for transition in workload.transitions]
-        for id in _IDS:
+        for id in self._processes:
             self.tell(id, "use", machine=workload.machine, options=workload.options, encoded=encoded)
 
     def tell(self, id: str, task: str, **arguments: Any) -> Any:
         """Let a member execute a task.  One that proposes continues the workload where the last proposer stopped."""
-        if task not in ("loop", "window"):
+        if task not in _PROPOSING:
             return super().tell(id, task, **arguments)
         answer = super().tell(id, task, start=self.proposed, **arguments)
         self.proposed += answer["count"]

@@ -11,12 +11,21 @@ from time import thread_time_ns
 from typing import Any, Final
 
 from raftplug import core as cores
-from raftplug._base.constants import APPEND, APPEND_RESPONSE, ENTRY_HEADER_BYTES, TRANSITION
-from raftplug.bench.core import PAYLOADS, Group, filled
+from raftplug._base.constants import (
+    APPEND,
+    APPEND_RESPONSE,
+    ENTRY_HEADER_BYTES,
+    LEADER,
+    PRE_VOTE_RESPONSE,
+    TRANSITION,
+    VOTE_RESPONSE,
+)
+from raftplug.bench.core import PAYLOADS, Group, filled, voter
 from raftplug.bench.record import Report, present_cores, rounds
 
 VOTERS: Final = (3, 5, 7, 9)
 _ENTRIES: Final = 1024
+_ELECTIONS: Final = 64
 _ONCE_EACH: Final = 20  # Repetitions of the parts that take about a microsecond.
 
 
@@ -157,6 +166,32 @@ def vote_count_over(voters: int) -> Callable[[Any, bytes], float]:
         for _ in range(_ENTRIES):
             has_quorum(supporters)
         return (thread_time_ns() - begin) / _ENTRIES
+
+    return run
+
+
+def election_over(voters: int) -> Callable[[Any, bytes], float]:
+    """A candidate receives the votes of all others, and becomes the leader."""
+    ids = tuple(range(1, voters + 1))
+
+    def run(core: Any, payload: bytes) -> float:
+        candidates = [voter(core, 1, ids) for _ in range(_ELECTIONS)]
+        votes = []
+        for raft in candidates:
+            raft.tick(raft.deadline())
+            for request in raft.ready().messages:
+                granted = {"context": request.context, "flag": True}
+                raft.step(core.Message(PRE_VOTE_RESPONSE, request.term, **granted), request.peer)
+                votes.append((raft.step, core.Message(VOTE_RESPONSE, request.term, **granted), request.peer))
+            raft.ready()
+            raft.persisted()
+        begin = thread_time_ns()
+        for step, vote, peer in votes:
+            step(vote, peer)
+        elapsed = thread_time_ns() - begin
+        if any(raft.role != LEADER for raft in candidates):
+            raise AssertionError("the votes of all elected nobody")
+        return elapsed / _ELECTIONS
 
     return run
 

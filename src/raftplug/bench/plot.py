@@ -1,4 +1,4 @@
-"""Draw the figures of a report: lines on logarithmic axes, and bars.  Each is a median with its range.
+"""Draw the figures of a report: a panel for each row of the comparison, then the curves and bars of other levels.
 
 python -m raftplug.bench.plot bench.json bench.svg
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from raftplug.bench.comparison import ROWS, SUITE
+from raftplug.bench import table
 from raftplug.bench.record import Record, Report, caption, subject
 from raftplug.errors import Unavailable
 
@@ -25,6 +25,9 @@ _GROWTH: Final = "µs of CPU an entry"
 _WIDTH, _HEIGHT = 4.4, 2.9  # Of one set of axes, in inches of 100 pixels.
 _COLOURS: Final = {"python": "#c8553d", "pysyncobj": "#c8553d", "etcd": "#588157"}
 _COLOUR: Final = "#1f5f99"  # Of the compiled core, and of raftplug beside its peers.
+_ROW_HEIGHT: Final = 1.25  # Of a panel of the comparison.
+_LINE_HEIGHT: Final = 0.15  # Of a line of the footer.
+_SOCKETS: Final = {"tcp": "over Redis", "unix": "over Redis, Unix socket"}  # Level `e2e` uses no other transport.
 _DASHES: Final = ("-", "--", ":")
 
 
@@ -79,10 +82,6 @@ class _Bars(NamedTuple):
 
 
 _BARS: Final = (
-    _Bars("Durable writes: throughput", "writes a second", SUITE, "throughput|class_calls"),
-    _Bars("Durable writes: latency", "ms; less is better", SUITE, "client_p50"),
-    _Bars("Log replication", "entries a second", SUITE, r"replication_\w+"),
-    _Bars("Vote counting", "counts a second", SUITE, r"\w+_votes"),
     _Bars("Transports: throughput of a counter", "writes a second", "transports", r".+\.throughput"),
     _Bars("Transports: latency of a counter", "µs; less is better", "transports", r".+\.client_p50"),
 )
@@ -94,8 +93,8 @@ def check_installed() -> None:
         raise Unavailable("pictures need matplotlib: pip install 'raftplug[bench]'")
 
 
-def draw(report: Report, file: Path) -> None:
-    """Write the panels that the report has figures for, two in a row, as SVG.
+def draw(report: Report, file: Path, *, full: bool = True) -> None:
+    """Write the panels that the report has figures for, two in a row, as SVG.  Without `full`, only the comparison.
 
     Raises:
         Unavailable: matplotlib is not installed.
@@ -104,19 +103,43 @@ def draw(report: Report, file: Path) -> None:
     import matplotlib
     from matplotlib.figure import Figure
 
-    shown = [(panel, lines) for panel in _PANELS if (lines := _lines(panel, report.records))]
-    charts = [(bars, records) for bars in _BARS if (records := _matching(bars, report.records))]
-    rows = max(1, -(-(len(charts) + len(shown)) // 2))
+    results = table.results(report.records)
+    others = report.records if full else []
+    shown = [(panel, lines) for panel in _PANELS if (lines := _lines(panel, others))]
+    charts = [(bars, records) for bars in _BARS if (records := _matching(bars, others))]
+    table_rows = math.ceil(len(results) / 2)
+    heights = [_ROW_HEIGHT] * table_rows + [_HEIGHT] * math.ceil((len(charts) + len(shown)) / 2) or [_HEIGHT]
+    footer = [*table.explanation(results), caption(report.machine), *subject(report.machine)]
     style = {"font.size": 9, "svg.fonttype": "path", "svg.hashsalt": "raftplug", "legend.fontsize": 8}
     with matplotlib.rc_context(style):  # The salt makes equal figures equal files.
-        figure = Figure((2 * _WIDTH, rows * _HEIGHT + 0.3), dpi=100, layout="constrained")
-        for number, (bars, records) in enumerate(charts, 1):
-            _draw_bars(figure.add_subplot(rows, 2, number), bars, records)
-        for number, (panel, lines) in enumerate(shown, len(charts) + 1):
-            _draw_panel(figure.add_subplot(rows, 2, number), panel, lines)
-        footer = "\n".join([caption(report.machine), *subject(report.machine)])
-        figure.supxlabel(footer.replace("$", r"\$"), fontsize=7.5, color="#666666")
+        figure = Figure((2 * _WIDTH, sum(heights) + _LINE_HEIGHT * (len(footer) + 1)), dpi=100, layout="constrained")
+        grid = figure.add_gridspec(len(heights), 2, height_ratios=heights, hspace=0.1)
+        for number, result in enumerate(results):
+            _draw_result(figure.add_subplot(grid[number]), result)
+        for number, (bars, records) in enumerate(charts, 2 * table_rows):
+            _draw_bars(figure.add_subplot(grid[number]), bars, records)
+        for number, (panel, lines) in enumerate(shown, 2 * table_rows + len(charts)):
+            _draw_panel(figure.add_subplot(grid[number]), panel, lines)
+        figure.supxlabel("\n".join(footer).replace("$", r"\$"), fontsize=7.5, color="#666666")
         figure.savefig(file, format="svg", metadata={"Date": None})
+
+
+def _draw_result(axes: Any, result: table.Result) -> None:
+    """Draw a row of the comparison on a scale of its own: a bar for each core, and the speed-up."""
+    row = result.row
+    for name, record in (("pure Python", result.python), ("Cython", result.cython)):
+        if record is not None:
+            bar = axes.barh(name, record.value, 0.75, color=_COLOURS.get(str(record.core), _COLOUR))
+            axes.bar_label(bar, [f"{table.figure(record)} {row.unit}"], padding=3, fontsize=8)
+    axes.set(xlim=(0, 1.5 * axes.get_xlim()[1]), ylim=(1.6, -0.6), xticks=[])  # With room for the labels.
+    axes.tick_params(length=0)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
+    label = row.label.replace("the same,", "throughput of")  # Here no row stands above it.
+    axes.set_title(f"{row.heading.partition(':')[0]}: {label}", loc="left", fontweight="bold", fontsize=9, pad=16)
+    notes = ["speed-up {}, spread {}".format(*result.speedup())] if result.cython else []
+    if row.unit == "ms":
+        notes.append("shorter is better")
+    axes.annotate("; ".join(notes), (0, 1), (0, 4), xycoords="axes fraction", textcoords="offset points")
 
 
 def _draw_bars(axes: Any, bars: _Bars, records: Sequence[Record]) -> None:
@@ -140,7 +163,7 @@ def _draw_bars(axes: Any, bars: _Bars, records: Sequence[Record]) -> None:
             label=core,
         )
         axes.bar_label(drawn, [_short(float(f"{record.value:.3g}")) for record in own], padding=3, fontsize=8)
-    labels = [ROWS[name].label if bars.suite == SUITE else name.rpartition(".")[0] for name in names]
+    labels = [name.rpartition(".")[0] for name in names]
     axes.set_yticks(range(len(names)), [textwrap.fill(label, 16) for label in labels], fontsize=8)
     axes.set_ylim(len(names) - 0.4, -0.9)  # From top to bottom, with room for the legend.
     axes.set_xlim(0, 1.25 * max(max(record.runs) for record in records))
@@ -191,7 +214,9 @@ def _lines(panel: _Panel, records: Sequence[Record]) -> _Lines:
 def _line(record: Record) -> str:
     if record.suite == "peers":
         return record.name.replace("_", " ")
-    more = {"e2e": record.name.partition(".")[0], "growth": ""}.get(record.suite, f"{record.payload_bytes} B")
+    more = {"e2e": _SOCKETS.get(record.name.partition(".")[0], ""), "growth": ""}.get(
+        record.suite, f"{record.payload_bytes} B"
+    )
     return f"{record.core} {more}".strip()
 
 

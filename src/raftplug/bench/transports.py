@@ -3,41 +3,24 @@
 from __future__ import annotations
 
 import socket
-import sys
-import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, redirect_stdout, suppress
+from contextlib import ExitStack
 from itertools import product
-from math import ceil
 from pathlib import Path
 from statistics import median
-from time import perf_counter
 from typing import Final
 
-from raftplug.bench.member import CART, transition_of
-from raftplug.bench.members import Members
+from raftplug.bench.durable import PAYLOAD, WINDOW, started
 from raftplug.bench.record import Report, present_cores
 from raftplug.bench.servers import name_of
-from raftplug.bench.workload import GROUP, LOAD_METHOD, Load, Workload, repeating
-from raftplug.client.client import Client
-from raftplug.errors import (
-    InvalidArgument,
-    OutcomeUnknown,
-    RaftplugError,
-    TransitionFailed,
-    TransportError,
-    Unavailable,
-)
+from raftplug.errors import RaftplugError, TransportError
 from raftplug.plugins import default
 from raftplug.transport.cluster import transport_url
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.urls import REDIS_SCHEMES, scheme_of
 
-_PAYLOAD: Final = 16
-_WINDOW: Final = 1024
-_MOST_REFUSALS: Final = 1_000  # In a row, at the start of a typical load.
-_LOADS: Final = {"client_p50": ("us", 1), "loop_p50": ("us", 1), "throughput": ("entries/s", _WINDOW)}
+_LOADS: Final = {"client_p50": ("us", 1), "loop_p50": ("us", 1), "throughput": ("entries/s", WINDOW)}
 
 
 def steps(*, quick: bool) -> int:
@@ -78,7 +61,7 @@ def measure(
         what, own = f"{name}.{load}", runs[name, load, best]
         for core in present_cores():
             values = runs[name, load, core]
-            report.add("transports", what, values, unit, core=core, payload_bytes=_PAYLOAD, window=window)
+            report.add("transports", what, values, unit, core=core, payload_bytes=PAYLOAD, window=window)
         if best != "python":
             report.add_ratio(f"transports.{what}.cython_over_python", own, runs[name, load, "python"])
         if name != first:
@@ -103,88 +86,11 @@ def _local(report: Report, stack: ExitStack) -> Iterator[tuple[str, str]]:
             report.skipped.append(f"transport {scheme}: give --url {scheme}://…")
 
 
-def loads(
-    url: str,
-    core: str,
-    directory: Path | None,
-    seconds: float,
-    workload: Workload | None = None,
-    warn: Callable[[str], object] = lambda _: None,
-) -> Iterator[tuple[str, float]]:
-    """Start a cluster, and yield three runs of each load.  `warn` is told if the machine refused transitions."""
-    with (
-        tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=directory, ignore_cleanup_errors=True) as made,
-        Members(url, Path(made), core, workload) as members,
-        Client(url, GROUP, prefix=members.prefix) as client,
-        ExitStack() as stack,
-    ):
-        load = repeating([transition_of(_PAYLOAD)])
-        if workload:
-            with redirect_stdout(sys.stderr):  # For what the machine prints.
-                load = stack.enter_context(workload.load(Path(made) / "load"))
-        try:
-            yield from _runs(members, client, seconds, workload, load, warn)
-        except (Unavailable, OutcomeUnknown) as error:
-            raise members.explained(error) from None
-
-
-def class_calls(url: str, core: str, directory: Path | None, seconds: float) -> Iterator[float]:
-    """Start a cluster of a `Replicated` class, and yield the calls per second of three runs."""
-    with (
-        tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=directory, ignore_cleanup_errors=True) as made,
-        Members(url, Path(made), core, Workload(CART, {}, [["add", "tea"]])) as members,
-    ):
+def loads(url: str, core: str, directory: Path | None, seconds: float) -> Iterator[tuple[str, float]]:
+    """Start a cluster, and yield three runs of each load."""
+    with started(url, core, directory) as writes:
         for _ in range(3):
-            run = members.lead("window", window=_WINDOW, seconds=seconds, payload_bytes=_PAYLOAD)
-            if run["refused"]:
-                raise Unavailable(f"the class refused a call: {run['reason']}")
-            yield run["per_s"]
-
-
-def _runs(
-    members: Members,
-    client: Client,
-    seconds: float,
-    workload: Workload | None,
-    load: Load,
-    warn: Callable[[str], object],
-) -> Iterator[tuple[str, float]]:
-    def propose() -> None:
-        transition = load(members.proposed)
-        members.proposed += 1
-        client.propose(transition)
-
-    if workload:
-        _check_one_is_accepted(propose, workload)
-    else:
-        propose()
-    for _ in range(3):
-        elapsed: list[float] = []
-        end = perf_counter() + seconds
-        while (begin := perf_counter()) < end or not elapsed:
-            with suppress(TransitionFailed):  # It was written like any other.
-                propose()
-            elapsed.append(perf_counter() - begin)
-        yield "client_p50", 1e6 * median(elapsed)
-        yield "loop_p50", 1e6 * median(members.lead("loop", count=len(elapsed), payload_bytes=_PAYLOAD)["elapsed"])
-        last = members.lead("window", window=_WINDOW, seconds=seconds, payload_bytes=_PAYLOAD)
-        yield "throughput", last["per_s"]
-    if last["refused"]:
-        share = ceil(100 * last["refused"] / last["count"])
-        warn(
-            f"the machine refused {share} % of the last run's transitions ({last['reason']}). They were replicated "
-            "and count as writes; to measure others, give --transition JSON, "
-            f"or declare a load that succeeds in {LOAD_METHOD}"
-        )
-
-
-def _check_one_is_accepted(propose: Callable[[], None], workload: Workload) -> None:
-    reasons = []
-    for _ in range(len(workload.transitions) if workload.transitions else _MOST_REFUSALS):
-        try:
-            propose()
-        except TransitionFailed as error:
-            reasons.append(error)
-        else:
-            return
-    raise InvalidArgument(f"machine {workload.machine} refuses every transition: {reasons[0]}")
+            elapsed = writes.client_latencies(seconds)
+            yield "client_p50", 1e6 * median(elapsed)
+            yield "loop_p50", 1e6 * writes.leader_latency(len(elapsed))
+            yield "throughput", writes.throughput(seconds)

@@ -62,7 +62,13 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     metavar="FILE",
     help="Run all levels, and write their runs to FILE; `-` is standard output.",
 )
-@click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Run all levels, and plot them.")
+@click.option(
+    "--plot",
+    "plot_file",
+    type=_FILE,
+    metavar="FILE.svg",
+    help="Plot the comparison; with --full or --only, also the curves of those levels.",
+)
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
@@ -91,7 +97,7 @@ def command(
 ) -> None:
     """Compare the pure-Python core with the Cython core.
 
-    Measures log replication, vote counting and durable writes, in about a minute. Each --url is checked first. The
+    Measures log replication, vote counting and durable writes, in a minute or two. Each --url is checked first. The
     nodes use keys that begin with `bench-` on that server, and "all levels" then means this comparison and
     `transports`, even with --quick.
 
@@ -101,13 +107,13 @@ def command(
     over one Redis, two Redis servers and each installed transport. `peers` compares raftplug with PySyncObj, etcd and
     etcd's raft library, where installed; it requires a source checkout.
 
-    Compared runs are interleaved. Each result is a median with its range.
+    In the comparison, the cores take short turns, and each speed-up has its spread. Every figure is a median.
 
     \b
     Example:
       raftplug bench
       raftplug bench --machine kv --url redis://localhost:6379
-      raftplug bench --json bench.json --plot bench.svg
+      raftplug bench --full --json bench.json --plot bench.svg
     """
     system.require_posix("raftplug bench")
     from raftplug.bench import comparison, core, e2e, parts, plot, servers, transports
@@ -126,7 +132,7 @@ def command(
     has_table, wanted = full or names_levels, set(only)
     if machine or not names_levels:
         wanted.add("comparison")
-    if has_table or json_file or plot_file:
+    if has_table or json_file:
         if urls:
             wanted.add("transports")
         elif not only:
@@ -192,7 +198,7 @@ def command(
         if json_file is not None and json_file != Path("-"):
             json_file.write_text(text + "\n")
         if plot_file is not None:
-            plot.draw(report, plot_file)
+            plot.draw(report, plot_file, full=has_table)
     for line in report.warnings:
         _note(f"warning: {line}")
     for line in report.skipped:
@@ -246,8 +252,8 @@ def _note_python_core() -> None:
 
     if core.name != "python":
         return
-    if "cython" in present_cores():  # The node processes still run on both.
-        output.note(f"The client uses the pure-Python core: {core.why}")
+    if "cython" in present_cores():  # The comparison's nodes and clients still run on both.
+        output.note(f"Both cores are measured, although this process uses the pure-Python core: {core.why}")
     else:
         output.note(f"Only the pure-Python core is measured: {core.why}")
 
@@ -266,8 +272,8 @@ def _note(text: str) -> None:
 
 
 def _show(report: Report, has_table: bool) -> None:
-    from raftplug.bench.comparison import screen
     from raftplug.bench.record import caption, subject
+    from raftplug.bench.table import screen
 
     if has_table:
         _print(report)
@@ -323,6 +329,8 @@ def _print(report: Report) -> None:
             for r in report.records
         ]
         output.table(("level", "what", "core", "bytes", "window", *_SPREAD, "unit"), rows)
+    if any(record.suite == "e2e" for record in report.records):
+        click.echo("\nLevel e2e runs over Redis; tcp and unix name the kind of socket to it.")
     if report.ratios:
         click.echo()
         output.table(

@@ -724,8 +724,8 @@ class Machine(StateMachine):
 
     @staticmethod
     def __raftplug_load__(number: int) -> Any:
-        """Return a transition of the typical load, for `raftplug bench`: a new value for one of 10,000 keys."""
-        return {"op": "put", "key": f"key-{number % 10_000}", "value": f"value-{number}"}
+        """Return a transition of the typical load, for `raftplug bench`: a `KV.put` to one of 10,000 keys."""
+        return {"op": "put", "key": b"key-%d" % (number % 10_000), "value": b"value-%d" % number, "lease": 0}
 
     def example_transition(self, random: Random) -> Any:
         """Return a random transition for the contract kit; most are valid in the current state."""

@@ -1,0 +1,108 @@
+"""The table of level `comparison`: its rows and speed-ups, which the screen and the plot share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import quantiles
+from typing import Final, NamedTuple
+
+from raftplug.bench.record import Record, Report
+
+SUITE: Final = "comparison"
+
+
+class Row(NamedTuple):
+    """A figure's place in the table.  With the unit "ms", less is better."""
+
+    heading: str
+    label: str
+    unit: str
+
+
+_LOG: Final = "Log replication: three nodes in one process, no disk"
+_VOTES: Final = "Vote counting: five nodes"
+_DURABLE: Final = "Durable writes: three node processes, each syncs its disk"
+ROWS: Final = {
+    "replication_single": Row(_LOG, "one entry at a time", "entries/s"),
+    "replication_batch": Row(_LOG, "in batches of 1,024", "entries/s"),
+    "elections": Row(_VOTES, "votes for a candidate", "elections/s"),
+    "commit_votes": Row(_VOTES, "acks of an entry", "commits/s"),
+    "client_p50": Row(_DURABLE, "median latency of a client", "ms"),
+    "throughput": Row(_DURABLE, "throughput, 1,024 at a time", "writes/s"),
+    "class_calls": Row(_DURABLE, "the same, a Replicated class", "calls/s"),
+    "trivial_throughput": Row(_DURABLE, "the same, a trivial machine", "writes/s"),
+}
+_SPREAD: Final = "The cores take turns; the spread covers the middle half of the pairs of turns."
+_WHY_THEY_DIFFER: Final = (
+    "Only raftplug is compiled: your machine's code takes as long on either core,",
+    "so the more work it does, the further it falls below the trivial one's speed-up.",
+)
+_LEGEND: Final = (
+    "The durable writes are what an application sees. --machine and --url",
+    "measure them with your state machine and Redis; --full shows every figure.",
+)
+_LEGEND_OF_OWN: Final = ("The durable writes are what an application sees; --full shows every figure.",)
+
+
+class Result(NamedTuple):
+    """A row with its figures.  `cython` is None if that core is not installed."""
+
+    row: Row
+    python: Record
+    cython: Record | None
+
+    def speedup(self) -> tuple[str, str]:
+        """Return the speed-up and its spread as texts.
+
+        The speed-up is the ratio of the row's figures, because the median over the pairs could contradict them.
+        The spread is the smallest range that holds it and the quartiles of the pairs.
+        """
+        if self.cython is None:
+            return "-", "-"
+        above, below = (self.python, self.cython) if self.row.unit == "ms" else (self.cython, self.python)
+        ratio = above.value / below.value
+        pairs = [over / under for over, under in zip(above.runs, below.runs, strict=True)]
+        covered = [ratio, *quantiles(pairs, method="inclusive")]
+        decimals = 2 if max(covered) < 9.995 else 1 if ratio < 10 else 0  # At most four characters each.
+        return f"{ratio:.{decimals}f}x", f"{min(covered):.{decimals}f}-{max(covered):.{decimals}f}"
+
+
+def results(records: Sequence[Record]) -> list[Result]:
+    """The rows that were measured, in the table's order."""
+    found = {(each.name, each.core): each for each in records if each.suite == SUITE}
+    measured = [name for name in ROWS if (name, "python") in found]
+    return [Result(ROWS[name], found[name, "python"], found.get((name, "cython"))) for name in measured]
+
+
+def explanation(rows: Sequence[Result]) -> list[str]:
+    """The lines that say how to read the speed-ups, if there are any."""
+    compared = [result.cython.name for result in rows if result.cython]
+    if "trivial_throughput" in compared:
+        return [*_WHY_THEY_DIFFER, _SPREAD]
+    return [_SPREAD] if compared else []
+
+
+def screen(report: Report) -> list[str]:
+    """The lines of the comparison; none if it was not measured."""
+    rows = results(report.records)
+    if not rows:
+        return []
+    lines = [f"{'pure Python':>49}{'Cython':>11}{'speed-up':>9}{'spread':>11}"]
+    heading = ""
+    for result in rows:
+        if result.row.heading != heading:
+            heading = result.row.heading
+            lines += ["", heading]
+        label = f"{result.row.label}, {result.row.unit}"
+        speedup, spread = result.speedup()
+        lines.append(f"  {label:37} {figure(result.python):>9} {figure(result.cython):>10} {speedup:>8} {spread:>10}")
+    legend = _LEGEND_OF_OWN if "load" in report.machine else _LEGEND
+    return [*lines, "", *explanation(rows), *legend]
+
+
+def figure(record: Record | None) -> str:
+    """A record's value with three significant digits."""
+    if record is None:
+        return "-"
+    rounded = float(f"{record.value:.3g}")
+    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"

@@ -1,0 +1,78 @@
+"""The comparison of the cores: how its runs are taken, and how the table and the plot show them."""
+
+import re
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from raftplug.bench import comparison, parts, plot, table
+from raftplug.bench.record import Report
+
+
+def report_of(names, **runs):
+    report = Report()
+    for name in names:
+        for core, values in runs.items():
+            report.add(table.SUITE, name, values, table.ROWS[name].unit, core=core)
+    return report
+
+
+@pytest.mark.parametrize(
+    ("name", "python", "cython", "shown"),
+    [
+        ("throughput", [10, 10, 10, 10, 10], [1, 14, 15, 16, 90], ["1.50x", "1.40-1.60"]),
+        ("throughput", [10, 20, 30, 40, 50], [20, 40, 60, 80, 100], ["2.00x", "2.00-2.00"]),
+        ("throughput", [10, 20, 30, 40, 50], [20, 40, 75, 80, 100], ["2.50x", "2.00-2.50"]),
+        ("client_p50", [2, 3, 4], [1, 1, 1], ["3.00x", "2.50-3.50"]),
+    ],
+    ids=["outliers", "a drifting host", "medians outside the quartiles", "less is better"],
+)
+def test_the_spread_is_that_of_the_pairs_and_holds_the_speed_up(name, python, cython, shown):
+    assert table.screen(report_of([name], python=python, cython=cython))[3].split()[-2:] == shown
+
+
+def test_the_trivial_machine_is_explained_only_beside_speed_ups():
+    both = table.screen(report_of(table.ROWS, python=[2e6] * 3, cython=[2e7] * 3))
+    alone = table.screen(report_of(table.ROWS, python=[1] * 3))
+    assert "Only raftplug is compiled" in str(both) and max(map(len, both)) <= 80
+    assert "Only raftplug is compiled" not in str(alone) and alone[3].split()[-3:] == ["-"] * 3
+
+
+def test_the_clusters_run_at_once_and_take_turns_after_a_warm_up(monkeypatch):
+    running, turns = set(), []
+
+    @contextmanager
+    def started(url, core, directory, workload, with_client):
+        def throughput(seconds):
+            assert running == {"python", "cython"}
+            turns.append(core)
+            return len(turns)
+
+        running.add(core)
+        yield SimpleNamespace(throughput=throughput, client_latencies=lambda _: [1], warning="")
+        running.remove(core)
+
+    monkeypatch.setattr(comparison.durable, "started", started)
+    monkeypatch.setattr(comparison, "present_cores", lambda: ["python", "cython"])
+    for name in ("_replication", "_votes"):
+        monkeypatch.setattr(comparison, name, lambda *_: [])
+    report = Report()
+    comparison.measure(report, quick=True, step=lambda: None, url="memory://")
+    assert [each.runs[:3] for each in report.records if each.name == "throughput"] == [[3, 5, 7], [4, 6, 8]]
+
+
+def test_the_counted_votes_elect_their_candidate(core):
+    assert parts.election_over(5)(core, b"") > 0  # It raises unless every candidate leads.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("full", [False, True])
+def test_the_plot_has_a_panel_for_each_row_and_curves_on_request(tmp_path, full):
+    pytest.importorskip("matplotlib")
+    report = report_of(["elections", "throughput", "trivial_throughput"], python=[1, 1, 1], cython=[2, 3, 4])
+    report.add("e2e", "tcp.throughput", [1, 2, 3], "entries/s", core="cython", window=64)
+    plot.draw(report, tmp_path / "b.svg", full=full)
+    texts = re.findall("<!-- (.*) -->", (tmp_path / "b.svg").read_text())
+    assert texts.count("speed-up 3.00x, spread 2.50-3.50") == 3
+    assert ("cython over Redis" in texts) == full and "tcp" not in str(texts)
