@@ -141,7 +141,7 @@ def end_to_end(smoke: bool) -> Section:
     rows = [[label, *(cell(each[key]) for each in found)] for label, key in labels.items()]
     rows.insert(4, ["one write / floor", *(cell(ratios(each[lone], each[floor]), 2) for each in found)])
     fast, _, slow = (number(spread(each["throughput", "entries/s", 1024])[1]) for each in found)
-    text = table(["", "Cython, TCP", "Cython, Unix socket", "Python, TCP"], rows)
+    text = table(["", "Cython", "Cython, Redis on a Unix socket", "Python"], rows)
     return Section(text, {"e2e": f"{fast} per second (pure Python: {slow})"}, report.records)
 
 

@@ -72,6 +72,7 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
 def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     before, after = quick_start().split("redis://localhost:6379")
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
+    after = after.replace("raftplug bench", "raftplug bench --seconds 0.02")
     output = shell(before + valkey_server.url + after, tmp_path)
     assert "\ngreen\n" in output and "group default: leader" in output
     assert f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n" in output
