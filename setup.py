@@ -12,10 +12,12 @@ import sys
 import sysconfig
 import tempfile
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
@@ -25,12 +27,15 @@ MOST_JOBS = 8
 PROBE_MARK = "the probe was linked"
 
 
+@cache
 def why_not() -> str:
     """Why no extension can be built here; empty if it can.
 
     A compiler is tried before setup() runs: an extension that is merely optional would still make pip cache a wheel
     that claims to hold it.
     """
+    if os.environ.get("RAFTPLUG_NO_EXT") == "1":
+        return "RAFTPLUG_NO_EXT=1 was set"
     if sys.platform == "win32":
         return "the compiled core needs Linux or macOS"
     try:
@@ -38,7 +43,22 @@ def why_not() -> str:
     except ImportError:
         return "Cython is not installed"
     error = failure_of("#include <Python.h>\nint probe(void) { return Py_IsInitialized(); }\n", [])
-    return error and f"no working C compiler with Python's headers ({error})"
+    if not error:
+        return ""
+    reasons = []
+    if compiler_error := failure_of("#include <stdlib.h>\n", []):
+        reasons.append(
+            f"no C compiler works ({compiler_error}): install build-essential (Debian, Ubuntu) or gcc (Fedora), "
+            "or run `xcode-select --install` (macOS)"
+        )
+    header = Path(sysconfig.get_path("include"), "Python.h")
+    if not header.exists() or not compiler_error:
+        fault = "does not compile" if header.exists() else "does not exist"
+        reasons.append(
+            f"Python's headers are missing ({header} {fault}): install python3-dev (Debian, Ubuntu) or "
+            "python3-devel (Fedora), or without root use a Python from uv or conda"
+        )
+    return "; ".join(reasons)
 
 
 def failure_of(text: str, flags: list[str]) -> str:
@@ -135,13 +155,31 @@ def compile_arguments() -> list[str]:
     return [levels[-1], *(flag for flag, opposite in usual.items() if opposite not in given)]
 
 
+def tell_terminal(text: str) -> None:
+    """pip hides a build's output, so write a line to the terminal, if there is one."""
+    with suppress(OSError), open("/dev/tty", "w") as terminal:
+        print(f"\nraftplug: {text}", file=terminal)
+
+
+class BuildModules(build_py):
+    """Records in the package why it has no compiled core, since pip hides the output of a build."""
+
+    def run(self) -> None:
+        super().run()
+        package = PACKAGE if self.editable_mode else Path(self.build_lib, "raftplug")
+        record = package / "core/not_compiled.txt"
+        if reason := why_not():
+            record.write_text(reason, encoding="utf-8")
+            tell_terminal(f"building with the slower Python core, because {reason}")
+        else:
+            record.unlink(missing_ok=True)
+
+
 class BuildCore(build_ext):
     """Compiles the extensions side by side, and says what takes the time."""
 
     def run(self) -> None:
-        # pip hides a build's output, so the line goes to the terminal, if there is one.
-        with suppress(OSError), open("/dev/tty", "w") as terminal:
-            print("\nraftplug: building the Cython core; the first time takes about a minute", file=terminal)
+        tell_terminal("building the Cython core; the first time takes about a minute")
         if self.extensions and self.parallel is None:
             self.parallel = jobs()
         super().run()
@@ -213,4 +251,4 @@ def extensions() -> list[Extension]:
     return modules
 
 
-setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore})
+setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore, "build_py": BuildModules})

@@ -8,6 +8,7 @@ import re
 import secrets
 import shutil
 import statistics
+import sys
 import time
 import warnings
 from collections.abc import Iterator, Sequence
@@ -19,7 +20,7 @@ from typing import Any, Final
 import click
 
 from raftplug._util.foreign import described
-from raftplug.cli import options, output
+from raftplug.cli import options, output, reinstall
 from raftplug.errors import InvalidArgument, RaftplugError, StorageError, TransportError
 from raftplug.problems import Problem
 from raftplug.storage.owner import refuse_planted
@@ -99,10 +100,21 @@ def command(
     if as_json:
         output.emit_json({"ok": not failed, "checks": [asdict(check) for check in checks]})
     else:
-        columns = ("check", "result", "found", "advice")
-        output.table(columns, [[getattr(check, column) for column in columns] for check in checks])
+        _print(checks)
     if failed:
         raise click.exceptions.Exit(1)
+
+
+def _print(checks: list[_Check]) -> None:
+    """Print the table.  A command stands below it, since a cell that wraps cannot be pasted."""
+    remedy = reinstall.reinstall_command()
+    rows = [
+        [each.check, each.result, each.found, each.advice and each.advice.replace(remedy, "see below")]
+        for each in checks
+    ]
+    output.table(("check", "result", "found", "advice"), rows)
+    if any(remedy in (each.advice or "") for each in checks):
+        click.echo(f"\n{remedy}")
 
 
 def _open(url: str, prefix: str, signed: bool) -> Cluster:
@@ -330,10 +342,17 @@ def _core() -> _Check:
 
             found = f"{core.name}: {core.why}"
     except RaftplugError as error:
-        return _Check("core", _FAIL, str(error), "correct RAFTPLUG_CORE, or install again with a C compiler")
+        return _Check("core", _FAIL, str(error), f"correct RAFTPLUG_CORE, or {_how_to_compile()}")
+    if sys.platform == "win32" and core.fallback_notice():
+        return _Check("core", _NOTE, found, "several times slower")
     if core.fallback_notice():
-        return _Check("core", _NOTE, found, "several times slower: install raftplug again with a C compiler")
+        return _Check("core", _NOTE, found, f"several times slower: {_how_to_compile()}")
     return _Check("core", _OK, found)
+
+
+def _how_to_compile() -> str:
+    place = "" if reinstall.source() else " in a clone of raftplug"
+    return f"correct the cause, then run{place}: {reinstall.reinstall_command()}"
 
 
 def _python() -> _Check:

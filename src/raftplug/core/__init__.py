@@ -64,11 +64,22 @@ class _Unusable(Exception):
     """There is no compiled core, or it was compiled from another source than that of this package."""
 
 
+def _why_missing(error: ImportError) -> str:
+    """Explain a failed import of an extension, with the reason that setup.py has recorded, if any."""
+    try:
+        reason = Path(__file__).with_name("not_compiled.txt").read_text(encoding="utf-8")
+    except OSError:
+        return f"the compiled core is not installed ({error})"
+    return (
+        f"the compiled core is not installed; its build said: {reason}; `raftplug doctor` shows how to build it again"
+    )
+
+
 def _extension(name: str) -> ModuleType:
     try:
         module = import_module(f"raftplug.{name}")
     except ImportError as error:
-        raise _Unusable(f"the compiled core is not installed ({error})") from None
+        raise _Unusable(_why_missing(error)) from None
     here = Path(__file__).parent.parent
     # Only a source tree has the .pyx; an installed package cannot be stale.
     if (here / "_core.pyx").exists() and source_hash(here, name) != module.SOURCE_HASH:
