@@ -1,7 +1,7 @@
 """The command line, `raftplug COMMAND`.  Each command is a module of its name, loaded when it is used.
 
 `options` holds the common options, and opens clients; `output` prints, and `terminal` lays out what it prints.
-`demo` is a package, and a program of its own.
+`result_stream` keeps the prints of plugins out of standard output.  `demo` is a package, and a program of its own.
 `config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
 command `config`, `repeated` refuses repeated options, `hints` adds advice to errors, `systemd` is sd_notify.
 The names in `__all__` are for the commands of plugins, and are imported lazily.
@@ -22,12 +22,14 @@ from contextlib import contextmanager
 from difflib import get_close_matches
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raftplug._util.foreign import described, text_of
-from raftplug.cli import output
+from raftplug._util.libraries import OURS
+from raftplug.cli import output, result_stream
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
 
 if TYPE_CHECKING:
@@ -112,6 +114,9 @@ class _Commands(click.Group):
             for stream in (sys.stdin, sys.stdout, sys.stderr):
                 if isinstance(stream, io.TextIOWrapper):
                     stream.reconfigure(encoding="utf-8", errors=stream.errors)
+        program = Path(sys.argv[0])
+        if program.stem == "raftplug" or program.match("raftplug/__main__.py"):  # Another program keeps its stdout.
+            result_stream.reserve()
         # Else click would replace `*`, `~` and `$NAME` in keys and values on Windows.
         return super().__call__(*args, **{"windows_expand_args": False, **kwargs})
 
@@ -136,6 +141,7 @@ class _Commands(click.Group):
         command = self.get_command(ctx, name)
         if command is not None and not ctx.resilient_parsing:
             refuse_repeated(command, name, args[1:], ctx)
+            _lend_stdout(ctx, command, args)
         if command is None and not name.startswith("-"):
             if name in _PACKAGES and not ctx.resilient_parsing:
                 raise InvalidArgument(_why_missing(name, _PACKAGES[name]))
@@ -167,6 +173,18 @@ class _Commands(click.Group):
             value = super().invoke(ctx)
             sys.stdout.flush()  # A closed pipe is handled here, not at exit.
             return value
+
+
+def _lend_stdout(ctx: click.Context, command: click.Command, args: list[str]) -> None:
+    """Give descriptor 1 to a plugin's command, and to one that is told to open it as a file."""
+    name = args[0]
+    if name not in reserved_commands() and name in _given():
+        package = str(getattr(command.callback, "__module__", "")).partition(".")[0]
+        is_ours = name in _PACKAGES and package in OURS
+        ctx.with_resource(result_stream.lent(is_foreign=not is_ours))
+    elif any(word.endswith(("/dev/stdout", "/fd/1")) for word in args):
+        _given()  # Plugins are imported first.
+        ctx.with_resource(result_stream.lent(is_foreign=False))
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 import click
 
 from raftplug._base.ids import Id, listed
-from raftplug.cli import options, output
+from raftplug.cli import options, output, result_stream
 from raftplug.cli.many_groups import ManyGroups, configured_group
 from raftplug.cli.status_search import Search
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
@@ -88,7 +88,7 @@ def command(
         if id is None and (own := configured_group()) is not None and own not in placement:
             raise Unavailable(f"no node of the configured group {own!r} was found, only of: {listed(groups)}")
     done: list[dict[str, Any]] = []
-    with Archive(sys.stdout.buffer if streams else file, len(groups), overwrite=force) as archive:
+    with Archive(result_stream.binary() if streams else file, len(groups), overwrite=force) as archive:
         for group in groups:
             with cluster.connect(group) as client, output.progress(f"backup of {group}") as progress:
                 try:

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
+from raftplug.cli import result_stream
 from raftplug.cli.terminal import Column, escaped, escaped_line, table_lines, width_of, wrapped
 
 # The option of a command for each argument that an error of the library names.
@@ -175,7 +176,7 @@ def binary_stdout() -> Iterator[BinaryIO]:
         with _EscapingWriter() as writer:
             yield cast(BinaryIO, writer)
     else:
-        yield sys.stdout.buffer
+        yield result_stream.binary()
     sys.stdout.flush()
 
 
