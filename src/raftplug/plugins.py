@@ -358,15 +358,22 @@ class Plugins:
     def machine(self, name: str, **offered: Any) -> Any:
         """Create the state machine of that name.  Its factory gets those `offered` arguments that it requires.
 
+        The name is one that a plugin provides, or `module:Class`.
+
         Raises:
             UnknownMachine: no plugin provides it; the message lists the known names and the broken plugins.
             InvalidArgument: two plugins provide it, or its factory failed, or returned no state machine.
         """
+        if machine_factory.is_import_path(name):
+            maker = f"module {name.partition(':')[0]}"
+            return machine_factory.make(self.machine_factory(name), f"state machine {name!r}", maker, **offered)
         plugin, factory = self._one(_MACHINES, name, UnknownMachine)
         return machine_factory.make(factory, f"state machine {name!r}", f"plugin {plugin.name}", **offered)
 
     def machine_factory(self, name: str) -> Callable[..., Any]:
         """Return the factory of the state machine of that name.  Raises the lookup errors of `machine`."""
+        if machine_factory.is_import_path(name):
+            return machine_factory.imported(name)
         factory: Callable[..., Any] = self._one(_MACHINES, name, UnknownMachine)[1]
         return factory
 

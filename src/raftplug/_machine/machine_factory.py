@@ -6,16 +6,55 @@ in earlier releases, so its defaults and a method `close` of its machine keep th
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
+from importlib import import_module
+from operator import attrgetter
 from typing import Any, Final
 
 from raftplug._machine.adapters import HOOK
 from raftplug._machine.state_machine import abilities
 from raftplug._util.foreign import described, is_interrupt
 from raftplug._util.signatures import signature_of
-from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
 
 _OFFERED: Final = ("node_id", "group", "directory", "options")
+
+
+def is_import_path(name: object) -> bool:
+    """Whether a machine is named as `module:Class`.  No name that a plugin provides has a colon."""
+    return isinstance(name, str) and ":" in name
+
+
+def imported(path: str) -> Callable[..., Any]:
+    """Import the class or factory `module:Class`, from Python's path or else the working directory.
+
+    Raises:
+        UnknownMachine: there is no such module or class.
+        InvalidArgument: the path is malformed, or the module has raised.
+    """
+    module, _, name = path.partition(":")
+    form = "write MODULE:CLASS, such as bank:Bank for the class Bank in bank.py"
+    if not all(part.isidentifier() for part in f"{module}.{name}".split(".")):
+        raise InvalidArgument(f"invalid state machine {path!r}: {form}")
+    if os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+    try:
+        found = import_module(module)
+    except BaseException as error:
+        if is_interrupt(error):
+            raise
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise UnknownMachine(f"there is no module {module!r} in {os.getcwd()} or on PYTHONPATH: {form}") from None
+        raise InvalidArgument(f"cannot import state machine {path!r}: {described(error)}") from error
+    try:
+        factory: Callable[..., Any] = attrgetter(name)(found)
+    except AttributeError:
+        raise UnknownMachine(f"{found!r} has no class {name!r}: {form}") from None
+    if not callable(factory):
+        raise InvalidArgument(f"state machine {path!r} is no class or factory: {form}")
+    return factory
 
 
 def asked(factory: Any) -> tuple[str, ...]:

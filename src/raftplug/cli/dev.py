@@ -15,6 +15,8 @@ from typing import Any, Final
 import click
 
 from raftplug import system
+from raftplug._base.ids import check_group
+from raftplug._machine.machine_factory import is_import_path
 from raftplug.cli import options, output
 from raftplug.cli.demo.web import page_urls
 from raftplug.cli.processes import LocalNodes
@@ -32,6 +34,13 @@ _CHECK_S: Final = 5.0
 
 @click.command("dev")
 @click.argument("directory", metavar="[DIR]", required=False, type=options.NamedPath(file_okay=False, path_type=Path))
+@click.option(
+    "--machine",
+    "machines",
+    multiple=True,
+    metavar="[GROUP=]MODULE:CLASS",
+    help="Also run a class that is not installed, by default in a group of its name in lower case; repeatable.",
+)
 @click.option(
     "--nodes",
     type=click.IntRange(1, _MAX_NODES),
@@ -71,6 +80,7 @@ _CHECK_S: Final = 5.0
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object when the cluster is ready.")
 def command(
     directory: Path | None,
+    machines: tuple[str, ...],
     nodes: int | None,
     port: int,
     http_port: int,
@@ -89,10 +99,11 @@ def command(
     \b
     Example:
       raftplug dev ./cluster
+      raftplug dev ./cluster --machine bank:Bank
     """
     system.require_posix()
     ids = _node_ids(directory, nodes)
-    groups, skipped = _groups()
+    groups, skipped = _groups(_given_groups(machines))
     _require_free([port], "--port")
     pages = _pages(ids, http_port, port)
     processes = LocalNodes("dev", directory)
@@ -256,7 +267,29 @@ def _node_ids(directory: Path | None, count: int | None) -> list[str]:
     return names[: stored or count or 3]
 
 
-def _groups() -> tuple[dict[str, str], list[str]]:
+def _given_groups(machines: Iterable[str]) -> dict[str, str]:
+    """The state machine of each group that --machine asks for.  Raises if one cannot be made."""
+    from raftplug.testing.kits.factory import Factory
+
+    groups: dict[str, str] = {}
+    for given in machines:
+        group, _, name = given.rpartition("=")
+        with contextlib.closing(Factory(name)) as factory:
+            factory()
+        group = group or _group_of(name)
+        check_group(group)
+        if groups.setdefault(group, name) != name:
+            raise InvalidArgument(f"{groups[group]} and {name} would share group {group}: write --machine GROUP={name}")
+    return groups
+
+
+def _group_of(machine: str) -> str:
+    if is_import_path(machine):
+        return machine.partition(":")[2].lower()
+    return "default" if machine == "kv" else machine
+
+
+def _groups(given: dict[str, str]) -> tuple[dict[str, str], list[str]]:
     """The state machine of each group, and what did not load.  `default` comes first, so that the page shows it."""
     from raftplug.testing.kits.factory import Factory
 
@@ -270,10 +303,13 @@ def _groups() -> tuple[dict[str, str], list[str]]:
         except RaftplugError as error:
             skipped.append(f"skipping state machine {name}: {error}")
         else:
-            groups.setdefault("default" if name == "kv" else name, name)
+            groups.setdefault(_group_of(name), name)
+    groups.update(given)
     if not groups:
         _warn(skipped)
-        raise InvalidArgument("no state machine is installed: install one, such as ./plugins/raftplug-kv")
+        raise InvalidArgument(
+            "no state machine is installed: install one, such as ./plugins/raftplug-kv, or give --machine MODULE:CLASS"
+        )
     return groups, skipped
 
 

@@ -69,7 +69,7 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     "machine",
     "--machine",
     metavar="NAME",
-    help="State machine for each --group that names none. `raftplug plugins` lists them.",
+    help="State machine for each --group that names none: one that `raftplug plugins` lists, or MODULE:CLASS.",
 )
 @options.configured(
     "machine_options",

@@ -75,7 +75,7 @@ def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:
 
 
 @command.command("check")
-@click.argument("name")
+@click.argument("name", required=False)
 @click.option(
     "--url",
     "urls",
@@ -83,7 +83,11 @@ def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:
     help="URL that a transport connects to or a service listens on, one per scheme. Services default to a free port "
     "on 127.0.0.1.",
 )
-@click.option("--machine", help="State machine to test a service with. Default: the plugin's first.")
+@click.option(
+    "--machine",
+    help="Without NAME, the state machine to check, such as MODULE:CLASS. With NAME, the one to test a service with; "
+    "by default the plugin's first.",
+)
 @click.option(
     "--machine-option",
     multiple=True,
@@ -92,9 +96,9 @@ def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(
-    name: str, urls: tuple[str, ...], machine: str | None, machine_option: tuple[str, ...], as_json: bool
+    name: str | None, urls: tuple[str, ...], machine: str | None, machine_option: tuple[str, ...], as_json: bool
 ) -> None:
-    """Run the conformance checks on an installed plugin.
+    """Run the conformance checks on an installed plugin, or on a class.
 
     NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails. For a Replicated class, the
     command also prints which packages are its own code.
@@ -104,10 +108,17 @@ def check(
     \b
     Example:
       raftplug plugins check raftplug-kv
+      raftplug plugins check --machine bank:Bank
       raftplug plugins check raftplug-files --url files:///tmp/files
     """
     plugins = default()
     listing = {plugin["name"]: plugin for plugin in _listing(plugins)}
+    if name is None:
+        if machine is None:
+            raise click.UsageError("give the NAME of a plugin, or --machine MODULE:CLASS")
+        plugins.machine_factory(machine)  # A wrong name is a usage error, and no failed check.
+        name = machine
+        listing[name] = {"machines": [machine], "transports": [], "services": [], "errors": []}
     if name not in listing:
         near = get_close_matches(name, listing, 1)
         known = f"did you mean {near[0]!r}?" if near else f"installed: {', '.join(listing)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -80,7 +81,7 @@ def command(
         for each in groups:
             click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}")
         names = " ".join(f"--group {each['group']}" for each in groups)
-        click.echo(f"start it: raftplug node --id {id} {names} --data-dir {data_dir} …")
+        click.echo(f"start it: raftplug node --id {id} {names} --data-dir {shlex.quote(str(data_dir))} …")
 
 
 def _configured_groups() -> set[str]:

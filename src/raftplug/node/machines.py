@@ -59,7 +59,12 @@ class Machines(dict[str, Any]):
             raise InvalidArgument('machine_options= needs a dict for each group, such as {"default": {"size": 10}}')
         if unknown := [group for group in options if group not in groups]:
             raise InvalidArgument(f"machine options for unknown group {short(unknown[0])}; groups: {listed(groups)}")
-        self.names = {group: given for group, given in groups.items() if isinstance(given, str)}
+        # `module:Class` is known by its class, as an object is, so a plugin can take over its data under any name.
+        self.names = {
+            group: given
+            for group, given in groups.items()
+            if isinstance(given, str) and not machine_factory.is_import_path(given)
+        }
         self.renewable: dict[str, Callable[..., Any]] = {}
         self._root = None if data_dir is None else Path(data_dir, "machines")
         self._factories: dict[str, Callable[..., Any]] = {}  # Those that `opening` calls.
