@@ -15,7 +15,7 @@ from raftplug.client.loop import ClientLoop
 from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
-from raftplug.transport.cluster import Cluster, trust
+from raftplug.transport.cluster import Cluster, frame_bytes, room_in_one_message, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.frames import decode_frame
 from raftplug.wire.lanes import Lanes
@@ -59,7 +59,7 @@ def make_loop(
     trust(cluster, keys)
     boot = first_boot(wall_ms())
     sender = core.Sender(own_id, NO_CLUSTER, bytes(16), boot, generator.getrandbits(63), keys[0] if keys else None)
-    outbox = core.Outbox(cluster, sender, _FRAME_BYTES)
+    outbox = core.Outbox(cluster, sender, frame_bytes(cluster, _FRAME_BYTES))
     discovery = Discovery(group, keys, name)
     loop: ClientLoop = (construct or core.ClientLoop)(
         cluster=cluster,
@@ -78,7 +78,15 @@ def make_loop(
         new_status_request=partial(StatusRequest, empty=discovery.empty_nodes),
     )
     releases = Releases(own_id, loop.nonce_of, loop.send_release)
-    lanes = Lanes(outbox, sender.nonce, loop.patience_us, lambda: loop.now, releases.protocol_of, loop.on_progress)
+    lanes = Lanes(
+        outbox,
+        sender.nonce,
+        loop.patience_us,
+        lambda: loop.now,
+        releases.protocol_of,
+        loop.on_progress,
+        room_in_one_message(cluster),
+    )
     requester = core.Requester(
         settings=settings, generator=generator, send=loop.queue, name=session, explain=loop.explain
     )

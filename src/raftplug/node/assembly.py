@@ -54,7 +54,7 @@ from raftplug.replica.members.cluster_identity import ClusterIdentity
 from raftplug.storage.interface import SnapshotDamaged, Storage, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.storage.rows import without_remedy
-from raftplug.transport.cluster import room_in_messages, trust
+from raftplug.transport.cluster import frame_bytes, room_in_messages, room_in_one_message, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.description import MachineName
 from raftplug.wire.lanes import Lanes
@@ -171,7 +171,7 @@ class Parts:
         self.sender = core.Sender(
             loop.id, identity.cluster_id, identity.directory_id, identity.boot, identity.nonce, next(iter(keys), None)
         )
-        self.outbox = core.Outbox(cluster, self.sender, _FRAME_BYTES)
+        self.outbox = core.Outbox(cluster, self.sender, frame_bytes(cluster, _FRAME_BYTES))
         self.measurements = Measurements(core, self.outbox.traffic, self._clock)
         self.incarnations = Incarnations(self._storage.heard)
         self.nonces: dict[Id, int] = {}
@@ -229,8 +229,9 @@ class Parts:
         )
         self.turn = turn
         nonce = self._storage.identity.nonce
+        room = room_in_one_message(self._loop.cluster)
         self.lanes = Lanes(
-            self.outbox, nonce, self._timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress
+            self.outbox, nonce, self._timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress, room
         )
 
     def _make_peer_monitoring(self, leaders: dict[str, Id | None]) -> None:

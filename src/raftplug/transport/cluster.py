@@ -28,6 +28,8 @@ Servers: TypeAlias = Server | Sequence[Server]
 """What `url=` and `redis=` take."""
 
 _MOST_SERVERS: Final = 8
+_UNSPLIT_BYTES: Final = 64 << 10  # A message of up to this size is no bulk, so it bypasses the lanes that split.
+_NEEDED_BYTES: Final = 2 << 20  # The default settings and the plugins' pages count on items of nearly this size.
 POLL_S: Final = 0.005  # The default `wait` ends this early, since it does not notice arrivals.
 
 
@@ -47,8 +49,8 @@ class Cluster:
     Addresses: nodes have an id in their cluster.  Ids of clients begin with "~" and are unique without a cluster.
 
     Attributes:
-        largest_message: the maximum size of a message in bytes, at least 2 MiB.  Set it in the class if that is
-            less than the default, 8 MiB.
+        largest_message: the maximum size of a message in bytes.  Set it in the class if that is less than the
+            default, 8 MiB.  From 64 KiB on it needs no setting, since larger requests and results are split.
         is_metered: set it in the class if each message has a price.  Idle nodes then send fewer heartbeats.
     """
 
@@ -316,13 +318,25 @@ def _url_of(url: object) -> str:
     return url_of(url)
 
 
+def room_in_one_message(cluster: Cluster) -> int:
+    """Return how many bytes an item may have without being split."""
+    return getattr(cluster, "largest_message", LARGEST_MESSAGE) - MESSAGE_OVERHEAD
+
+
+def frame_bytes(cluster: Cluster, wanted: int) -> int:
+    """Return how many bytes the items of one frame may have together.  Half a message is left for their headers."""
+    return min(wanted, room_in_one_message(cluster) // 2)
+
+
 def room_in_messages(cluster: Cluster, settings: Settings) -> int:
-    """Return how many bytes one item may have so that its message is delivered.
+    """Return how many bytes one item may have so that it is delivered, whole or in fragments (see wire/lanes.py).
 
     Raises:
         InvalidArgument: the settings allow larger items.
     """
-    room = getattr(cluster, "largest_message", LARGEST_MESSAGE) - MESSAGE_OVERHEAD
+    room = room_in_one_message(cluster)
+    if room + MESSAGE_OVERHEAD >= _UNSPLIT_BYTES:
+        room = max(room, _NEEDED_BYTES - MESSAGE_OVERHEAD)
     for name in ("max_transition_bytes", "max_append_bytes", "snapshot_piece_bytes"):
         if getattr(settings, name) > room:
             raise InvalidArgument(f"settings: {name} must be at most {room}, the transport's message size limit")

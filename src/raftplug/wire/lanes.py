@@ -26,6 +26,7 @@ TOTAL_BYTES: Final = 64 << 20
 """Waiting for all targets, above which items for clients are dropped; and again, of incomplete received items."""
 _WINDOW_BYTES: Final = 1 << 20
 _OVERHEAD: Final = 100  # Of an item or a fragment in memory.
+_FIELD_BYTES: Final = 2 << 10  # The share of MESSAGE_OVERHEAD that is left for the fields around an item's data.
 _KEPT_TIMEOUTS: Final = 20  # Election timeouts of silence after which a lane, or an incomplete item, is dropped.
 _HAS_FRAGMENTS: Final = 2  # The protocol version.
 _IN_LANES: Final = frozenset({APPEND, REQUEST, REPLY, PIECE})
@@ -69,6 +70,7 @@ class Lanes:
         clock: the time of the turn, µs.
         protocol_of: the protocol version of a process; one of version 1 gets whole items at once.
         on_progress: called with a peer, a group and a kind while such items are on their way to or from that peer.
+        message_room: the bytes of an item that fit into one message of the transport.
     """
 
     def __init__(
@@ -79,7 +81,9 @@ class Lanes:
         clock: Callable[[], int],
         protocol_of: Callable[[Id], int],
         on_progress: Callable[[Id, int, int], None],
+        message_room: int = LARGEST_MESSAGE,
     ) -> None:
+        self._message_room = message_room
         self._outbox = outbox
         self._nonce = nonce
         self._timeout_us = timeout_us
@@ -89,7 +93,7 @@ class Lanes:
         self._lanes: dict[Id, _Lane] = {}
         self._incomplete: dict[tuple[Any, ...], _Incomplete] = {}  # The least recently heard first.
         self._number = self._waiting = self._received = 0
-        self._window_bytes = _WINDOW_BYTES
+        self._window_bytes = min(_WINDOW_BYTES, message_room)  # No fragment is larger than the window.
         outbox.pace = self.pace
 
     def shrink(self, size: int) -> None:
@@ -118,7 +122,7 @@ class Lanes:
         """Take the new items for a target, and return those to send now."""
         if self._protocol_of(target) < _HAS_FRAGMENTS:
             self._close(target)
-            return items
+            return [part for item in items for part in self._split_to_fit(item)]
         lane = self._lanes.get(target)
         if lane is None:
             lane = self._lanes[target] = _Lane(Window(self._window_bytes, self._timeout_us), self._clock())
@@ -137,6 +141,18 @@ class Lanes:
             return urgent + burst
         self._outbox.paced.add(target)
         return urgent + _heartbeats(items) + burst
+
+    def _split_to_fit(self, item: Item) -> list[Item]:
+        """Split an item that cannot arrive whole.  Its target may know fragments, but not have told its version yet."""
+        group, kind, body = item
+        room = self._message_room
+        if len(body) <= room + _FIELD_BYTES or kind not in _IN_LANES:
+            return [item]
+        self._number += 1
+        return [
+            (group, FRAGMENT, _FRAGMENT.pack(self._number, offset, len(body), kind) + body[offset : offset + room])
+            for offset in range(0, len(body), room)
+        ]
 
     def _may_queue(self, target: Id, lane: _Lane, size: int) -> bool:
         return lane.waiting + size <= LANE_BYTES and (self._waiting + size <= TOTAL_BYTES or not is_client(target))
