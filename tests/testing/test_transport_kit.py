@@ -177,3 +177,23 @@ def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPat
 def test_the_readme_of_a_new_transport_passes_its_url_as_url(tmp_path: Path) -> None:
     new_plugin.write(tmp_path / "raftplug-bus", "transport")
     assert "--redis" not in (tmp_path / "raftplug-bus" / "README.md").read_text()
+
+
+class FetchesLate(MemoryCluster):
+    looks = 0
+
+    def directory(self) -> list[dict[str, Any]]:
+        self.looks += 1
+        return super().directory() if self.looks > 3 else []
+
+
+class AdmitsIt(FetchesLate):
+    def directory_is_complete(self) -> bool:
+        return self.looks > 3
+
+
+@pytest.mark.parametrize(("kind", "result"), [(FetchesLate, FAILED), (AdmitsIt, PASSED)])
+def test_a_directory_that_fills_late_must_say_when_it_is_complete(kind: Any, result: str) -> None:
+    (found,) = run([each for each in checks_of(kind) if each.name == "a complete directory lacks no record"])
+    assert found.result == result
+    assert ("directory_is_complete" in found.why) == (result == FAILED)

@@ -89,10 +89,15 @@ def text_of(error: BaseException, most: int = MOST, *, passes: Callable[[BaseExc
         return f"its text cannot be made: __str__ raised {type_name(raised)}"
 
 
-def described(error: BaseException) -> str:
-    """An exception in one line: its class, its text and its notes; an error of raftplug without its class."""
+def described(error: BaseException, *, keep_lists: bool = False) -> str:
+    """An exception in one line: its class, its text and its notes; an error of raftplug without its class.
+
+    With `keep_lists`, a text that has indented lines keeps its line breaks.
+    """
     is_ours = is_a(error, RaftplugError)
-    text = " ".join(text_of(error, _TRACE_CHARACTERS if is_ours else MOST).split())
+    text = text_of(error, _TRACE_CHARACTERS if is_ours else MOST).strip()
+    if not (keep_lists and "\n  " in text):
+        text = " ".join(text.split())
     if not (is_ours and text):
         text = f"{type_name(error)}: {text}" if text else type_name(error)
     return " ".join([text, *notes_of(error)])

@@ -10,6 +10,7 @@ A kit is a function `checks` that returns a list of named checks.  A check is ca
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -22,6 +23,15 @@ __all__ = ["FAILED", "PASSED", "SKIPPED", "Check", "CheckFailed", "Outcome", "ru
 PASSED: Final = "passed"
 FAILED: Final = "failed"
 SKIPPED: Final = "skipped"
+WARNING: Final = "warning: "
+"""How the reason of a passed check begins if it saw a likely mistake."""
+
+
+class Seen(NamedTuple):
+    """What a check saw while it passed, and whether that is a likely mistake."""
+
+    text: str
+    is_warning: bool = False
 
 
 class CheckFailed(AssertionError):
@@ -40,11 +50,13 @@ class Check:
     """
 
     name: str
-    function: Callable[[], None]
+    function: Callable[[], object]
 
     def __call__(self) -> None:
-        """Run the check.  Raises as `function`."""
-        self.function()
+        """Run the check.  Raises as `function`; a likely mistake that breaks no contract is a `UserWarning`."""
+        seen = self.function()
+        if isinstance(seen, Seen) and seen.is_warning:
+            warnings.warn(f"{self.name}: {seen.text}", stacklevel=2)
 
     def __str__(self) -> str:
         return self.name
@@ -56,7 +68,7 @@ class Outcome(NamedTuple):
     Attributes:
         check: the check's name.
         result: PASSED, FAILED or SKIPPED.
-        why: the reason in one line; empty if it passed.
+        why: the reason in one line.  If it passed: what it saw, if anything, after "warning: " for a likely mistake.
     """
 
     check: str
@@ -69,7 +81,10 @@ def run(checks: Iterable[Check]) -> Iterator[Outcome]:
     for check in checks:
         result, why = PASSED, ""
         try:
-            check()
+            function: Callable[[], object] = check.function if type(check) is Check else check
+            seen = function()
+            if isinstance(seen, Seen):
+                why = (WARNING if seen.is_warning else "") + " ".join(seen.text.split())
         except BaseException as error:
             if is_interrupt(error):
                 raise

@@ -57,7 +57,13 @@ def example_call(machine: ReplicatedMachine, random: Random, *, writes: bool) ->
     """The request for a random call of a method that writes, or of one that reads."""
     definition = machine.state.definition
     methods = definition.writes if writes else definition.reads
-    name = random.choice(sorted(methods))
+    return call_of(machine, random.choice(sorted(methods)), random)
+
+
+def call_of(machine: ReplicatedMachine, name: str, random: Random) -> Any:
+    """The request for a call of this method with random arguments."""
+    definition = machine.state.definition
+    methods = definition.writes if name in definition.writes else definition.reads
     hints = _hints(inspect.unwrap(getattr(type(machine.subject), name)))
     args, kwargs = [], {}
     for each in methods[name].parameters.values():

@@ -13,7 +13,8 @@ from typing import Any, Final
 from raftplug import codec
 from raftplug._base.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
 from raftplug._machine.adapters import subject_of
-from raftplug._util.foreign import described, is_interrupt, short, type_name
+from raftplug._util.faults import located
+from raftplug._util.foreign import is_interrupt, short, type_name
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.core import decode_transition, encode_open, encode_transition
@@ -105,7 +106,7 @@ def write(make: Callable[[], Any], next_transition: Next, next_query: Next | Non
         if is_interrupt(error) or isinstance(error, InvalidArgument):
             raise
         last = shown(history.entries[-1]) if history.entries else "the start"
-        history.problem = f"{described(error)} (after {last})"
+        history.problem = f"{located(error)} (after {last})"
     return history
 
 
@@ -113,18 +114,19 @@ def mistakes(entry: Entry, random: Random) -> list[Entry]:
     """The transition of an entry once more, which the state may not allow now, and with a mistake."""
     if entry[0] not in (TRANSITION, SESSION_TRANSITION):
         return []
-    transition = _transition(entry)
+    transition = transition_of(entry)
     return [(TRANSITION, TERM, codec.encode(each)) for each in (transition, _damaged(transition, random))]
 
 
 def shown(entry: Entry) -> str:
     """An entry in a few words."""
     if entry[0] in (TRANSITION, SESSION_TRANSITION):
-        return f"transition {short(_transition(entry), 200)}"
+        return f"transition {short(transition_of(entry), 200)}"
     return "a tick" if entry[0] not in (NOOP, SESSION_OPEN) else "an entry without a transition"
 
 
-def _transition(entry: Entry) -> Any:
+def transition_of(entry: Entry) -> Any:
+    """The transition in an entry that has one."""
     kind, _, payload = entry
     return codec.decode(payload if kind == TRANSITION else decode_transition(payload)[4])
 
@@ -182,6 +184,12 @@ def _source(given: Any, machine: Any, method: str) -> Callable[[], Next]:
             return lambda: lambda machine, random: getattr(subject_of(machine), method)(random)
         if isinstance(machine, ReplicatedMachine) and machine.state.definition.writes:
             return lambda: partial(example_call, writes=method == "example_transition")
+        if isinstance(machine, ReplicatedMachine):
+            names = ", ".join(machine.state.definition.reads) or "none"
+            raise InvalidArgument(
+                f"{type_name(subject_of(machine))} has no examples, since no method is marked @raftplug.replicated; "
+                f"its methods: {names}"
+            )
         raise InvalidArgument(f"{type_name(machine)} has no examples: write {method}(self, random)")
     hypothesis = sys.modules.get("hypothesis")
     if hypothesis is not None and isinstance(given, hypothesis.strategies.SearchStrategy):

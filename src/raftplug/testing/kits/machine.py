@@ -23,6 +23,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import cached_property, partial
@@ -35,11 +36,13 @@ from raftplug import codec
 from raftplug._base.constants import FAILED, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
 from raftplug._machine.apply_context import Topic
 from raftplug._machine.state_machine import Wait
+from raftplug._util.faults import noting_place
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.testing.kits import Check, CheckFailed
+from raftplug.testing.kits import Check, CheckFailed, Seen
 from raftplug.testing.kits.factory import Factory
 from raftplug.testing.kits.history import History, examples, has_example_queries, mistakes, shown, write
+from raftplug.testing.kits.methods import method_names, survey
 from raftplug.testing.kits.replica import FIRST, TERM, Entry, Replica, difference, without_places
 
 __all__ = ["checks"]
@@ -80,7 +83,7 @@ def checks(
             return [Check("it can be checked", partial(_skip, refusal))]
         kit = _Kit(factory, transitions, queries, seed)
     able = kit.able
-    found: list[tuple[str, Callable[[], None], bool]] = [
+    found: list[tuple[str, Callable[[], Seen | None], bool]] = [
         ("every transition has a result", kit.every_transition_has_a_result, True),
         ("no clock, random source or id is used", kit.no_source_is_used, True),
         ("other processes reach the same state", kit.other_processes, True),
@@ -95,16 +98,17 @@ def checks(
         ("a waiting answer changes only with its topics", kit.waiting_answers, able.has_query),
         ("a tick makes progress, 1,000 things at most", kit.ticks_make_progress, able.has_deadlines),
         ("other ticks give the same state", kit.other_ticks, able.has_deadlines),
+        *((f"method {name}", partial(kit.method, name), True) for name in kit.methods),
     ]
     return [Check(name, partial(_run, factory, function)) for name, function, applies in found if applies]
 
 
-def _run(factory: Factory, check: Callable[[], None]) -> None:
+def _run(factory: Factory, check: Callable[[], Seen | None]) -> Seen | None:
     logger = logging.getLogger("raftplug.machine")
     was_disabled, logger.disabled = logger.disabled, True  # The wrong transitions would be logged as bugs.
     try:
-        with closing(factory):
-            check()
+        with closing(factory), noting_place():
+            return check()
     finally:
         logger.disabled = was_disabled
 
@@ -119,6 +123,7 @@ class _Kit:
     def __init__(self, make: Factory, transitions: Any, queries: Any, seed: int) -> None:
         replica = Replica(make)
         self.able = replica.applier.abilities
+        self.methods = method_names(replica.machine)
         self._make = make
         self._transitions = examples(transitions, replica.machine, "example_transition")
         asks = self.able.has_query and (queries is not None or has_example_queries(replica.machine))
@@ -148,6 +153,10 @@ class _Kit:
         replica = Replica(self._make)
         return replica.replay(self._log.entries), replica.state(self._asked)
 
+    @cached_property
+    def _seen_by_method(self) -> dict[str, Seen]:
+        return survey(Replica(self._make), self._log.entries, Random(self._seed))
+
     def _compare(self, what: str, results: list[Any], state: dict[str, Any], first: int = 0) -> None:
         """Raise CheckFailed unless the results from entry `first` on, and the last state, are as expected."""
         expected, last = self._expected
@@ -173,7 +182,7 @@ class _Kit:
 
     # -------------------------------------------------------------------------------------------------------- checks
 
-    def every_transition_has_a_result(self) -> None:
+    def every_transition_has_a_result(self) -> Seen:
         if self._written.problem:
             raise CheckFailed(f"the replica stops: {self._written.problem}")
         entries = self._written.entries
@@ -187,6 +196,12 @@ class _Kit:
                 raise CheckFailed(f"{value[1]} (of {shown(entry)})")
         if all(code == FAILED for _, code, _ in results):
             raise CheckFailed(f"no example is accepted: {shown(results[0][0])} gives {': '.join(results[0][2])}")
+        raised = Counter(value[0] for _, code, value in results if code == FAILED)
+        kinds = "".join(f"; {count} raised {kind}" for kind, count in raised.most_common())
+        return Seen(f"{len(results) - raised.total()} of {len(results)} returned{kinds} (some are wrong on purpose)")
+
+    def method(self, name: str) -> Seen:
+        return self._seen_by_method[name]
 
     def no_source_is_used(self) -> None:
         if self._written.sources:
@@ -308,7 +323,8 @@ class _Kit:
                 _scribble(value)
             if found := difference(before, self._all_of(replica), "the state"):
                 raise CheckFailed(
-                    f"copy what {shown(entry)} brings and returns, and what queries return: changed there, {found}"
+                    f"the state shares a mutable object with {shown(entry)}, its result or a query's answer: store and "
+                    f"return copies ({found})"
                 )
 
     def waiting_answers(self) -> None:

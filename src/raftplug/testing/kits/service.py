@@ -22,7 +22,7 @@ from unittest import SkipTest
 from urllib.parse import urlsplit
 
 from raftplug._base.ids import Id
-from raftplug._util.foreign import described
+from raftplug._util.faults import located
 from raftplug.node.node import Node
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.testing.nodes import ThreeNodes
@@ -101,7 +101,7 @@ class _Service:
             self._beat()
             if self._running is None or self._running.done():
                 error = self._running and not self._running.cancelled() and self._running.exception()
-                raise CheckFailed(f"it ends by itself: {described(error) if error else 'it returned'}")
+                raise CheckFailed(f"it ends by itself: {located(error) if error else 'it returned'}")
             if self.accepts():
                 break
             if time.monotonic() > end:

@@ -24,12 +24,13 @@ from unittest import SkipTest
 from raftplug._base.ids import Id, is_client, names_digest
 from raftplug._base.settings import Settings
 from raftplug._machine.state_machine import StateMachine
-from raftplug._util.foreign import described, short
+from raftplug._util.faults import located, noting_place
+from raftplug._util.foreign import short
 from raftplug.client.client import Client
 from raftplug.errors import RaftplugError
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
-from raftplug.testing.kits import Check, CheckFailed
+from raftplug.testing.kits import Check, CheckFailed, Seen
 from raftplug.transport.cluster import Cluster, Servers, transport_url, trust, with_defaults
 from raftplug.wire.cluster_key import cluster_keys
 from raftplug.wire.directory_record import sign_record
@@ -42,6 +43,7 @@ _MESSAGES: Final = 2_000
 _WINDOW: Final = 100  # Messages that are on their way at a time.
 _NODES: Final = ("n1", "n2", "n3")
 _PROPOSALS: Final = 100
+_STARTS: Final = 5  # Of a process that reads the directory: a fetch in the background may be quick once.
 _CLOSE_S: Final = 5.0  # Ten times what the contract allows, since the host may be busy.
 
 _URL = Servers | Callable[[Id, bytes], Servers]
@@ -58,9 +60,9 @@ def checks(url: _URL, plugins: Plugins | None = None) -> list[Check]:
     return [Check(each.__name__.strip("_").replace("_", " "), partial(_run, url, plugins, each)) for each in _CHECKS]
 
 
-def _run(url: _URL, plugins: Plugins | None, check: Callable[[_Network], None]) -> None:
-    with contextlib.closing(_Network(url, plugins or default())) as network:
-        check(network)
+def _run(url: _URL, plugins: Plugins | None, check: Callable[[_Network], Seen | None]) -> Seen | None:
+    with contextlib.closing(_Network(url, plugins or default())) as network, noting_place():
+        return check(network)
 
 
 class _Counter(StateMachine):
@@ -145,12 +147,12 @@ class _Network:
             except RaftplugError as error:
                 failure = error
             if failure := next((node.failure for node in started if node.failure), failure):
-                raise CheckFailed(f"nodes fail on this transport: {described(failure)}") from failure
+                raise CheckFailed(f"nodes fail on this transport: {located(failure)}") from failure
 
     def open_for_client(self, id: Id) -> Cluster:
         """Open the transport of a client; skip the check if it cannot find nodes."""
         cluster = self.open(id, bytes(16))
-        if getattr(cluster.directory, "__func__", None) is Cluster.directory:
+        if _has_default(cluster, "directory"):
             raise SkipTest("it has no directory: clients find no nodes, and no node can join")
         return cluster
 
@@ -332,6 +334,52 @@ def _the_directory_shows_the_newest_record_of_each_process(network: _Network) ->
     network.until(partial(_are_equal, shown, {"n2": 2}), "the record of a closed process does not go")
 
 
+def _a_complete_directory_lacks_no_record(network: _Network) -> Seen | None:
+    node = network.open("n1")
+    witness = network.open_for_client(f"~{os.urandom(8).hex()}")
+
+    def shows_node(cluster: Cluster) -> bool:
+        return any(each.get("id") == "n1" and each.get("cluster") == network.id.hex() for each in cluster.directory())
+
+    def is_announced() -> bool:
+        network.announce(node, {"id": "n1", "cluster": network.id.hex()})
+        return shows_node(witness)
+
+    def has_read(newcomer: Cluster) -> bool:
+        is_complete = newcomer.directory_is_complete()  # Asked first: the record may arrive between the two calls.
+        if shows_node(newcomer):
+            return True
+        if is_complete:
+            raise CheckFailed(
+                "directory_is_complete() is True while directory() lacks a running node, so a new node could found a "
+                "second cluster: implement it, and return False until all records have been read once"
+            )
+        is_announced()  # A transport may learn of nodes only by their next announcement.
+        return False
+
+    network.until(is_announced, "the directory does not show a record")
+    for _ in range(_STARTS):
+        newcomer = network.open_for_client(f"~{os.urandom(8).hex()}")
+        network.until(partial(has_read, newcomer), "a new process does not see an earlier record")
+        network.close_one(newcomer)
+    if _has_default(node, "directory_is_complete"):
+        return Seen("it has no directory_is_complete, which is right only if directory() is complete at its first call")
+    return None
+
+
+def _it_has_the_required_methods(network: _Network) -> Seen:
+    cluster = network.open("n1")  # That has called `receive_messages`.
+    names = [name for name, member in vars(Cluster).items() if callable(member) and not name.startswith("_")]
+    own = [name for name in names if not _has_default(cluster, name)]
+    if "send_message" not in own:
+        raise CheckFailed("it must override send_message(to_id, message)")
+    return Seen(f"it implements {', '.join(own)}")
+
+
+def _has_default(cluster: Cluster, method: str) -> bool:
+    return getattr(getattr(cluster, method), "__func__", None) is getattr(Cluster, method)
+
+
 def _are_equal(found: Callable[[], object], wanted: object) -> bool:
     return found() == wanted
 
@@ -379,7 +427,7 @@ def _count_on(count: int, propose: Callable[..., Any]) -> None:
         raise CheckFailed("a transition was not applied exactly once")
 
 
-_CHECKS: Final[Sequence[Callable[[_Network], None]]] = (
+_CHECKS: Final[Sequence[Callable[[_Network], Seen | None]]] = (
     _all_messages_arrive,
     _any_bytes_arrive_unchanged,
     _a_message_that_is_too_large_holds_up_no_other,
@@ -394,4 +442,6 @@ _CHECKS: Final[Sequence[Callable[[_Network], None]]] = (
     _problems_are_lines,
     _nodes_commit_and_a_restarted_one_catches_up,
     _a_client_finds_the_nodes_and_commits,
+    _a_complete_directory_lacks_no_record,
+    _it_has_the_required_methods,
 )

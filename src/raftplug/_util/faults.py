@@ -1,0 +1,71 @@
+"""Describes a fault in a user's code for its author: with file and line, and with the lines of a list.
+
+Paths and lines differ between hosts, so these texts must never become part of a replicated outcome.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftplug._util.foreign import described
+from raftplug._util.libraries import is_application, package_of
+
+# An application's exception can override these attributes with code that raises.  The descriptors bypass that.
+_TRACEBACK: Final = BaseException.__dict__["__traceback__"]
+_CAUSE: Final = BaseException.__dict__["__cause__"]
+_MOST_CAUSES: Final = 10
+
+
+def located(error: BaseException) -> str:
+    """Describe an exception, with its place at the end of the first line."""
+    text = described(error, keep_lists=True)
+    place = place_of(error)
+    if place is None or place in text:
+        return text
+    first, newline, rest = text.partition("\n")
+    colon = ":" if first.endswith(":") else ""
+    return f"{first.removesuffix(colon)} (at {place}){colon}{newline}{rest}"
+
+
+@contextmanager
+def noting_place() -> Iterator[None]:
+    """Add its place as a note to an exception that passes."""
+    try:
+        yield
+    except Exception as error:
+        place = place_of(error)
+        if place is not None and place not in described(error):
+            error.add_note(f"at {place}")
+        raise
+
+
+def place_of(error: BaseException) -> str | None:
+    """Return the file and line where the user's code raised an exception or its cause; None if it did not.
+
+    If that code called another package, either may be at fault, so the last line of each is named.
+    """
+    for _ in range(_MOST_CAUSES):
+        if lines := _lines_of_application(error):
+            first_package = lines[0][0]
+            own = [place for package, place in lines if package == first_package][-1]
+            innermost = lines[-1][1]
+            return own if own == innermost else f"{own}, raised in {innermost}"
+        cause = _CAUSE.__get__(error)
+        if cause is None:
+            break
+        error = cause
+    return None
+
+
+def _lines_of_application(error: BaseException) -> list[tuple[str, str]]:
+    """Return the package and the place of each frame of an application's source, outermost first."""
+    lines = []
+    for frame, line in traceback.walk_tb(_TRACEBACK.__get__(error)):
+        package = package_of(frame.f_globals)
+        file = frame.f_code.co_filename.encode(errors="replace").decode()
+        if is_application(frame.f_globals) and package != "pluggy" and not file.startswith("<"):
+            lines.append((package, f"{file}:{line}"))
+    return lines
