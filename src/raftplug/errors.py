@@ -158,6 +158,7 @@ class _MachineRaised(CallerError):
 
     place: str | None = None
     fields: object = None  # Of a declared exception, as plain data.
+    _raftplug_explanation: str | None = None  # The caller's wording of a refusal, in place of the logged one.
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(kind, message)  # Unchanged, so that a pickle or a copy has the same arguments.
@@ -165,7 +166,8 @@ class _MachineRaised(CallerError):
         self.message = message
 
     def __str__(self) -> str:
-        return f"{self.kind}: {self.message}" + (f" (at {self.place})" if self.place else "") + self._in_call()
+        text = self._raftplug_explanation or f"{self.kind}: {self.message}"
+        return text + (f" (at {self.place})" if self.place else "") + self._in_call()
 
     def _position(self) -> int | None:
         fields = vars(self).get("fields")

@@ -172,7 +172,7 @@ import multiprocessing
 def serve():
     print(app({{}}, lambda *_: None)[0].decode(), end="", flush=True)
 with raftplug.Node("w", peers=["w"], url={valkey_server.url!r}, groups={{"kv": "kv"}}, data_dir="w", bootstrap=True):
-    client.propose({{"op": "put", "key": "visits", "value": 7}}, timeout=60)
+    client.propose({{"op": "put", "key": b"visits", "value": b"7"}}, timeout=60)
     worker = multiprocessing.get_context("fork").Process(target=serve)
     worker.start()
     worker.join()

@@ -59,6 +59,9 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
         says("queue stats", 2, "(give --group; ")
         says('propose ["deposit",5]', 1, "group default runs kv; for another group, give --group bank or db or locks")
         says('read --group bank ["deposit",5]', 1, "use `raftplug propose`")
+        says('read --group bank ["size"]', 1, "the nodes' class has no method 'size'")
+        for command in ("read 1", "kv get a", "status", "members list", "snapshot", "objects show"):
+            says(f"{command} --group bnak --timeout 0.1", 1, "groups seen: bank, db, default, locks")
         says('propose --group bank ["balance"]', 1, "use `raftplug read`")
     groups = {"default": "kv", "bank": type("Bank", (Misspelt,), {})(), "db": "sqlite"}
     with node(groups), raftplug.Client(url) as client:

@@ -529,7 +529,7 @@ def test_the_commands_without_a_config_file_can_be_pasted(valkey_server: Embedde
     block = next(each for each in (ROOT / "docs/deployment.md").read_text().split("```") if "for n in n1 n2 n3" in each)
     lines = block.replace("redis://localhost:6379", valkey_server.url).splitlines()[1:]
     words, made = paste(lines, tmp_path, 6)
-    assert words[:2] == ["null", "1"]
+    assert [line.strip() for line in words[:3]] == ["REVISION", "2", "1"]
     assert any(line.startswith("group kv: leader ") for line in words)
     assert made == ["kv-n1", "kv-n2", "kv-n3", "kv.backup", "n1.pid", "n2.pid", "n3.pid", "new"]
 
@@ -546,7 +546,7 @@ def test_the_first_commands_of_a_page_can_be_pasted(
     block = (ROOT / page).read_text().split("```")[1].replace("redis://localhost:6379", valkey_server.url)
     lines = [line for line in block.strip().splitlines() if not line.startswith("pip install ")]
     words, made = paste(lines, tmp_path, starts)
-    assert words[0] == "null"
+    assert words[0] == "REVISION"
     assert words[-1].startswith(last)
     assert made == directories
 

@@ -63,11 +63,12 @@ it does any unknown request.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from typing import Any, Final
 
-from raftplug._util.foreign import short
-from raftplug.errors import InvalidArgument, TooLarge
+from raftplug._util.foreign import MOST, short
+from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, TransitionFailed
 from raftplug.outcomes import set_executed
 
 # Calls, and the requests around them.
@@ -213,3 +214,24 @@ def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple
     if not has_name or request[0] not in names:
         raise ValueError(f"{UNKNOWN}: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}")
     return request[0], request[1:], keywords
+
+
+def explain_missing_method(error: Exception) -> None:
+    """At the caller, reword `call_in`'s refusal of a method.  Its `message` is a logged outcome, and so must stay."""
+    start = f"{UNKNOWN}: one of "
+    if not isinstance(error, TransitionFailed | QueryFailed) or error.kind != "ValueError":
+        return
+    if not error.message.startswith(start):
+        return
+    names, _, request = error.message.removeprefix(start).partition(", and its arguments, not ")
+    if called := re.match(r"\['([^']+)", request):
+        name = repr(called[1])
+    elif not request and len(error.message) >= MOST:  # It was cut off within the names.
+        name = "of that name"
+    else:
+        return
+    kind = "replicated" if isinstance(error, TransitionFailed) else "read-only"
+    vars(error)["_raftplug_explanation"] = (
+        f"the nodes' class has no method {name} among its {kind} methods ({names or 'none'}): "
+        "if it is new, deploy the new code and restart the nodes"
+    )

@@ -25,6 +25,7 @@ from raftplug.classes.base import Replicated
 from raftplug.classes.calls import (
     WAIT,
     checked_key,
+    explain_missing_method,
     request_of,
 )
 from raftplug.classes.decorators import ORDER
@@ -36,6 +37,7 @@ from raftplug.core.stop_signal import StopSignal
 from raftplug.errors import (
     InvalidArgument,
     QueryFailed,
+    TransitionFailed,
     Unavailable,
     Unconfirmed,
 )
@@ -100,12 +102,18 @@ def async_proxy(
 
 
 class _NoAttributes:
-    """Refuses assignments, which would change only the proxy while the user expects the replicated object to."""
+    """Refuses assignments, which would change only the proxy while the user expects the replicated object to.
+
+    Only a method can be replaced by another callable, as `mock.patch.object` does.
+    """
 
     __slots__ = ()
 
+    def _has_method(self, name: str) -> bool:
+        raise NotImplementedError
+
     def __setattr__(self, name: str, value: Any) -> None:
-        if not name.startswith("_"):
+        if not name.startswith("_") and not (callable(value) and self._has_method(name)):
             raise AttributeError(f"cannot assign to {name!r} through a proxy: call a replicated method that does it")
         object.__setattr__(self, name, value)
 
@@ -156,6 +164,10 @@ class Proxy(_NoAttributes):
             return method()
         return method
 
+    def _has_method(self, name: str) -> bool:
+        definition = self._calls.definition
+        return name in definition.arities and name not in definition.properties
+
     def _method(self, name: str) -> Callable[..., Any]:
         if name == "_calls":  # A copy that is being made lacks it, and looking for it again would never end.
             raise no_method(type(self), name)
@@ -203,6 +215,9 @@ class _BareProxy(_NoAttributes):
         self._timeout = seconds(timeout)
         self._options = {} if check_consistency(consistency) == LINEARIZABLE else {"consistency": consistency}
 
+    def _has_method(self, name: str) -> bool:
+        return inspect.isfunction(getattr(self._machine, name, None))
+
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._machine, name, None)
         if name.startswith("_") or not inspect.isfunction(method):
@@ -216,9 +231,13 @@ class _BareProxy(_NoAttributes):
         def call(*args: Any, **kwargs: Any) -> Any:
             request = request_of(name, signature, args, kwargs)
             as_list = legacy.keywords.as_list(name, signature, args, kwargs) if kwargs else None
-            if as_list is not None and legacy.keywords.needs_positions(method):
-                return send(as_list, None)
-            return send(request, as_list)
+            try:
+                if as_list is not None and legacy.keywords.needs_positions(method):
+                    return send(as_list, None)
+                return send(request, as_list)
+            except (TransitionFailed, QueryFailed) as error:
+                explain_missing_method(error)
+                raise
 
         return call
 

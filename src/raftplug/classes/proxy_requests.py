@@ -24,7 +24,18 @@ from raftplug._base.constants import LINEARIZABLE
 from raftplug._util import threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
-from raftplug.classes.calls import ATOMICALLY, CALL, HANDLING, MARKS, ONCE, OUTLINE, TYPED, VERSION, request_of
+from raftplug.classes.calls import (
+    ATOMICALLY,
+    CALL,
+    HANDLING,
+    MARKS,
+    ONCE,
+    OUTLINE,
+    TYPED,
+    VERSION,
+    explain_missing_method,
+    request_of,
+)
 from raftplug.classes.definition import definition_of
 from raftplug.classes.ledger.request_fingerprints import Call, fingerprints_of
 from raftplug.classes.outline import Outline, outline_of
@@ -210,6 +221,7 @@ class Calls:
             raise
         except (TransitionFailed, QueryFailed) as error:
             if not (yield from self._await_upgrade(error, time_left)):
+                explain_missing_method(error)
                 raise
         return (yield from steps(request, time_left()))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from raftplug._base.ids import listed
 from raftplug._compat.refusals import is_unknown_method, is_unknown_op
 from raftplug.core.error_texts import NoLeader, NoNodes
 from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from raftplug.client.client import Client
 
 _LOOKUP_S: Final = 2.0
+_DIRECTORY_S: Final = 0.5  # If no node runs, the command fails so much later.
 _MOST_NAMES: Final = 5
 
 
@@ -21,7 +23,7 @@ def hint(error: RaftplugError, group: str, connect: Callable[[], Client]) -> str
     """The next step after a request to `group` has raised `error`, if one is known."""
     status = f"`raftplug status --group {group}`"
     if isinstance(error, ClusterError):
-        reason = error._reason or getattr(error.__context__, "_reason", "")  # It may restate another error.
+        reason = _reason_of(error)
         if isinstance(reason, NoLeader):
             return f"a majority of the voters must be running: see {status}"
         if isinstance(reason, NoNodes):
@@ -41,6 +43,21 @@ def hint(error: RaftplugError, group: str, connect: Callable[[], Client]) -> str
             if (machine := others.pop(group, None)) and others:
                 return f"group {group} runs {machine}; for another group, give --group {_choice(list(others))}"
     return None
+
+
+def groups_seen(error: RaftplugError, group: str, look_up: Callable[[float], list[str]]) -> str | None:
+    """Name the running groups, if a request found no node of `group`.  `look_up` finds them within a timeout."""
+    if not isinstance(error, ClusterError) or not isinstance(_reason_of(error), NoNodes):
+        return None
+    try:
+        groups = look_up(_DIRECTORY_S)
+    except RaftplugError:
+        return None
+    return None if group in groups else f"use --group with one of the groups seen: {listed(groups)}"
+
+
+def _reason_of(error: ClusterError) -> object:
+    return error._reason or getattr(error.__context__, "_reason", "")  # It may restate another error.
 
 
 def _machines(connect: Callable[[], Client]) -> dict[str, str]:

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
-from click.core import ParameterSource
 
-from raftplug._base.ids import Id, listed
+from raftplug._base.ids import Id
 from raftplug.cli import living_quorum, options, output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.cli.member_changes import MemberChanges, Roles
-from raftplug.errors import RaftplugError, Unavailable
-from raftplug.outcomes import was_executed
+from raftplug.errors import RaftplugError
 
 if TYPE_CHECKING:
-    from raftplug.client.client import Client
+    pass
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _asks_group = options.request_options(30.0)
@@ -74,24 +72,6 @@ def _guarded(function: _Command) -> _Command:
     return force(dry_run(function))
 
 
-@contextmanager
-def _connect(target: options.Target, timeout: float) -> Iterator[Client]:
-    """Open a client.  If no group was named and the default one never appears, the error names the others."""
-    try:
-        with target.connect() as client:
-            yield client
-    except Unavailable as error:
-        groups = [target.group]
-        is_default = click.get_current_context().get_parameter_source("group") is ParameterSource.DEFAULT
-        if is_default and was_executed(error) is False:
-            with suppress(RaftplugError):
-                groups = list(ManyGroups(target.url, target.prefix, target.key, timeout / 10).placement())
-        if target.group in groups:
-            raise
-        text = f"no node of group {target.group!r} was found: use --group with one of {listed(groups)}"
-        raise Unavailable(text) from None
-
-
 def _note_dry_run(dry_run: bool) -> None:
     if dry_run:
         click.echo("dry run: nothing was changed; the members would be:", err=True)
@@ -106,7 +86,7 @@ def list_(target: options.Target, timeout: float, as_json: bool) -> None:
     Example:
       raftplug members list --redis redis://localhost:6379 --group accounts
     """
-    with _connect(target, timeout) as client:
+    with target.connect() as client:
         _show(client.members(timeout=timeout), as_json)
 
 
@@ -159,7 +139,7 @@ def promote(id: Id, target: options.Target, timeout: float, as_json: bool) -> No
     Example:
       raftplug members promote n4 --redis redis://localhost:6379 --group accounts
     """
-    with _connect(target, timeout) as client:
+    with target.connect() as client:
         until = time.monotonic() + timeout
         client.change_members("promote", id, timeout=timeout)
         _show(client.wait_for_voter(id, max(0.0, until - time.monotonic())), as_json)
@@ -178,7 +158,7 @@ def demote(id: Id, target: options.Target, timeout: float, as_json: bool, force:
     Example:
       raftplug members demote n1 --redis redis://localhost:6379 --group accounts
     """
-    with _connect(target, timeout) as client:
+    with target.connect() as client:
         members = client.change_members("demote", id, timeout=timeout, force=force, dry_run=dry_run)
     _note_dry_run(dry_run)
     _show(members, as_json)
@@ -215,7 +195,7 @@ def transfer(id: Id | None, target: options.Target, timeout: float, as_json: boo
     Example:
       raftplug members transfer n2 --redis redis://localhost:6379 --group accounts
     """
-    with _connect(target, timeout) as client:
+    with target.connect() as client:
         leader = client.transfer_leadership(id, timeout=timeout)
         if as_json:
             output.emit_json({"leader": leader})

@@ -328,7 +328,18 @@ def target_without_hints(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
-        function(target=Target(url, group, prefix, key), **others)
+        try:
+            function(target=Target(url, group, prefix, key), **others)
+        except RaftplugError as error:
+            from raftplug.cli.hints import groups_seen
+            from raftplug.client.groups import served_groups
+
+            def look_up(timeout: float) -> list[str]:
+                return served_groups(url, prefix=prefix, key=key, settings=Settings.load(), timeout=timeout)
+
+            if text := groups_seen(error, group, look_up):
+                error.add_note(text)
+            raise
 
     for option in (key, prefix, group, redis):
         command = option(command)
@@ -343,8 +354,10 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
         try:
             function(target=target, **others)
         except RaftplugError as error:
+            from raftplug.classes.calls import explain_missing_method
             from raftplug.cli.hints import hint
 
+            explain_missing_method(error)
             if text := hint(error, target.group, target.connect):
                 error.add_note(text)
             raise

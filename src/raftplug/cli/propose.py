@@ -83,7 +83,7 @@ def command(
 
     \b
     Examples:
-      raftplug propose --redis redis://localhost:6379 --group accounts '{"op":"put","key":"alice","value":7}'
+      raftplug propose --redis redis://localhost:6379 --group accounts '["deposit","alice",7]'
       raftplug propose --redis redis://localhost:6379 --group accounts --session load-1 - < accounts.jsonl
     """
     if session == "":

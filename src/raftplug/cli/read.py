@@ -31,7 +31,7 @@ def command(target: options.Target, timeout: float, consistency: Consistency, as
 
     \b
     Example:
-      raftplug read --redis redis://localhost:6379 --group accounts '{"op":"get","key":"alice"}'
+      raftplug read --redis redis://localhost:6379 --group accounts '["balance","alice"]'
     """
     request = options.parse_json(query, "the query")
     with target.connect() as client:

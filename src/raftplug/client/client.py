@@ -65,8 +65,8 @@ class Client(forks.OfOneProcess):
     ::
 
         with raftplug.Client(redis="redis://localhost:6379", group="accounts") as client:
-            client.propose({"add": 1})
-            client.read({"op": "get", "key": "alice"})
+            client.propose(["deposit", "alice", 7])
+            client.read(["balance", "alice"])
 
     Every write is executed at most once, however often it is sent (Ongaro 2014 §6.3).  Writes that are pending at the
     same time may be executed in any order: to keep an order, wait for each result.

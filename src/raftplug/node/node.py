@@ -82,7 +82,7 @@ class Node(forks.OfOneProcess):
 
         with raftplug.Node("n1", peers=["n1"], redis="redis://localhost:6379", data_dir="n1",
                            groups={"accounts": Accounts(), "names": "kv"}, bootstrap=True) as node:
-            node.propose({"op": "put", "key": "a", "value": 1}, group="names").result(timeout=5)
+            node.propose({"op": "put", "key": b"a", "value": b"1"}, group="names").result(timeout=5)
 
     It is a context manager, also for `async with`.  After `start` it belongs to its process: in a forked child every
     method raises InvalidArgument.  State machines and queries must not wait: there `read`, `status`, and `result` of a

@@ -117,7 +117,7 @@ def _both(kind: type, base: type, unknown: tuple[str, ...]) -> type:
     members: dict[str, Any] = {
         "__module__": kind.__module__,
         "__qualname__": kind.__qualname__,
-        "__str__": lambda self: self._raftplug_made[2],
+        "__str__": lambda self: self._raftplug_explanation or self._raftplug_made[2],
         "__reduce__": lambda self: (_copy, (self._raftplug_made, was_executed(self))),
         "__setattr__": object.__setattr__,  # Python sets `__traceback__`, also of a frozen dataclass.
     }
