@@ -28,6 +28,7 @@ plugins:
   - search
 nav:
   - Overview: index.md
+  - install.md
   - tutorial.md
   - Your own plugin: plugins/index.md
   - operations.md

@@ -93,6 +93,26 @@ def test_a_broken_compiler_means_pure_python_and_says_so(tree: Path) -> None:
     assert "*** raftplug: PURE PYTHON" in result.stderr
 
 
+def test_doctor_names_missing_headers_and_a_command_that_avoids_the_cached_wheel(tree: Path, tmp_path: Path) -> None:
+    if not shutil.which("cc"):
+        pytest.skip("cc is not installed")
+    script = tree / "setup.py"
+    script.write_text(
+        "import setuptools, sysconfig\nsysconfig.get_path = lambda *_, **__: 'nowhere'\n" + script.read_text()
+    )
+    site = tmp_path / "site"
+    built = setup(tree, "-q", "build_py", "-d", str(site))
+    assert built.returncode == 0, built.stderr
+    info = site / "raftplug-1.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: raftplug\nVersion: 1\n")
+    (info / "direct_url.json").write_text('{"url": "file:///a?b", "vcs_info": {"vcs": "git", "commit_id": "c0"}}')
+    environment = {**os.environ, "PYTHONPATH": str(site), "RAFTPLUG_CORE": "auto"}
+    said = subprocess.run([sys.executable, "-m", "raftplug", "doctor"], env=environment, capture_output=True, text=True)
+    assert "python3-dev" in said.stdout and "compiler" not in said.stdout
+    assert said.stdout.endswith(" -m pip install --force-reinstall --no-deps --no-cache-dir 'git+file:///a?b@c0'\n")
+
+
 def test_a_broken_compiler_is_an_error_when_the_extension_is_required(tree: Path) -> None:
     result = setup(tree, "--name", CC="/bin/false", RAFTPLUG_REQUIRE_EXT="1")
     assert result.returncode == 1

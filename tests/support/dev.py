@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.shells import BASH, pasted
+
 COMMAND = [sys.executable, "-m", "raftplug", "dev", "--port", "0", "--http-port", "0"]
 
 
@@ -27,19 +29,21 @@ class Dev:
         urls = dict(enumerate([self.redis, *(node["http"] for node in self.nodes.values())], 7379))
         return re.sub(r"(?<=:)73(79|8\d)\b", lambda port: urls[int(port[0])].rpartition(":")[2], text)
 
-    def shell(self, text, cwd=None):
+    def shell(self, text, cwd=None, shell=BASH):
         """Run the lines of a quick start, except `pip install` and `raftplug dev`, and return their output."""
         script = re.sub(r"(?m)^(pip install|raftplug dev)\b.*$", "", self.localized(text))
-        done = subprocess.run(["bash", "-ec", script], cwd=cwd, env=self.env, capture_output=True, text=True)
+        done = pasted(script, shell, cwd=cwd, env=self.env)
         assert done.returncode == 0, f"{script}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
 
 @contextlib.contextmanager
-def dev(*arguments, env=None):
+def dev(*arguments, env=None, cwd=None):
     """Run `raftplug dev` until the end of the block; `env` adds to the environment."""
     env = {**os.environ, **(env or {})}
-    with subprocess.Popen([*COMMAND, "--json", *map(str, arguments)], stdout=subprocess.PIPE, env=env) as process:
+    with subprocess.Popen(
+        [*COMMAND, "--json", *map(str, arguments)], stdout=subprocess.PIPE, env=env, cwd=cwd
+    ) as process:
         try:
             line = process.stdout.readline()
             assert line, f"raftplug dev exited with code {process.wait()}"

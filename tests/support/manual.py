@@ -1,6 +1,12 @@
 """The manual's text, for the tests that run its examples."""
 
+import re
 from pathlib import Path
+
+
+def shown_output(text: str) -> list[str]:
+    """The lines that a text shows as the output of its shell blocks."""
+    return "".join(re.findall(r"(?s)The output (?:is|includes):\n\n```text\n(.*?)```", text)).splitlines()
 
 
 def section(page: str, title: str = "Quick start") -> str:

@@ -12,7 +12,7 @@ from etcd_oracle import etcd
 from grpc_oracle import compare_seed
 
 from support.dev import dev
-from support.manual import section
+from support.manual import section, shown_output
 from support.ports import free_ports
 from support.waiting import wait_until
 
@@ -107,4 +107,4 @@ def test_the_quick_start_runs_as_printed():
     script = script.replace("127.0.0.1:2379", address)
     env = {"ETCDCTL_ENDPOINTS": address, "ETCDCTL_COMMAND_TIMEOUT": "60s"}
     with dev(*re.search(r"raftplug dev (.*)", script)[1].split(), env=env) as cluster:
-        assert cluster.shell(script).split() == " ".join(re.findall(r" # (.*)", script)).split()
+        assert cluster.shell(script).split() == shown_output(section("grpc.md"))

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.dev import dev
+from support.manual import shown_output
 
 PAGE = Path(__file__).parents[3] / "docs/http.md"
 
@@ -18,5 +19,5 @@ PAGE = Path(__file__).parents[3] / "docs/http.md"
 def test_the_examples_run_as_printed():
     with dev() as cluster:
         script = "".join(re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text()))
-        printed, shown = cluster.shell(script), re.findall(r"(?m)^curl .* # (.*)", script)
+        printed, shown = cluster.shell(script), shown_output(PAGE.read_text())
         assert shown and all(text in printed for text in shown) and '"error"' not in printed, printed

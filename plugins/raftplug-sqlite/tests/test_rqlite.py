@@ -23,7 +23,7 @@ from raftplug_sqlite.rqlite.requests import parse
 from raftplug import Node
 from raftplug.errors import InvalidArgument, Unavailable
 from support.dev import dev
-from support.manual import section
+from support.manual import section, shown_output
 from support.ports import free_ports
 from support.waiting import wait_until
 
@@ -267,7 +267,7 @@ def test_the_examples_run_as_printed(tmp_path):
     with dev(*re.search(r"(?m)^raftplug dev (.*)", text)[1].split()) as cluster:
         wait_until(lambda: is_ready(port), "it serves")
         script = "".join(re.findall(r"(?s)```sh\n(.*?)```", text))
-        printed, shown = cluster.shell(script, tmp_path), re.findall(r"(?m)^# (.*)", script)
+        printed, shown = cluster.shell(script, tmp_path), shown_output(text)
         assert shown and set(shown) <= set(printed.splitlines()) and '"error"' not in printed, printed
         program = re.search(r"(?s)```python\n(.*?)```", text)[1]
         assert subprocess.check_output([sys.executable, "-c", program], text=True) == "bolt\n"

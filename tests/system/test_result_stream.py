@@ -1,0 +1,97 @@
+"""Only a command's result reaches standard output, whatever a plugin prints."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from support.dev import dev
+
+pytestmark = pytest.mark.process
+
+PLUGIN = """
+import atexit, ctypes, logging, os, sys, threading
+import click, raftplug
+from raftplug.plugins import default
+
+early = sys.stdout
+logging.basicConfig(stream=early, level=logging.INFO)
+
+def say(word):
+    print(word)
+    click.echo(word)
+    early.buffer.write(word.encode() + b"\\n")
+    print(word, file=sys.__stdout__)
+    os.system(f"echo {word}")
+    ctypes.CDLL(None).puts(word.encode())
+    thread = threading.Thread(target=print, args=[word])
+    thread.start()
+    thread.join()
+
+class Wrapper:
+    def __getattr__(self, name):
+        return getattr(early, name)
+
+    def write(self, text):
+        return early.write(text)
+
+if os.environ.get("WRAP"):
+    sys.stdout = Wrapper()
+say("import")
+atexit.register(say, "exit")
+
+@raftplug.hookimpl
+def raftplug_clusters():
+    print("transports")
+
+@click.command()
+def own():
+    default().schemes()
+    say("result")
+
+@raftplug.hookimpl
+def raftplug_commands():
+    say("hook")
+    return [own]
+"""
+WAYS = 7
+
+
+@pytest.fixture
+def run(tmp_path):
+    info = tmp_path / "noisy-1.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: noisy\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("[raftplug]\nnoisy = noisy\n")
+    (tmp_path / "noisy.py").write_text(PLUGIN)
+
+    def run(*words, **env):
+        command = [sys.executable, "-m", "raftplug", *words]
+        done = subprocess.run(command, cwd=tmp_path, env=os.environ | env, capture_output=True)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    return run
+
+
+@pytest.mark.parametrize("wrap", ["", "yes"])
+def test_what_a_plugin_prints_goes_to_stderr(run, wrap):
+    done = run("plugins", "--json", WRAP=wrap)
+    assert "noisy" in [each["name"] for each in json.loads(done.stdout)["plugins"]]
+    assert [done.stderr.count(word) for word in (b"import", b"hook", b"exit")] == [WAYS] * 3
+
+
+def test_the_command_of_a_plugin_prints_its_result_in_any_way(run):
+    assert run("own").stdout.split() == [b"result"] * WAYS
+
+
+@pytest.mark.slow
+@pytest.mark.server
+def test_a_streamed_backup_and_a_value_stay_whole(run, tmp_path):
+    with dev("--nodes", 1) as cluster:
+        run("kv", "put", "a", "b", "--redis", cluster.redis)
+        assert run("kv", "get", "a", "--redis", cluster.redis).stdout == b"b\n"
+        (tmp_path / "all.backup").write_bytes(run("backup", "-", "--redis", cluster.redis).stdout)
+    run("verify", "all.backup")
