@@ -35,6 +35,7 @@ from raftplug import urls
 from raftplug._base.settings import Settings
 from raftplug._base.version import VERSION
 from raftplug._machine import hooks, machine_factory
+from raftplug._util.faults import located
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug._util.forks import follow, notice, on_fork
 from raftplug._util.imports import import_thread_pool, is_being_imported, unfinished_module, wait_for_import
@@ -107,7 +108,8 @@ class _Plugin:
     """The record of one plugin, sound or broken.
 
     Attributes:
-        provided: the valid names and values that each providing hook has returned, once it was called.
+        provided: the valid names and values that each providing function has returned, once it was called; by its hook
+            and its `id`.  With `specname`, a plugin can have several functions for one hook.
     """
 
     name: str
@@ -115,7 +117,7 @@ class _Plugin:
     plugin: object = None
     errors: list[str] = field(default_factory=list)
     observes: list[str] = field(default_factory=list)
-    provided: dict[str, Sequence[tuple[str, Any]]] = field(default_factory=dict)
+    provided: dict[tuple[str, int], Sequence[tuple[str, Any]]] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
@@ -224,7 +226,7 @@ class Plugins:
         except BaseException as error:
             if is_interrupt(error):
                 raise
-            record.errors.append(described(error))
+            record.errors.append(located(error))
             blocker = None if is_partial else unfinished_module(error)
         with self._lock:
             if pending not in self._pending:
@@ -307,7 +309,7 @@ class Plugins:
         except BaseException as error:  # From pluggy's validation, `_register`, or an attribute of the plugin.
             if is_interrupt(error):
                 raise
-            record.errors.append(described(error))
+            record.errors.append(located(error))
             try:
                 self._pluggy.unregister(plugin)
             except Exception:
@@ -327,16 +329,19 @@ class Plugins:
         callers = (record.plugin is not None and self._pluggy.get_hookcallers(record.plugin)) or []
         known = {caller.name for caller in callers if caller.name in _HOOKS}
         for caller in callers:
+            impls = [impl for impl in caller.get_hookimpls() if impl.plugin is record.plugin]
             if caller.name not in _HOOKS:
+                if all(impl.optionalhook for impl in impls):
+                    continue  # Another release may call it.
                 raise InvalidArgument(f"{caller.name} is not a known hook{_near(caller.name, _HOOKS)}")
-            for impl in caller.get_hookimpls():
-                function = impl.function
-                if impl.plugin is record.plugin and (isgeneratorfunction(function) or iscoroutinefunction(function)):
+            for impl in impls:
+                if isgeneratorfunction(impl.function) or iscoroutinefunction(impl.function):
                     raise InvalidArgument(f"{caller.name} must be a plain function: no wrapper, generator or async def")
         for name in dir(record.plugin):
-            if name.startswith("raftplug_") and name not in known and callable(getattr(record.plugin, name, None)):
+            is_named_as_hook = name.startswith("raftplug_") and callable(getattr(record.plugin, name, None))
+            if is_named_as_hook and name not in known and self._pluggy.parse_hookimpl_opts(record.plugin, name) is None:
                 raise InvalidArgument(f"{name} is not marked: write @raftplug.hookimpl above it")
-        if not known:
+        if not callers:
             raise InvalidArgument("it has no hook: write at least one, such as raftplug_state_machines")
         record.observes.extend(name for name in _OBSERVERS if name in known)
 
@@ -414,7 +419,7 @@ class Plugins:
             tells = trace != without_secrets(trace, url)
             if isinstance(error, RaftplugError) and not tells:
                 raise
-            text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(described(error), url)}"
+            text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(located(error), url)}"
             refusal = InvalidArgument(text) if isinstance(error, InvalidArgument) else TransportError(text)
             if isinstance(error, TransportError):
                 vars(refusal).update(may_pass=error.may_pass)
@@ -506,7 +511,9 @@ class Plugins:
         given: dict[str, list[tuple[_Plugin, Any]]] = {}
         for record, function in functions:
             for name, value in self._provided(record, hook, function):
-                given.setdefault(name, []).append((record, value))
+                givers = given.setdefault(name, [])
+                if not any(giver is record and known is value for giver, known in givers):
+                    givers.append((record, value))
         with self._lock:
             for name, givers in given.items():
                 self._prefer_built_in(hook, name, givers)
@@ -514,8 +521,9 @@ class Plugins:
 
     def _provided(self, record: _Plugin, hook: str, function: Callable[..., object]) -> Sequence[tuple[str, Any]]:
         """Call a plugin's hook, unless its result is known, and return its valid names and values."""
-        if hook in record.provided:
-            return record.provided[hook]
+        key = (hook, id(function))
+        if key in record.provided:
+            return record.provided[key]
         pairs: Sequence[tuple[str, Any]] = ()
         errors = []
         try:
@@ -525,12 +533,12 @@ class Plugins:
                 raise
             if unfinished_module(error):
                 return ()  # The hook needs the module that is asking.  It will work once that is imported.
-            errors.append(f"{hook}: {described(error)}")
+            errors.append(f"{hook}: {located(error)}")
         with self._lock:
-            if hook not in record.provided:  # Of several threads, the first decides.
-                record.provided[hook] = pairs
+            if key not in record.provided:  # Of several threads, the first decides.
+                record.provided[key] = pairs
                 record.errors.extend(errors)
-            return record.provided[hook]
+            return record.provided[key]
 
     @staticmethod
     def _prefer_built_in(hook: str, name: str, givers: list[tuple[_Plugin, Any]]) -> None:
@@ -620,7 +628,8 @@ class Plugins:
         """Return the known errors of all plugins, one line each."""
         self._load_pending(wait=True)
         with self._lock:
-            return [f"plugin {record.name}: {error}" for record in self._plugins for error in record.errors]
+            errors = [f"plugin {record.name}: {error}" for record in self._plugins for error in record.errors]
+        return [re.sub(r"\n\s*", " ", error) for error in errors]
 
 
 def _arguments_of(hook: str, impl: pluggy.HookImpl) -> tuple[tuple[str, ...], tuple[str, ...]]:

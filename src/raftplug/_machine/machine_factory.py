@@ -15,7 +15,8 @@ from typing import Any, Final
 
 from raftplug._machine.adapters import HOOK
 from raftplug._machine.state_machine import abilities
-from raftplug._util.foreign import described, is_interrupt
+from raftplug._util.faults import located
+from raftplug._util.foreign import is_interrupt
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
 
@@ -47,7 +48,7 @@ def imported(path: str) -> Callable[..., Any]:
             raise
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
             raise UnknownMachine(f"there is no module {module!r} in {os.getcwd()} or on PYTHONPATH: {form}") from None
-        raise InvalidArgument(f"cannot import state machine {path!r}: {described(error)}") from error
+        raise InvalidArgument(f"cannot import state machine {path!r}: {located(error)}") from error
     try:
         factory: Callable[..., Any] = attrgetter(name)(found)
     except AttributeError:
@@ -92,11 +93,11 @@ def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> 
         machine = factory(**{name: offered[name] for name in (asked(factory) if offered else ()) if name in offered})
         abilities(machine)
     except RaftplugError as error:
-        raise InvalidArgument(f"{what} of {maker}: {described(error)}") from error
+        raise InvalidArgument(f"{what} of {maker}: {located(error)}") from error
     except BaseException as error:
         if is_interrupt(error):
             raise
-        raise InvalidArgument(f"{maker} cannot make {what}: {described(error)}") from error
+        raise InvalidArgument(f"{maker} cannot make {what}: {located(error)}") from error
     return machine
 
 

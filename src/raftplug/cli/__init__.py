@@ -193,9 +193,10 @@ def _one_line_errors() -> Iterator[None]:
     try:
         yield
     except RaftplugError as error:
-        text = described(error)
+        text, *details = described(error, keep_lists=isinstance(error, InvalidArgument)).split("\n")
         is_machines = isinstance(error, TransitionFailed | QueryFailed)  # A state machine's text stays as it is.
         output.error(text if is_machines else output.with_options(text))
+        output.details(details, err=True)
         raise click.exceptions.Exit(2 if isinstance(error, InvalidArgument) else 1) from None
     except click.exceptions.NoArgsIsHelpError:
         raise

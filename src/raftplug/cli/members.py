@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -16,9 +16,6 @@ from raftplug.cli import living_quorum, options, output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.cli.member_changes import MemberChanges, Roles
 from raftplug.errors import RaftplugError
-
-if TYPE_CHECKING:
-    pass
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _asks_group = options.request_options(30.0)

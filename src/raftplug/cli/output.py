@@ -116,6 +116,13 @@ def error(text: str) -> None:
     click.echo(f"Error: {clean(text)}", err=True)
 
 
+def details(lines: Sequence[str], *, err: bool = False) -> None:
+    """Print the further lines of a message, such as the items of a list, indented below its first."""
+    for line in lines:
+        indent = "    " if line.startswith(" ") else "  "
+        click.echo(indent + clean(line), err=err)
+
+
 def note(text: str) -> None:
     """Print one line of progress on stderr."""
     click.echo(clean(text), err=True)

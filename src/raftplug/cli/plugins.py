@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug._machine.adapters import subject_of
-from raftplug._util.foreign import described
+from raftplug._util.faults import located
 from raftplug._util.libraries import OWN_CODE_RULE, own_packages
 from raftplug.cli import new_plugin, options, output
 from raftplug.errors import InvalidArgument, RaftplugError
@@ -54,7 +54,22 @@ def command(ctx: click.Context, as_json: bool) -> None:
         output.table(columns, [row for plugin in listing for row in _wrapped([plugin[column] for column in columns])])
     for plugin in listing:
         for error in plugin["errors"]:
-            output.say(f"{plugin['name']}: {error}")
+            _say_lines(f"{plugin['name']}: {error}")
+
+
+def _say_lines(text: str) -> None:
+    first, *details = text.split("\n")
+    output.say(first)
+    output.details(details)
+
+
+def _print_checks(rows: list[list[str]]) -> None:
+    """Print the table of checks.  A cell cannot hold a list, so such reasons follow it."""
+    cells = [[*row, "see below" if "\n" in why else why] for *row, why in rows]
+    output.table(("part", "check", "result", "why"), cells)
+    for part, *_, why in rows:
+        if "\n" in why:
+            _say_lines(f"{part}: {why}")
 
 
 def _by_kind(plugin: dict[str, Any]) -> Iterator[tuple[Any, ...]]:
@@ -132,7 +147,7 @@ def check(
         checks = [dict(zip(columns, row, strict=True)) for row in rows]
         output.emit_json({"plugin": name, "checks": checks, "own_packages": own_code})
     else:
-        output.table(("part", "check", "result", "why"), rows)
+        _print_checks(rows)
         for machine_name, packages in own_code.items():
             output.say(f"own code of machine {machine_name}: {', '.join(packages)}")
         if own_code:
@@ -202,12 +217,12 @@ def _service_checks(plugins: Plugins, url: str, machine: str, chosen: dict[str, 
 
 
 def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[list[str]]:
-    from raftplug.testing.kits import FAILED, run
+    from raftplug.testing.kits import FAILED, WARNING, run
 
     try:
         checks = make if isinstance(make, str) else make()
     except RaftplugError as error:
-        yield [part, "it can be checked", "failed", described(error)]
+        yield [part, "it can be checked", "failed", located(error)]
         return
     if isinstance(checks, str):
         yield [part, "it can be checked", "skipped", checks]
@@ -215,6 +230,8 @@ def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[lis
     for outcome in run(checks):
         if outcome.result == FAILED:  # The table comes last, and further checks may take minutes to fail.
             output.note(f"{part}: {outcome.check}: failed: {outcome.why}")
+        elif outcome.why.startswith(WARNING):
+            output.note(f"{part}: {outcome.check}: {outcome.why}")
         yield [part, *outcome]
 
 

@@ -1,0 +1,141 @@
+"""The author of a plugin learns what is wrong, and where."""
+
+import asyncio
+import json
+import re
+import time
+from unittest import mock
+
+import pytest
+
+import raftplug
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
+from raftplug.plugins import Plugins
+from raftplug.testing.kits import machine, run
+from support.processes import invoke
+
+
+class Till(raftplug.Replicated):
+    def __init__(self):
+        self.sums = {}
+
+    @raftplug.replicated
+    def add(self, name: str, amount: int):
+        if amount < 0:
+            raise ValueError("negative")
+        self.sums[name] = amount
+
+    @raftplug.replicated
+    def misspelt(self):
+        return self.sum
+
+    def unmarked(self, name: str):
+        if name in self.sums:
+            del self.sums[name]
+
+    def of(self, name: str):
+        return self.sums[name]
+
+    @property
+    def total(self):
+        return sum(self.sums.values())
+
+
+def providing(factory):
+    class Plugin:
+        @raftplug.hookimpl
+        def raftplug_state_machines(self):
+            return {"till": factory}
+
+    plugins = Plugins()
+    plugins.register(Plugin(), name="shop")
+    return plugins
+
+
+@pytest.mark.parametrize("make", [Till, raftplug.keyed(Till)], ids=["one", "keyed"])
+def test_the_kit_says_what_each_method_gave(make):
+    checks = {each.name: each for each in machine.checks(make) if each.name.startswith("method ")}
+    seen = {name.removeprefix("method "): why for name, _, why in run(checks.values())}
+    assert re.fullmatch(r"\d+ of \d+ writes returned; \d+ raised ValueError", seen["add"])
+    assert re.fullmatch(r"(\d+) of \1 reads returned", seen["total"])
+    assert re.match(r"warning: 0 of .*AttributeError.*mistakes.py:\d+", seen["misspelt"])
+    assert re.match(r"warning: .*@raftplug.replicated.*mistakes.py:\d+", seen["unmarked"])
+    assert not seen["of"].startswith("warning")
+    with pytest.warns(UserWarning, match="method unmarked"):
+        checks["method unmarked"]()
+
+
+def test_a_fault_below_a_factory_names_the_line_of_the_author():
+    def factory():
+        return json.loads("{")
+
+    with pytest.raises(InvalidArgument, match=rf"mistakes.py:{factory.__code__.co_firstlineno + 1}\)"):
+        providing(factory).machine("till")
+
+
+def test_a_list_of_findings_keeps_its_lines(monkeypatch):
+    def factory():
+        class Clock(raftplug.Replicated):
+            @raftplug.replicated
+            def stamp(self):
+                self.wall = time.time()
+                self.steady = time.monotonic()
+
+    monkeypatch.setattr("raftplug.plugins._default", providing(factory))
+    lines = invoke("plugins", "check", "shop").stdout.splitlines()
+    assert len([line for line in lines if line.startswith("    ") and "mistakes.py" in line]) == 2
+
+
+def test_optional_and_renamed_hooks_work_as_in_pluggy():
+    class Plugin:
+        @raftplug.hookimpl(specname="raftplug_state_machines")
+        def raftplug_first(self):
+            return {"one": Till}
+
+        @raftplug.hookimpl(specname="raftplug_state_machines")
+        def second(self):
+            return {"two": Till}
+
+        @raftplug.hookimpl(optionalhook=True)
+        async def raftplug_of_a_later_release(self, anything):
+            pass
+
+    plugins = Plugins()
+    plugins.register(Plugin())
+    assert plugins.machines() == ["one", "two"]
+    assert plugins.problems() == []
+
+
+def test_a_method_that_the_nodes_lack_is_called_that(tmp_path):
+    class Newer(Till):
+        @raftplug.replicated
+        def clear(self, *, fully):
+            pass
+
+        def size(self):
+            pass
+
+    options = {"url": "memory://lacking", "data_dir": tmp_path, "bootstrap": True}
+    with raftplug.Node("n1", peers=["n1"], state_machine=Till(), **options) as node:
+        till = raftplug.proxy(Newer, node, 60)
+        with pytest.raises(QueryFailed, match=r"^the nodes' class has no method 'size'.*deploy"):
+            till.size()
+        with pytest.raises(TransitionFailed, match=r"no method 'clear'.*deploy") as raised:
+            till.clear(fully=True)
+    assert raised.value.message.startswith("a list is wanted")
+
+
+def test_a_proxy_can_be_patched():
+    with raftplug.Client("memory://patched") as client:
+        till = raftplug.proxy(Till, client)
+        original = till.add
+        with mock.patch.object(till, "add", autospec=True, return_value=7):
+            assert till.add("a", 1) == 7
+        assert till.add is original
+        with mock.patch.object(type(till), "total", 7, create=True):
+            assert till.total == 7
+        with pytest.raises(AttributeError, match="cannot assign"):
+            till.add = 5
+        awaited = raftplug.async_proxy(Till, client)
+        with mock.patch.object(awaited, "of", return_value=7):
+            assert asyncio.run(awaited.of("a")) == 7
