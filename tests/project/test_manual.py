@@ -14,9 +14,10 @@ from raftplug.problems import CODES
 from raftplug.testing import VirtualCluster
 from support import servers
 from support.dev import dev
-from support.manual import section
+from support.manual import section, shown_output
 from support.pages import DOCS, ROOT
 from support.ports import REFUSED_URL
+from support.shells import ZSH
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
@@ -31,15 +32,6 @@ def python(*arguments, cwd=None):
     done = subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout
-
-
-def paste(cluster, script, cwd):
-    """Run each line, compare its output with its comment `# prints …`, and return the last output."""
-    for line in script.splitlines():
-        output = cluster.shell(line, cwd).strip()
-        if expected := line.partition("# prints ")[2]:
-            assert output == expected, line
-    return output
 
 
 def shell(script, cwd, **env):
@@ -93,8 +85,8 @@ def test_the_quick_start_of_the_readme_runs_without_a_redis(tmp_path):
     with dev() as cluster:
         assert f"`{cluster.redis}`" in cluster.localized((ROOT / "README.md").read_text())
         *writes, status = quick_start().split("done\n")[1].split("kill ")[0].splitlines()
-        paste(cluster, "\n".join(writes), tmp_path)
-        wait_until(lambda: "group default: leader" in paste(cluster, status, tmp_path), "no election is under way")
+        assert cluster.shell("\n".join(writes), tmp_path, ZSH).endswith("\ngreen\n")
+        wait_until(lambda: "group default: leader" in cluster.shell(status, tmp_path), "no election is under way")
 
 
 @pytest.mark.timeout(230)  # About thirty processes, one after another.
@@ -103,27 +95,38 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
     text = (DOCS / "tutorial.md").read_text()
     files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml") if block.startswith("#")}
     for file, content in files.items():
-        file.parent.mkdir(exist_ok=True)
         file.write_text(content)
-    install = "-m pip install --no-index --no-deps --no-build-isolation --target site ./raftplug-bank"
-    python(*install.split(), cwd=tmp_path)  # Not into the environment of the other tests.
-    env = {"PYTHONPATH": str(tmp_path / "site")}
-    before, after = text.split("## 6. Edit")
-    script = "".join(blocks(before, "sh")[1:]).replace(". .venv/bin/activate\n", "")
-    with dev(tmp_path / "bank-data", env=env) as cluster:
+    steps = re.split(r"\n## \d\. ", text.replace(". ../.venv/bin/activate\n", ""))
+    module = tmp_path / "raftplug_bank.py"
+
+    def follow(step):
+        output = cluster.shell("".join(blocks(step, "sh")), tmp_path, ZSH)
+        if shown := shown_output(step):
+            assert output.splitlines() == shown
+        return output
+
+    arguments = blocks(steps[4], "sh")[0].split()[2:]
+    with dev(*arguments, cwd=tmp_path) as cluster:
         for file, content in files.items():
             file.write_text(cluster.localized(content))
-        leader = cluster.nodes[cluster.groups["bank"]["leader"]]
-        paste(cluster, script.replace("LEADER_PID", str(leader["pid"])), tmp_path)
+        follow(steps[4])
+        leader = cluster.groups["bank"]["leader"]
+        assert follow(steps[5].replace("LEADER_PID", str(cluster.nodes[leader]["pid"]))).startswith("205\n")
+        assert "machine raftplug_bank:Bank" in follow(steps[3])  # While the node is down, to save time.
         with raftplug.Client(cluster.redis, group="bank") as client:
-            assert client.read(["balance", "alice"], 60, at=cluster.groups["bank"]["leader"]) == 205  # It is back.
-    plugin = tmp_path / "site" / "raftplug_bank.py"
-    edited = re.sub(
-        r"(?s)class Bank.*?return self.balances\[account\]\n", blocks(after, "python")[0], plugin.read_text()
-    )
-    plugin.write_text(edited)
-    with dev(tmp_path / "bank-data", env=env) as cluster:
-        assert "2 passed" in paste(cluster, "".join(blocks(after, "sh")), tmp_path)
+            assert client.read(["balance", "alice"], 60, at=leader) == 205  # It is back.
+
+    beginning = r"(?s)class Bank.*?return self.balances\[account\]\n"
+    module.write_text(re.sub(beginning, blocks(steps[6], "python")[0], module.read_text()))
+    with dev(*arguments, cwd=tmp_path) as cluster:
+        follow(steps[6])
+
+    module.write_text(module.read_text() + blocks(steps[7], "python")[0])
+    install = "-m pip install --no-index --no-deps --no-build-isolation --target site ."
+    python(*install.split(), cwd=tmp_path)  # Not into the environment of the other tests.
+    with dev(tmp_path / "bank-data", env={"PYTHONPATH": str(tmp_path / "site")}) as cluster:
+        follow(steps[7])
+        assert "2 passed" in follow(steps[8])
 
 
 def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):

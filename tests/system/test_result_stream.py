@@ -12,7 +12,7 @@ from support.dev import dev
 pytestmark = pytest.mark.process
 
 PLUGIN = """
-import atexit, ctypes, logging, os, sys, threading
+import atexit, ctypes, io, logging, os, sys, threading
 import click, raftplug
 from raftplug.plugins import default
 
@@ -37,8 +37,7 @@ class Wrapper:
     def write(self, text):
         return early.write(text)
 
-if os.environ.get("WRAP"):
-    sys.stdout = Wrapper()
+sys.stdout = eval(os.environ.get("WRAP", "early"))
 say("import")
 atexit.register(say, "exit")
 
@@ -76,7 +75,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("wrap", ["", "yes"])
+@pytest.mark.parametrize("wrap", ["early", "Wrapper()", "io.TextIOWrapper(early.detach())", "open(1, 'w')"])
 def test_what_a_plugin_prints_goes_to_stderr(run, wrap):
     done = run("plugins", "--json", WRAP=wrap)
     assert "noisy" in [each["name"] for each in json.loads(done.stdout)["plugins"]]

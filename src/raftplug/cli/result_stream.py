@@ -22,11 +22,12 @@ from types import FrameType
 from typing import Any, BinaryIO, Final, cast
 
 from raftplug._util.libraries import OURS, package_of
+from raftplug._util.reserved_stdout import ReservedStdout
 
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _PRINTING_LIBRARIES: Final = ("click", "rich")
-_CALLERS_OF_PLUGINS: Final = ("raftplug.plugins", "raftplug._machine.")
+_CALLERS_OF_PLUGINS: Final = ("raftplug.plugins", "raftplug._machine.", "raftplug._util.reserved_stdout")
 
 
 class _Sorter(io.BufferedIOBase):
@@ -95,7 +96,7 @@ def reserve() -> None:
     _sorter = _Sorter(original.write_through)
     atexit.register(_sorter.finish)
     os.dup2(_STDERR, _STDOUT)
-    _text = io.TextIOWrapper(cast(Any, _sorter), original.encoding, original.errors, write_through=True)
+    _text = ReservedStdout(cast(Any, _sorter), original.encoding, original.errors, write_through=True)
     sys.stdout = _text
 
 
