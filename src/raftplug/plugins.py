@@ -39,6 +39,7 @@ from raftplug._util.faults import located
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug._util.forks import follow, notice, on_fork
 from raftplug._util.imports import import_thread_pool, is_being_imported, unfinished_module, wait_for_import
+from raftplug._util.reserved_stdout import keeping_reserved_stdout
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
 from raftplug.transport.cluster import room_in_messages
@@ -222,7 +223,8 @@ class Plugins:
                 attributes = pending.entry.attr.split(".") if pending.entry.attr else []
                 record.plugin = reduce(getattr, attributes, sys.modules[module])
             else:
-                record.plugin = pending.entry.load()
+                with keeping_reserved_stdout():
+                    record.plugin = pending.entry.load()
         except BaseException as error:
             if is_interrupt(error):
                 raise

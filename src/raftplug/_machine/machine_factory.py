@@ -17,6 +17,7 @@ from raftplug._machine.adapters import HOOK
 from raftplug._machine.state_machine import abilities
 from raftplug._util.faults import located
 from raftplug._util.foreign import is_interrupt
+from raftplug._util.reserved_stdout import keeping_reserved_stdout
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
 
@@ -42,7 +43,8 @@ def imported(path: str) -> Callable[..., Any]:
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
     try:
-        found = import_module(module)
+        with keeping_reserved_stdout():
+            found = import_module(module)
     except BaseException as error:
         if is_interrupt(error):
             raise

@@ -38,7 +38,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     is_flag=True,
     help="Make fewer and shorter runs. Skips `transports` and `peers` unless --only or --url asks for them.",
 )
-@click.option("--machine", metavar="NAME", help="Compare the durable writes with this plugin's state machine.")
+@click.option("--machine", metavar="NAME", help="Compare the durable writes with a plugin's machine, or MODULE:CLASS.")
 @click.option("--machine-option", "machine_option", metavar="NAME=VALUE", multiple=True, help="Its option. Repeatable.")
 @click.option(
     "--transition",
