@@ -102,6 +102,7 @@ class OpenStore(Store):
 
 
 @pytest.mark.sim
+@pytest.mark.filterwarnings("ignore:method (forget|sneak)")  # They lack their marks on purpose.
 @pytest.mark.parametrize("check", checks(OpenStore), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine_without_examples(check):
     check()

@@ -70,7 +70,7 @@ _SHORT_HELP: Final = {
     "snapshot": "Take a snapshot and compact the log.",
     "backup": "Back up all groups to a file, or to standard output.",
     "restore": "Create a node's data directory from a backup.",
-    "rehearse": "Try the installed code against a backup.",
+    "rehearse": "Show what the installed code would do to a backup.",
     "log": "Show the Raft log of a stopped node.",
     "skip": "Turn an entry that stops every replica into a failed transition.",
     "verify": "Check a backup, or a stopped node's data directory, for corruption.",
