@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 import redis
-from served import Served, ask, served
+from etcd_oracle import free_ports
+from raftplug_kv import KV, DistributedDict
+from served import Served, ask, served, wait_until_ready
 
-from raftplug import Gauge, StateMachine
+from raftplug import Client, Gauge, Node, StateMachine
 from raftplug.transport.embedded_server import EmbeddedServer
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
@@ -125,6 +127,54 @@ def test_the_page_asks_for_a_token(tmp_path: Path, browser: Any) -> None:
         page.keyboard.press("Enter")
         see(page, "#headline", "n1 leads")
         see(page, "#live", "live")
+        page.close()
+
+
+def test_the_page_shows_values_as_the_commands_do(tmp_path: Path, browser: Any) -> None:
+    with served(tmp_path) as cluster, Client(**cluster.nodes["n1"].client_options()) as client:
+        url = cluster.urls["n1"]
+        settings = DistributedDict(client, "a/")
+        settings["1"] = 55  # In msgpack, the byte of the digit 7.
+        page = opened(browser, url)
+        see(page, "#live", "live")
+        settings.update({"2": 56, "3": "55", "4": {"é": [None, 1.5]}, "5": 2**63 + 1, "6": "gone"})
+        del settings["6"]
+        KV(client).put(b"b", b"7")
+        KV(client).put(b"c", b"\xff")
+        shown = ["55", "56", '"55"', '{"é": [null, 1.5]}', str(2**63 + 1), "7", '{"base64": "/w=="}']
+        values = playwright.expect(page.locator("#keys td:nth-child(2)"))
+        values.to_have_text(shown, timeout=PATIENCE_MS)
+        page.reload()
+        values.to_have_text(shown, timeout=PATIENCE_MS)
+        assert ask(f"{url}/keys")[1]["keys"][0]["value"] == "7"  # Programs still get the stored bytes.
+        page.close()
+
+
+def test_a_click_opens_the_health_of_another_group_but_not_its_data(tmp_path, browser, monkeypatch):
+    sqlite = pytest.importorskip("raftplug_sqlite")
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    groups = {"default": "kv", "other": "kv", "sql": "sqlite", "unopened": "kv"}
+    options = {"url": f"memory://{tmp_path.name}", "data_dir": tmp_path, "bootstrap": True, "serve": [url]}
+    with Node("n1", peers=["n1"], groups=groups, **options) as node:
+        wait_until_ready(url)
+        ask(f"{url}/key", {"mine": "1"})
+        with Client(group="other", **node.client_options()) as client:
+            KV(client).put(b"secret", b"secret")
+        page = opened(browser, url)
+        see(page, "#groups", f"SQLite {sqlite.sqlite_version}")
+        page.get_by_role("link", name="sql").click()
+        see(page, "#headline", "n1 leads sql")
+        see(page, "#hosts", f"SQLite {sqlite.sqlite_version}")
+        assert page.locator("#browser").is_hidden()
+        for route in ("status", "keys"):
+            status, found = ask(f"{url}/{route}?group=other")
+            assert status == 200 and "secret" not in str(found)
+        monkeypatch.setattr("raftplug_http.cluster._MOST_OPEN", 1)
+        assert ask(f"{url}/status?group=unopened")[0] == 429
+        page.get_by_role("link", name="default").click()
+        see(page, "#keys", "mine")
+        page.goto(f"{url}/?group=missing")
+        see(page, "#connection", "knows no group 'missing'")
         page.close()
 
 

@@ -18,6 +18,7 @@ from raftplug.errors import RaftplugError, Unavailable
 from raftplug.kit.listener import Right
 from raftplug.kit.probes import is_available
 from raftplug.problems import Problem, columns, problems_in
+from raftplug_http.answers import refusal
 from raftplug_http.groups import Readings
 from raftplug_http.keys import STREAM, event
 from raftplug_http.routes import Endpoint
@@ -26,11 +27,17 @@ Json = dict[str, Any]
 _EVERY_S: Final = 1.0
 _KEPT: Final = 120  # Samples, for those who begin to look.
 _IDLE_S: Final = 30.0  # Without a request the others are not asked any more.
+_OTHER_IDLE_S: Final = 5.0  # The same for another group, which then makes room.
+_MOST_OPEN: Final = 16  # Other groups that are polled at once; each takes a client.
 _PATIENCE_S: Final = 2.0
 _MOST_GROUPS: Final = 100
 _MOST_GAUGES: Final = 200
 _MOST_PROBLEMS: Final = 20  # Of other groups.
 _OF_CLIENT: Final = "this client: "
+_OF_OTHER_GROUPS: Final = frozenset(
+    {"id", "role", "liveness", "term", "commit", "applied", "lag", "metrics", "problems", "problem_details"}
+    | {"address", "url", "urls", "version", "machine", "machine_version", "disk", "certificates"}
+)
 
 
 class Cluster:
@@ -46,6 +53,9 @@ class Cluster:
     - `groups`, `group_count`: the 100 worst groups, each with `available`, and the number of all.
     - `gauges`, `gauge_count`, `gauge_errors`: the first 200 gauges of this node's state machines.
     - `at`: the Unix time of the sample, in milliseconds.
+    - `is_served`: whether the service's other routes address this group.
+
+    `GET /status?group=NAME` returns the same for another group of the cluster, with fewer fields in `nodes`.
 
     Args:
         node: a running node.
@@ -62,6 +72,8 @@ class Cluster:
         self._news = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._wanted_at = 0.0
+        self._idle_s = _IDLE_S
+        self._others: dict[str, Cluster] = {}
         self.urls: dict[Any, str] = {}
         """Where each node serves HTTP, as it said last."""
 
@@ -85,6 +97,27 @@ class Cluster:
         return self.urls
 
     async def _status(self, request: Request) -> Response:
+        group = request.query_params.get("group") or self._group
+        if group == self._group:
+            return await self._respond(request)
+        if not await self._knows(group):
+            return refusal(f"this node knows no group {group[:100]!r}", 5, 404)
+        self._others = {name: each for name, each in self._others.items() if each._is_polling()}
+        if group not in self._others:
+            if len(self._others) >= _MOST_OPEN:
+                return refusal(f"{_MOST_OPEN} other groups are open at this node: close one, or use another node", 8)
+            self._others[group] = _OtherGroup(self, group)
+        return await self._others[group]._respond(request)
+
+    async def _knows(self, group: str) -> bool:
+        """Whether a group belongs to this cluster.  The transport may also reach those of other clusters."""
+        return group in self._node.leaders() or any(each["name"] == group for each in (await self.latest())["groups"])
+
+    def _is_polling(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    async def _respond(self, request: Request) -> Response:
+        self._want()
         if "text/event-stream" not in request.headers.get("accept", ""):
             return JSONResponse(await self.latest())
         return StreamingResponse(self._events(), media_type="text/event-stream", headers=STREAM)
@@ -103,7 +136,7 @@ class Cluster:
     def _want(self) -> None:
         """Have samples made for a while."""
         self._wanted_at = time.monotonic()
-        if self._task is None or self._task.done():
+        if not self._is_polling():
             self._samples.clear()
             self._task = asyncio.create_task(self._sample())
 
@@ -111,7 +144,7 @@ class Cluster:
         client: Client | None = None
         key = None
         try:
-            while time.monotonic() - self._wanted_at < _IDLE_S:
+            while time.monotonic() - self._wanted_at < self._idle_s:
                 began = time.monotonic()
                 try:
                     key, before = self._node.client_options()["key"], key
@@ -135,6 +168,7 @@ class Cluster:
                 self._news = asyncio.Event()
                 await asyncio.sleep(max(0.1, began + _EVERY_S - time.monotonic()))
         finally:
+            self._task = None  # A request that arrives while the client closes must start polling again.
             if client is not None:
                 await asyncio.to_thread(client.close)
 
@@ -202,4 +236,19 @@ class Cluster:
             "groups": [{**each, "available": is_available(each)} for each in groups],
             "group_count": count,
             "at": time.time_ns() // 1_000_000,
+            "is_served": True,
         }
+
+
+class _OtherGroup(Cluster):
+    """A group that the service does not serve.  Its tokens give no right to that group's data, only to its health."""
+
+    def __init__(self, served: Cluster, group: str) -> None:
+        super().__init__(served._node, group, served._readings)
+        self._idle_s = _OTHER_IDLE_S
+        self.urls = dict(served.urls)
+
+    def _complete(self, found: Json) -> Json:
+        sample = super()._complete(found)
+        nodes = [{name: row[name] for name in row if name in _OF_OTHER_GROUPS} for row in sample["nodes"]]
+        return {**sample, "nodes": nodes, "is_served": False}

@@ -1,6 +1,7 @@
 """Routes for keys and values of text: those of hraftd, and changes as server-sent events.
 
-They show the same keys as etcd's routes.  Bytes that are no UTF-8 appear as `\\xff`.
+They show the same keys as etcd's routes.  Bytes that are no UTF-8 appear as `\\xff`.  With `decode=yes`, /keys and
+/watch give values as `raftplug kv range` prints them.
 """
 
 from __future__ import annotations
@@ -87,6 +88,7 @@ class Keys:
             "keys",
             lambda kv: {"key": _text(kv[0]), "value": _text(kv[1]), "revision": kv[3]},
             _level(request),
+            decode=_wants_decoded(request),
         )
         return Streamed(await started(pieces))
 
@@ -117,9 +119,11 @@ class Keys:
         except QueryFailed as error:
             gone = code_of(error) == OutOfRange.code
             return refusal(error.message, code_of(error), 410 if gone else None)
-        return Streamed(self._events(watch, first), media_type="text/event-stream", headers=STREAM)
+        return Streamed(
+            self._events(watch, first, _wants_decoded(request)), media_type="text/event-stream", headers=STREAM
+        )
 
-    async def _events(self, watch: Json, answer: Any) -> Pieces:
+    async def _events(self, watch: Json, answer: Any, decode: bool) -> Pieces:
         """The changes, from the first answer on; an `error` event ends the stream."""
         cursor, found = answer
         unfinished = None
@@ -128,6 +132,11 @@ class Keys:
         while True:
             if found["events"] or unfinished:
                 await self._buffers.room_for(found)
+                try:
+                    found = await self._decoded(found) if decode else found
+                except RaftplugError as error:
+                    yield _error_event(error)
+                    return
                 yield _changes(found, unfinished)
                 unfinished = found["revision"] if found.get("fragment") else None
             answer = found = None
@@ -135,11 +144,23 @@ class Keys:
                 try:
                     answer = await self._waits.ask({**watch, "cursor": cursor})
                 except RaftplugError as error:
-                    yield f"event: error\ndata: {json.dumps(failure(error)[1])}\n\n".encode()
+                    yield _error_event(error)
                     return
                 if answer is None:
                     yield b":\n\n"
             cursor, found = answer
+
+    async def _decoded(self, found: Json) -> Json:
+        kvs = await self._ranges.shown([kv for kv, _ in found["events"]])
+        return {**found, "events": [(kv, None) for kv in kvs]}
+
+
+def _error_event(error: RaftplugError) -> bytes:
+    return f"event: error\ndata: {json.dumps(failure(error)[1])}\n\n".encode()
+
+
+def _wants_decoded(request: Request) -> bool:
+    return request.query_params.get("decode") == "yes"
 
 
 def _no_change(revision: int) -> Json:

@@ -21,6 +21,8 @@ class Ranges(Pages):
         field: str,
         row: Callable[[Any], Json],
         consistency: Consistency,
+        *,
+        decode: bool = False,
     ) -> Pieces:
         """A JSON object: `head` of the range's answer without keys, and in `field` the `row` of each key."""
         pages = self.pages(request, consistency)
@@ -28,6 +30,8 @@ class Ranges(Pages):
         before, end = encoded({**start, field: []}).removesuffix(b"]}"), encoded(start)
         async for page in pages:
             if "kvs" in page:
+                if decode:
+                    page["kvs"] = await self.shown(page["kvs"])
                 yield before + encoded(list(map(row, page.pop("kvs"))))[1:-1]
             before, end = b",", b'],"more":true}' if "more" in page else b"]}"
         yield end

@@ -50,7 +50,7 @@ class Catalog:
     def shown(self, found: Sequence[KeyValue]) -> list[KeyValue]:
         """The same keys, with the values of dicts as people would type them."""
         formats = self._formats([[each.key, each.mod_revision] for each in found])
-        return [_as_text(each) if format == "dict" else each for each, format in zip(found, formats, strict=True)]
+        return [as_text(each) if format == "dict" else each for each, format in zip(found, formats, strict=True)]
 
     def encode(self, requests: Sequence[Request]) -> list[bytes]:
         """Encode, in place, the typed values of puts and compares that belong to a dict.
@@ -77,12 +77,18 @@ class Catalog:
     def _formats(self, versions: list[list[Any]]) -> list[str]:
         if not self._raw:
             with suppress(Unsupported):
-                parts = batches(versions, lambda each: len(each[0]), _MOST_KEYS, _MOST_BYTES)
-                return [each for part in parts for each in self._kv.ask({"op": "formats", "versions": part})["formats"]]
+                return [each for query in format_queries(versions) for each in self._kv.ask(query)["formats"]]
         return ["raw"] * len(versions)
 
 
-def _as_text(found: KeyValue) -> KeyValue:
+def format_queries(versions: list[list[Any]]) -> Iterator[Request]:
+    """Queries of bounded size for the format of each `[key, mod revision]`."""
+    for part in batches(versions, lambda each: len(each[0]), _MOST_KEYS, _MOST_BYTES):
+        yield {"op": "formats", "versions": part}
+
+
+def as_text(found: KeyValue) -> KeyValue:
+    """A key of a dict with its value as people would type it; unchanged if no text means that value."""
     try:
         text = to_text(decoded(found.key, found.value))
     except InvalidValue:

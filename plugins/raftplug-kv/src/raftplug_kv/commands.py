@@ -19,7 +19,8 @@ from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 from raftplug_kv import client as calls
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, Event, KeyValue, TxnResult
-from raftplug_kv.dumps import from_plain, plain
+from raftplug_kv.dumps import from_plain
+from raftplug_kv.encoding import plain
 from raftplug_kv.errors import Unsupported
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL

@@ -18,7 +18,6 @@ Version 2 is written only if the store needs these lines too::
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
@@ -27,7 +26,7 @@ from raftplug import reading
 from raftplug.cli import parse_json
 from raftplug.errors import InvalidArgument
 from raftplug.kit.ops import short
-from raftplug_kv.encoding import decoded, encoded, to_json, utf8
+from raftplug_kv.encoding import decoded, encoded, plain, to_json, utf8
 
 FORMAT: Final = "raftplug-kv"
 VERSION: Final = 2
@@ -43,14 +42,6 @@ class Item(NamedTuple):
     key: bytes
     value: bytes
     kind: str = "bytes"
-
-
-def plain(data: bytes) -> Any:
-    """Bytes as JSON has them: text, or {"base64": …}."""
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return {"base64": base64.b64encode(data).decode()}
 
 
 def from_plain(value: Any, what: str) -> bytes:

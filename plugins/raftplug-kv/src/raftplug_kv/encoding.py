@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 import json
 from typing import Any
@@ -71,6 +72,14 @@ def to_json(value: Any) -> str | None:
 def to_text(value: Any) -> str | None:
     """The inverse of `from_text`; None if there is none."""
     return value if type(value) is str and from_text(value) == value else to_json(value)
+
+
+def plain(data: bytes) -> Any:
+    """Bytes as JSON has them: text, or {"base64": …}."""
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(data).decode()}
 
 
 def utf8(text: Any, what: str) -> bytes:

@@ -7,6 +7,8 @@ const WINDOWS_S = [30, 120]; // The least and the most that the plots show.
 const GROUPS = 10; // Groups that are shown at first.
 const HEADLINES = { no_quorum: "Waiting for quorum", no_leader: "Electing a leader" }; // By the obstacle's code.
 const LONG = 120; // A longer value is folded.
+const CHOSEN = new URLSearchParams(location.search).get("group"); // Null for the group that is served.
+const queryOf = (group) => (group ? `?${new URLSearchParams({ group })}` : "");
 
 function make(tag, attributes = {}, ...children) {
   const svg = ["svg", "path", "line"].includes(tag);
@@ -51,8 +53,9 @@ async function ask(path, options = {}) {
     await new Promise((resolve) => $("#access").addEventListener("submit", resolve, { once: true }));
     return ask(path, options);
   }
-  if (!answer.ok) throw Object.assign(new Error((await answer.text()).trim()), { status: answer.status });
-  return answer;
+  if (answer.ok) return answer;
+  const { message } = await answer.json().catch(() => ({ message: answer.statusText }));
+  throw Object.assign(new Error(message), { status: answer.status });
 }
 
 $("#access").addEventListener("submit", (event) => {
@@ -160,7 +163,8 @@ function showSummary(now) {
   const spare = now.survives;
   const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failure";
   write($("#group"), now.cluster ? `${now.cluster} · ${now.group}` : now.group);
-  write($("#headline"), obstacle ? (HEADLINES[obstacle.code] ?? "Writes have stopped") : `${now.leader.id} leads`);
+  const leads = `${now.leader.id} leads${now.group_count > 1 ? ` ${now.group}` : ""}`;
+  write($("#headline"), obstacle ? (HEADLINES[obstacle.code] ?? "Writes have stopped") : leads);
   const term = `term ${number(now.term ?? 0)}`;
   const up = reachable === null || now.nodes.length < needed ? [] : [`${reachable} of ${now.nodes.length} nodes up`];
   write($("#quorum"), [term, ...up, obstacle?.text ?? (up.length ? more : "only this node's view")].join(" · "));
@@ -178,7 +182,8 @@ function showSummary(now) {
 function showProblems(now) {
   $("#problems").hidden = !now.problems.length;
   fill($("#problems ul"), now.problems, ({ node, group, text, remedy }) => {
-    const line = make("p", {}, `${node}${group ? `, group ${group}` : ""}: ${text}`);
+    const where = group ? [", group ", make("a", { href: queryOf(group) }, group)] : [];
+    const line = make("p", {}, `${node}`, ...where, `: ${text}`);
     return make("li", {}, line, ...(remedy ? [make("p", {}, remedy)] : []));
   });
 }
@@ -194,7 +199,7 @@ function showNodes(now, before) {
     const [name, ...cells] = row.children;
     const link = name.firstElementChild;
     write(link, `${node.id}`);
-    if (node.url && node.id !== now.me.id) link.href = node.url;
+    if (node.url && node.id !== now.me.id) link.href = node.url + queryOf(CHOSEN);
     const texts = [
       node.role ?? (node.liveness === "dead" ? "no answer (dead)" : "no answer"),
       ...[node.term, node.commit, node.applied, node.lag].map(figure),
@@ -219,22 +224,34 @@ function sent(was, is, ms) {
   return `${short(Math.max(0, total(is) - total(was)) / ms)} kB/s`;
 }
 
+/** The version of the machine "sqlite" is SQLite's version number, followed by two digits for the plugin's revision. */
+function machineVersion({ machine, machine_version: version }) {
+  if (!/^(raftplug_)?sqlite\b/.test(machine) || !(version >= 1e8)) return `${version ?? "–"}`;
+  const parts = [1e8, 1e5, 100].map((unit) => Math.floor(version / unit) % 1000);
+  return `SQLite ${parts.join(".")}, revision ${version % 100}`;
+}
+
 let groupLimit = GROUPS;
 function showGroups(now) {
   const shown = now.groups.slice(0, groupLimit);
   const count = number(now.group_count);
   write($("#groups h2 span"), shown.length < now.group_count ? `${shown.length} of ${count}, worst first` : "");
   $("#all-groups").hidden = shown.length === now.groups.length;
-  fill($("#groups tbody"), shown, ({ name, state, available, leader, up, voters, machine, machine_version: version }) =>
+  // Only what is shown may redraw the rows, or their links would lose the focus.
+  const rows = shown.map((group) => {
+    const { name, state, available, leader, up, voters, machine } = group;
+    return { name, state, available, leader, up, voters, machine, version: machineVersion(group) };
+  });
+  fill($("#groups tbody"), rows, ({ name, state, available, leader, up, voters, machine, version }) =>
     make(
       "tr",
       available === false ? { class: "unavailable" } : {},
-      make("th", { scope: "row" }, name),
+      make("th", { scope: "row" }, make("a", { href: queryOf(name), "aria-current": name === now.group }, name)),
       make("td", state === "degraded" ? { class: "bad" } : {}, state ?? "–"),
       make("td", {}, `${leader ?? "–"}`),
       make("td", {}, voters?.length ? `${up} of ${voters.length}` : "–"),
       make("td", { class: "wide" }, machine ?? "–"),
-      make("td", { class: "wide number" }, `${version ?? "–"}`),
+      make("td", { class: "wide number" }, version),
     ),
   );
 }
@@ -253,7 +270,7 @@ function showHosts(now) {
     const cells = [
       ["", [...addresses].join(", ") || "–"],
       ["wide", node.version ?? "–"],
-      ["wide number", `${node.machine_version ?? "–"}`],
+      ["wide number", machineVersion(node)],
       [`number${mark("disk_")}`, node.disk ? size(node.disk.free) : "–"],
       [`date${mark("certificate_")}`, date],
     ];
@@ -287,6 +304,7 @@ function showGauges({ gauges, gauge_count: count, gauge_errors: errors }) {
 
 let drawing = 0;
 function takeSample(now) {
+  if (CHOSEN && now.is_served) return location.replace("/"); // That page also has the keys.
   samples = [...samples.filter((each) => now.at - each.at <= 1000 * WINDOWS_S[1] && each.at < now.at), now];
   cancelAnimationFrame(drawing); // Of several at once only the last one is drawn.
   drawing = requestAnimationFrame(() => {
@@ -313,7 +331,7 @@ let [keys, limit, total, isPart, planned] = [new Map(), PAGE, 0, false, 0];
 
 /** The first keys that begin with a prefix, as this node knows them, and how many there are. */
 async function list(prefix, limit, signal) {
-  const parameters = new URLSearchParams({ prefix, limit, level: "stale" });
+  const parameters = new URLSearchParams({ prefix, limit, level: "stale", decode: "yes" });
   return (await ask(`/keys?${parameters}`, { signal })).json();
 }
 
@@ -380,9 +398,10 @@ let browsing = new AbortController();
 
 async function follow(signal) {
   while (!signal.aborted) {
-    await listen("/status", signal, takeSample).catch(() => {});
+    const error = await listen(`/status${queryOf(CHOSEN)}`, signal, takeSample).catch((error) => error);
     if (signal.aborted) return;
     connected(false);
+    if (error?.status) write($("#connection"), error.message);
     await pause(1000);
   }
 }
@@ -394,7 +413,7 @@ async function browse() {
   while (!signal.aborted) {
     try {
       const revision = await loadKeys(prefix, signal);
-      await listen(`/watch?prefix=${encodeURIComponent(prefix)}&after=${revision}`, signal, takeChange);
+      await listen(`/watch?${new URLSearchParams({ prefix, after: revision, decode: "yes" })}`, signal, takeChange);
     } catch (error) {
       $("#browser").hidden = error.status === 400; // The group has another state machine.
     }
@@ -411,7 +430,8 @@ function run() {
   if (document.hidden) return;
   running = new AbortController();
   follow(running.signal);
-  browse();
+  if (CHOSEN) $("#browser").hidden = true; // /keys has only those of the served group.
+  else browse();
 }
 
 $("#search").addEventListener("submit", (event) => event.preventDefault());

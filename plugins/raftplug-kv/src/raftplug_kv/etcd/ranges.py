@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+import json
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 from raftplug import Consistency, Node
+from raftplug_kv.catalog import as_text, format_queries
+from raftplug_kv.client import KeyValue
+from raftplug_kv.encoding import plain
 from raftplug_kv.errors import KVError, ResponseTooLarge
 from raftplug_kv.etcd.buffers import Budget, is_large
 from raftplug_kv.etcd.requests import REVISIONS, Json
@@ -36,6 +41,12 @@ def small_answer(request: Json, machine: Any) -> Json | KVError | None:
     return None if type(found) is not dict or (is_cut and found["more"]) or is_large(found) else found
 
 
+def _shown(found: KeyValue, format: str) -> KeyValue:
+    value = plain((as_text(found) if format == "dict" else found).value)
+    text = value if isinstance(value, str) else json.dumps(value)
+    return found._replace(value=text.encode())
+
+
 class Pages:
     """Reads large ranges in pages from one group of a node."""
 
@@ -48,6 +59,14 @@ class Pages:
         """Query this node's local state, which is at least as new as in its earlier answers."""
         found: Json = await self._node.read_async(query, group=self._group, consistency=consistency)
         return found
+
+    async def shown(self, kvs: Sequence[Sequence[Any]]) -> list[KeyValue]:
+        """Return the keys of a page with their values as `raftplug kv range` prints them, in UTF-8."""
+        found = [KeyValue(*each) for each in kvs]
+        formats: list[str] = []
+        for query in format_queries([[each.key, each.mod_revision] for each in found]):
+            formats += (await self.read(query))["formats"]
+        return await asyncio.to_thread(lambda: list(map(_shown, found, formats)))  # Large values take long to decode.
 
     async def pages(self, request: Json, consistency: Consistency = "stale") -> AsyncIterator[Json]:
         """Yield the response without keys, then `kvs` of each page, then `more` if it was not known before."""
