@@ -54,6 +54,7 @@ class Screen:
         if now - self._shown_at < _EVERY_S[self._live is not None]:
             return
         operations = load.done() if load is not None else 0
+        has_progress = operations > self._shown_operations
         if load is not None and operations:
             p50, p99 = load.recent_ms(self._marks)
             rate = (operations - self._shown_operations) / (now - self._shown_at)
@@ -69,8 +70,12 @@ class Screen:
             self._live.update(_table(status, dead, self._numbers))
         elif self._numbers:
             leader = status.get("leader")
-            leads = "no leader" if leader is None or leader in dead else f"{leader} leads"
-            self._print(f"{now - self._begun:6.1f} s  {self._numbers}   {leads}")
+            line = f"{now - self._begun:6.1f} s  {self._numbers}"
+            if leader is not None and leader not in dead:
+                line += f"   {leader} leads"
+            elif not has_progress:  # After a kill the status lags by seconds, and operations prove a leader.
+                line += "   no leader"
+            self._print(line)
 
     def _print(self, line: str) -> None:
         """Print a line that begins with the time.  In a terminal, a long one continues below its text."""
