@@ -1,13 +1,11 @@
-"""Generates docs/reference/ from the code.  Needs raftplug and its plugin packages installed.
+"""Generates docs/reference/ from the code.  Needs raftplug, its plugin packages and griffe installed.
 
 python docs/generate.py [--check]
 """
 
 from __future__ import annotations
 
-import ast
 import importlib
-import inspect
 import re
 import textwrap
 import tomllib
@@ -15,11 +13,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from copy import copy
 from dataclasses import asdict
-from functools import cache
-from itertools import pairwise
-from pathlib import Path
 
 import click
+from api_pages import entries, linked, listing, names_of, paragraph, text_of, whole_description
+from public_api import DOCS, PUBLIC, find
 from raftplug_http import metrics as exported
 
 import raftplug
@@ -27,25 +24,7 @@ from raftplug import Settings, cli
 from raftplug._base import constants
 from raftplug.problems import CODES
 
-DOCS = Path(__file__).resolve().parent
-SOURCES = [DOCS.parent / "src", *sorted(DOCS.parent.glob("plugins/*/src"))]
-PUBLIC = tomllib.loads((DOCS / "public.toml").read_text())
-Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
-CONVENTIONS = "See the [conventions](index.md#conventions) for asyncio and for common arguments."
-# Descriptions that say no more than those conventions.
-USUAL_ARGUMENT = re.compile(
-    r"(?m)\n    (timeout: (the longest wait, in )?seconds; None (waits without|means no) limit"
-    r"|group: the group's name(; by default the node's first group)?|node: a running node"
-    r"|client: a client of the group|(transition|query): plain data)\.$(?!\n     )"
-)
-USUAL_TWIN = re.compile(
-    r"(As )?`\w+`(,? for asyncio|, but returns a future|; the future gets the \w+)\.|The asyncio form of `\w+`\."
-)
 CONNECTION = ("--redis", "--prefix", "--cluster", "--key-file", "--config")
-
-
-def paragraph(text: str) -> str:
-    return textwrap.fill(" ".join(text.split()), 120, break_on_hyphens=False, break_long_words=False)
 
 
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
@@ -57,215 +36,6 @@ def amount(value: int, name: str) -> str:
         if name.endswith("bytes") and value % size == 0:
             return f"{value // size:,} {unit}"
     return f"{value:,}"
-
-
-def names_of(names: Iterable[str]) -> str:
-    return ", ".join(f"`{name}`" for name in names)
-
-
-def is_decorated(node: Definition, ending: str) -> bool:
-    return any(ast.unparse(each).endswith(ending) for each in node.decorator_list)
-
-
-def definitions(body: list[ast.stmt]) -> dict[str, Definition]:
-    found = (each for each in body if isinstance(each, Definition))
-    return {each.name: each for each in found if not is_decorated(each, ".setter")}
-
-
-@cache
-def parsed(module: str) -> list[ast.stmt]:
-    """Sources are parsed, not imported, so that the pages do not depend on the core in use."""
-    files = (source / (module.replace(".", "/") + end) for source in SOURCES for end in (".py", "/__init__.py"))
-    return next((ast.parse(file.read_text()).body for file in files if file.exists()), [])
-
-
-def defined(module: str) -> dict[str, Definition]:
-    return definitions(parsed(module))
-
-
-def home_of(module: str, name: str) -> str:
-    """The module that defines a name, found by following the imports of `module`."""
-    if (module, name) == ("raftplug", "Future"):  # Its imports lead to a type stub.
-        return ".".join(next(SOURCES[0].rglob("future.py")).relative_to(SOURCES[0]).with_suffix("").parts)
-    for statement in parsed(module):
-        for each in statement.body if isinstance(statement, ast.If) else [statement]:
-            if isinstance(each, ast.ImportFrom) and {name, "*"} & {alias.name for alias in each.names}:
-                return module if each.module == module else home_of(each.module, name)
-    return module
-
-
-@cache
-def places() -> dict[tuple[str, str], tuple[str, str]]:
-    """For each public definition, by its module and name: the page and the public module that describe it."""
-    found = {}
-    for page, modules in PUBLIC["pages"].items():
-        for public in modules:
-            for name in importlib.import_module(public).__all__:
-                found.setdefault((home_of(public, name), name), (page, public))
-    return found
-
-
-def link(module: str, name: str) -> str:
-    page, public = places()[module, name]
-    anchor = name if page == "errors" else public.replace(".", "") + name
-    return f"[`{name}`]({page}.md#{anchor.lower()})"
-
-
-def bases_of(module: str, name: str) -> list[tuple[str, str]]:
-    """The module and name of each direct base class that raftplug defines, except those for deprecated uses."""
-    names = [ast.unparse(base).partition("[")[0] for base in getattr(defined(module).get(name), "bases", ())]
-    bases = ((home_of(module, each), each) for each in names)
-    return [(home, each) for home, each in bases if each in defined(home) and not home.endswith("._compat")]
-
-
-def public_bases(module: str, name: str) -> Iterator[tuple[str, str]]:
-    for base in bases_of(module, name):
-        yield from [base] if base in places() else public_bases(*base)
-
-
-def assignments(body: list[ast.stmt]) -> Iterator[tuple[ast.expr, ast.expr]]:
-    for statement in body:
-        for target in statement.targets if isinstance(statement, ast.Assign) else ():
-            yield from zip(*(getattr(each, "elts", [each]) for each in (target, statement.value)), strict=False)
-
-
-@cache
-def members_of(module: str, name: str) -> dict[str, Definition]:
-    """The methods of a class, with those of its bases and those made by `raftplug.facade`."""
-    members, body = {}, defined(module)[name].body
-    for base in reversed(bases_of(module, name)):
-        members |= members_of(*base)
-    members |= definitions(body)
-    for target, value in assignments(body):
-        is_guarded = isinstance(value, ast.Call) and ast.unparse(value.func) == "guarded"
-        match target, value.args[0] if is_guarded else value:
-            case ast.Name(key), ast.Call(ast.Name("sync" | "coroutine" as form), [steps]):
-                if method := members.get(ast.unparse(steps).rpartition(".")[2].rstrip(")")):  # Or guarded(…).
-                    kind = ast.FunctionDef if form == "sync" else ast.AsyncFunctionDef
-                    returns = getattr(method.returns, "slice", None)  # The T of Steps[T].
-                    members[key] = kind(key, method.args, method.body, [], returns)
-    return members
-
-
-def attributes(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
-    """Name and docstring of each documented attribute."""
-    for pair in pairwise(body):
-        match pair:
-            case (
-                ast.AnnAssign(target=ast.Name(name)) | ast.Assign(targets=[ast.Name(name)]),
-                ast.Expr(ast.Constant(str(text))),
-            ):
-                yield name, text
-
-
-def signature(name: str, function: Definition, arguments: str = "") -> str:
-    arguments = arguments or re.sub(r"^(self|cls)(, )?", "", ast.unparse(function.args))
-    is_property = is_decorated(function, "property")
-    text = name if is_property else f"{name}({arguments})"
-    if function.returns and function.name != "__init__":
-        text += f"{':' if is_property else ' ->'} {ast.unparse(function.returns)}"
-    if isinstance(function, ast.AsyncFunctionDef):
-        text = f"async {text}"
-    text = re.sub(r"(?<!,) ", "\0", text)  # Lines break only after commas.
-    return textwrap.fill(text, 120, subsequent_indent="    ").replace("\0", " ")
-
-
-def docstring(node: Definition) -> str:
-    text = re.sub(r"\n\nArgs:(?!\n    )", "", USUAL_ARGUMENT.sub("", ast.get_docstring(node) or ""))
-    return text.replace("\n\n::\n", "\n").replace("::\n", ":\n")
-
-
-def block(heading: str, *texts: str) -> str:
-    return f"{heading}\n\n```text\n" + "\n\n".join(filter(None, texts)) + "\n```"
-
-
-def entry(heading: str, calls: list[str], text: str) -> str:
-    """A list item if the text is one paragraph, and otherwise a section."""
-    if "\n\n" in text:
-        return block(heading, "\n".join(calls), text)
-    return "- " + paragraph(names_of(calls) + (text and f": {text}")).replace("\n", "\n  ")
-
-
-def list_first(entries: list[str]) -> Iterator[str]:
-    if items := [each for each in entries if each.startswith("- ")]:
-        yield "\n".join(items)
-    yield from (each for each in entries if each not in items)
-
-
-def methods(module: str, name: str, owners: dict[ast.stmt, str]) -> Iterator[str]:
-    """What a class adds to its public bases.  `owners` has the class under which a method was described."""
-    members = members_of(module, name)
-    inherited = {key: each for base in public_bases(module, name) for key, each in members_of(*base).items()}
-    private = PUBLIC["private_members"]["*"] + PUBLIC["private_members"].get(name, [])
-    members = {key: each for key, each in members.items() if key[0] != "_" and key not in private}
-    calls, texts, shared = {}, {}, defaultdict(list)
-    for key, each in sorted(members.items(), key=lambda item: item[0].endswith("_async")):
-        text, blocking = docstring(each), key.removesuffix("_async")
-        if each is inherited.get(key) or (not text and (key in inherited or not module.startswith("raftplug_"))):
-            continue
-        original = next(other for other in members if members[other].body is each.body)
-        is_twin = blocking != key and blocking in calls and ast.dump(each.args) == ast.dump(members[blocking].args)
-        if is_twin and (text == texts[blocking] or USUAL_TWIN.fullmatch(text)):
-            calls[blocking].append(signature(key, each, "…"))
-        elif owners.setdefault(each.body[0], link(module, name)) != link(module, name) and original not in inherited:
-            shared[owners[each.body[0]]].append(key)
-        elif original != key:
-            calls[key], texts[key] = [key], f"The same as `{original}`."
-        else:
-            calls[key], texts[key] = [signature(key, each, "…" if is_twin else "")], text
-    for owner, keys in shared.items():
-        yield paragraph(f"As in {owner}: {names_of(keys)}.")
-    yield from list_first([entry(f"#### {name}.{key}", calls[key], texts[key]) for key in members if key in calls])
-
-
-def described(public: str, module: str, name: str, owners: dict[ast.stmt, str]) -> Iterator[str]:
-    node, heading = defined(module).get(name), f"### {public}.{name}"
-    if node is None:
-        value = getattr(importlib.import_module(public), name)
-        if getattr(value, "__qualname__", None) == name and str(value.__module__).startswith("raftplug"):
-            raise click.ClickException(f"cannot find the definition of {public}.{name}")
-        if text := dict(attributes(parsed(module))).get(name):
-            yield entry(heading, [name], paragraph(text))
-    elif not isinstance(node, ast.ClassDef):
-        call, text = signature(name, node), docstring(node)
-        yield entry(heading, [call], text) if "." in public else block(heading, call, text)
-    elif name.startswith("Async"):
-        if not USUAL_TWIN.fullmatch(docstring(node)):
-            yield f"{heading}\n\n{docstring(node)}"
-    else:
-        bases, init = list(public_bases(module, name)), members_of(module, name).get("__init__")
-        is_own = init and all(init is not members_of(*base).get("__init__") for base in bases)
-        texts = [signature(name, init) if is_own else "", docstring(node)]
-        if name != "Settings":  # They have their own page.
-            texts += [paragraph(f"{key}: {text}") for key, text in attributes(node.body) if key[0] != "_"]
-        is_prose = not is_own and "\n" not in "\n".join(texts[1:])
-        yield f"{heading}\n\n{texts[1]}" if is_prose else block(heading, *texts)
-        if bases:
-            yield f"Subclass of {', '.join(link(*base) for base in bases)}."
-        if public not in PUBLIC["without_members"]:
-            yield from methods(module, name, owners)
-
-
-def listing(page: str) -> Iterator[str]:
-    """Describe the `__all__` of each module of a page.  A name that two modules export is described once."""
-    yield CONVENTIONS
-    owners = {}
-    for public, summary in PUBLIC["pages"][page].items():
-        names = [(home_of(public, name), name) for name in importlib.import_module(public).__all__]
-        bases = {base for each in names for base in public_bases(*each)}
-        entries, others = [], []
-        for home, name in sorted(names, key=lambda each: (each[1].startswith("Async"), each not in bases)):
-            is_hook = name.startswith("raftplug_") and public.startswith("raftplug_")
-            if places()[home, name] != (page, public):
-                others.append(f"`{name}`" if name.startswith("Async") else link(home, name))
-            elif not is_hook and (texts := list(described(public, home, name, owners))):
-                entries.append("\n\n".join(texts))
-            else:
-                others.append(f"`{name}`")
-        exports = f" It {'also ' * bool(entries)}exports {', '.join(others)}." if others else ""
-        yield f"## {public}"
-        yield paragraph(f"Provides {summary}.{exports}")
-        yield from list_first(entries)
 
 
 def index() -> Iterator[str]:
@@ -406,7 +176,7 @@ def commands() -> Iterator[str]:
         command.params = [each for each in command.params if each not in taken[context]]
         text = command.get_help(context).partition("\n\nCommands:\n")[0]  # They have their own sections.
         text = re.sub(rf"Usage: {path} \[OPTIONS\]( COMMAND \[ARGS\]\.\.\.)?\n\n", "", text)
-        yield block(f"{'#' * len(path.split())} {path}", textwrap.dedent(text))
+        yield f"{'#' * len(path.split())} {path}\n\n```text\n{textwrap.dedent(text)}\n```"
         leaves = (each for each in contexts if not isinstance(each.command, click.Group))
         below = [taken[each].values() for each in leaves if each.command_path.startswith(f"{path} ")]
         options, *others = below or [taken[context].values()]
@@ -430,10 +200,9 @@ def settings() -> Iterator[str]:
         `lead_reluctance`. `lease_ms`, `accept_changed_outcomes` and `strict_outcomes` affect safety.""")
     yield "A variable is `RAFTPLUG_` and the setting's name in capitals, such as `RAFTPLUG_ELECTION_TIMEOUT_MS`."
     yield "See [Failover](../failover.md#timeouts-and-lock-ttls) for how to choose timeouts."
-    texts = dict(attributes(defined("raftplug._base.settings")["Settings"].body))
     for name, value in asdict(Settings()).items():
         yield f"## {name}\n\nDefault: {amount(value, name)}."
-        yield paragraph(texts[name])
+        yield paragraph(text_of(find(f"raftplug.Settings.{name}")))
 
 
 def limits() -> Iterator[str]:
@@ -459,15 +228,12 @@ def limits() -> Iterator[str]:
 def errors() -> Iterator[str]:
     yield "# Errors"
     yield "All are in `raftplug.errors`. See [Embedding](../embedding.md#errors-and-retries) for when to retry."
-    for name in defined("raftplug.errors"):
-        kind = getattr(raftplug.errors, name)
-        if name in raftplug.errors.__all__:
-            base = next(each.__name__ for each in kind.__mro__[1:] if each.__name__[0] != "_")
-            text, _, fields = inspect.getdoc(kind).partition("Attributes:\n")
-            yield f"{'##' if base in ('Exception', 'RaftplugError') else '###'} {name}"
-            yield paragraph(f"Subclass of `{base}`. {text}")
-            if fields:
-                yield re.sub(r"(?m)^    (\w+):", r"- `\1`:", fields)
+    for entry in sorted(entries()["raftplug.errors"], key=lambda each: each.definition.lineno):
+        kind = getattr(raftplug.errors, entry.title)
+        base = next(each.__name__ for each in kind.__mro__[1:] if each.__name__[0] != "_")
+        yield f"{'##' if base in ('Exception', 'RaftplugError') else '###'} {entry.title}"
+        yield linked(f"Subclass of `{base}`.", entry)
+        yield from whole_description(entry)
 
 
 def metrics() -> Iterator[str]:

@@ -42,3 +42,9 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         return f"[{match[1]}]({os.path.relpath(target, here.parent)}{match[3]})"
 
     return re.sub(r"\[([^\[\]]*)\]\(([^)#:\s]+)(#[^)]*|)\)", link, markdown)
+
+
+def on_page_content(html: str, page: Page, **_: object) -> str:
+    """Mark the pages of the API for site.css."""
+    is_api = page.file.src_uri in {f"reference/{name}.md" for name in ("api", "packages", "kit", "testing")}
+    return f'<span class="reference"></span>{html}' if is_api else html
