@@ -10,6 +10,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 hooks: [docs/site_hooks.py]
+extra_css: [site.css]
 exclude_docs: |
   *.py
   *.dot

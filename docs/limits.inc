@@ -162,6 +162,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | all unsent responses above 32 KiB | 32 MiB of the last 0.1 s; 256 MiB | they wait; readers over 2 s behind 512 KiB/s are disconnected |
 | range in key order, `/keys`, a watched revision | none | streamed in pages |
 | response to another range, txn or `prev_kv` | 8 MiB | 429 |
+| other groups open on the status page | 16 per service | 429 until one has been closed for 5 s |
 | gauges of a state machine | 1,000 per group; 200 on the page | omitted |
 | nesting of a txn | 48 levels | refused |
 

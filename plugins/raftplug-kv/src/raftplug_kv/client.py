@@ -207,7 +207,7 @@ class _Calls:
     ) -> Steps[TxnResult]:
         """Atomically execute `success` if all comparisons hold, and otherwise `failure`.  Raises the errors of `put`.
 
-        The functions `compare`, `put`, `get` and `delete` of `raftplug_kv.client` build the arguments.
+        `compare` and the other functions of `raftplug_kv.client` build the arguments.
         """
         request = {"op": "txn", "compare": [*compares], "success": [*success], "failure": [*failure]}
         found = yield from self._change(request)
