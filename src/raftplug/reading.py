@@ -24,6 +24,8 @@ __all__ = ["base64", "boolean", "decode", "duration", "integer", "lines", "read_
 
 _BOM: Final = "\ufeff"
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+# An encrypting key, a last part of 16 or more letters and digits, or padded Base64.
+_LIKE_KEY: Final = re.compile(r"encrypt:|(^|[/\\,\s])(?=[a-z]*\d)[a-z\d]{16,}\s*$|=\s*$", re.IGNORECASE)
 _LINE_END: Final = re.compile(r"\r\r?\n|\r")
 _NUMBER: Final = r"\+?(?:[0-9]+(?:_[0-9]+)*(?:\.[0-9]*)?|\.[0-9]+)(?:e[-+]?[0-9]{1,2})?"
 _QUANTITY: Final = re.compile(rf"({_NUMBER})\s*([a-zµμ]*)\s*")
@@ -52,7 +54,8 @@ def read_text(path: str | os.PathLike[str], what: str, *, max_bytes: int) -> str
 
     Args:
         path: the file to read.
-        what: describes the file in errors, such as "key file".
+        what: describes the file in errors, such as "key file".  The path of a "key file" is left out if it looks like
+            a key.
         max_bytes: a larger file is refused.
     """
     if not isinstance(path, str | os.PathLike):
@@ -62,6 +65,9 @@ def read_text(path: str | os.PathLike[str], what: str, *, max_bytes: int) -> str
         with open(path, "rb") as file:
             data = file.read(max_bytes + 1)
     except OSError as error:
+        if what == "key file" and _LIKE_KEY.search(os.fsdecode(path)):
+            advice = "its path is not shown, because it looks like a key: give the file's name, not its content"
+            raise InvalidArgument(f"{what}: {error.strerror}; {advice}") from None
         raise InvalidArgument(f"{where}: {error.strerror}") from None
     except ValueError:
         raise InvalidArgument(f"{what} {short(path)}: invalid path") from None

@@ -15,9 +15,10 @@ from raftplug_primitives import Lock
 from raftplug_queue import Jobs
 
 import raftplug
+from raftplug.errors import InvalidArgument
 from raftplug.testing import NodeProcesses
 from support.carts import Cart, Empty
-from support.processes import PEERS, invoke, path_with, succeeded
+from support.processes import PEERS, invoke, path_with, refused, succeeded
 from support.servers import valkey_server  # noqa: F401
 from support.waiting import PATIENCE_S, wait_until
 
@@ -177,6 +178,39 @@ def test_a_rotation_in_both_directions_fails_no_request(server, tmp_path):
                 is_unfinished = len(keys) == 2
                 assert_reported(server.url, keys[0], "not fully encrypted" if is_unfinished else traffic, is_unfinished)
     assert sorted(lengths) == list(range(1, len(lengths) + 1))
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("how", ["reload", "kill"])
+def test_after_a_rotation_the_old_key_is_named_and_sends_nothing(server, tmp_path, how):
+    file = tmp_path / "key"
+    file.write_text(SIGNING)
+    with NodeProcesses("kv", (), url=server.url, options=lambda id: ["--key-file", str(file)]) as cluster:
+        cluster.start("n1", "--bootstrap", "--peers", "n1")
+        cluster.wait_for("n1")
+        with raftplug.Client(server.url, key=SIGNING) as client:
+            KV(client).put(b"k", b"v")
+        for keys in ([SIGNING, ENCRYPTING], [ENCRYPTING, SIGNING], [ENCRYPTING]):
+            file.write_text(",".join(keys))
+            if how == "reload":
+                reload(cluster, "n1")
+            else:
+                cluster.kill("n1")
+                cluster.start("n1")
+                cluster.wait_for("n1")
+        assert_reported(server.url, ENCRYPTING, "encrypted", False)
+        with Monitor(server) as monitor, raftplug.Client(server.url, key=SIGNING) as client:
+            with pytest.raises(InvalidArgument, match="another cluster key"):
+                KV(client).put(b"k", MARKER.encode())
+            monitor.end_step("put")
+        assert monitor.shown == {"put": False}
+        refused(invoke("status", "--url", server.url, RAFTPLUG_CLUSTER_KEY=SIGNING), 2, "another cluster key")
+        for environment in ({}, {"RAFTPLUG_CLUSTER_KEY": SIGNING}):
+            report = json.loads(succeeded(invoke("doctor", "--json", "--url", server.url, **environment)).stdout)
+            checks = {check["check"]: check for check in report["checks"]}
+            assert checks["cluster key"]["result"] == checks["traffic"]["result"] == "note"
+            assert "but the nodes have" in checks["cluster key"]["found"]
+            assert checks["traffic"]["found"] == "not verified: encrypted"
 
 
 @pytest.mark.process

@@ -74,6 +74,65 @@ def test_a_misspelt_prefix_is_refused_in_text_and_signs_with_a_warning_in_bytes(
     assert SIGNING[:10] not in caplog.text + str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        (f"{VARIABLE}={ENCRYPTING}", "remove NAME=.*keep 'encrypt:'"),
+        (f"export {VARIABLE}='{ENCRYPTING}'", "remove NAME="),
+        (f'key = "{ENCRYPTING}"', "remove NAME="),
+        (f"# production cluster key\n{ENCRYPTING}", "comments are not supported"),
+        (f"{SIGNING} #prod", "comments are not supported"),
+    ],
+)
+def test_what_does_not_belong_in_a_key_file_is_named(tmp_path, text, why):
+    (tmp_path / "key").write_text(text)
+    with pytest.raises(InvalidArgument, match=why) as caught:
+        read_key_file(tmp_path / "key")
+    assert SIGNING not in str(caught.value)
+
+
+def test_a_key_that_may_be_a_comment_is_used_with_a_warning(tmp_path, caplog):
+    (tmp_path / "key").write_text(f"#{SIGNING}=\n{ENCRYPTING}")
+    assert read_key_file(tmp_path / "key") == (f"#{SIGNING}=", ENCRYPTING)
+    assert "if it is a comment" in caplog.text and SIGNING not in caplog.text
+
+
+@pytest.mark.parametrize("key", [ENCRYPTING, SIGNING, f"{OTHER}\n{SIGNING}", f"{SIGNING}/a+b="])
+def test_a_key_in_place_of_its_file_is_not_repeated(key):
+    result = invoke("doctor", "--key-file", key)
+    refused(result, 2, "looks like a key")
+    assert SIGNING not in result.stdout + result.stderr
+    refused(invoke("doctor", "--key-file", "missing/cluster1.key"), 2, "cluster1.key")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_exposed", "is_cut_off"),
+    [
+        (ENCRYPTING, SIGNING, True, True),
+        (ENCRYPTING, OTHER, False, True),
+        ([ENCRYPTING, SIGNING], [SIGNING, ENCRYPTING], True, False),
+        (SIGNING, [SIGNING, ENCRYPTING], False, False),
+        ([ENCRYPTING, SIGNING], ENCRYPTING, False, False),
+    ],
+)
+def test_a_risky_rotation_logs_a_warning(tmp_path, caplog, old, new, is_exposed, is_cut_off):
+    caplog.set_level("WARNING", "raftplug")
+    with Deployment(tmp_path, key=old) as cluster:
+        cluster.launch("n1").rotate_key(new)
+    assert ("clear text" in caplog.text) == is_exposed
+    assert ("kept none" in caplog.text) == is_cut_off
+
+
+def test_a_cluster_gets_its_first_key_by_a_full_restart(tmp_path):
+    with Deployment(tmp_path) as cluster:
+        cluster.start().client().propose(1)
+        with pytest.raises(InvalidArgument, match="needs a restart"):
+            cluster.nodes["n1"].rotate_key(ENCRYPTING)
+        cluster.stop()
+        with Client(cluster.start(key=ENCRYPTING).url, "a", key=ENCRYPTING) as client:
+            assert client.read(None) == [1]
+
+
 def test_a_frame_has_the_documented_format(core):
     [key] = cluster_keys(ENCRYPTING)
     for sequence in (0, 2**24 - 2, 2**24 - 1):
@@ -205,7 +264,9 @@ def test_a_wrong_key_is_named(tmp_path, wrong):
 def test_without_the_package_nothing_starts_and_a_node_keeps_its_keys(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, aead.__name__, None)
     with Deployment(tmp_path, key=SIGNING) as cluster, Client(cluster.url, "a", key=SIGNING) as client:
-        with pytest.raises(InvalidArgument, match=r"package cryptography.*raftplug\[encryption\]"):
+        with pytest.raises(
+            InvalidArgument, match=r"package cryptography.*raftplug\[encryption\].*pip install 'cryptography"
+        ):
             Client(cluster.url, key=[SIGNING, ENCRYPTING])
         for node in cluster.start().nodes.values():
             with pytest.raises(InvalidArgument, match=r"previous keys stay.*cryptography"):

@@ -93,7 +93,8 @@ def test_commands_work_and_the_key_rotates(url, start, tmp_path):
             node.rotate_key(keys)
         count = append(url, key=keys)
         assert list(map(read, nodes)) == [count] * 3
-    assert "share no cluster key" in invoke("doctor", "--url", url).stdout
+    report = " ".join(invoke("doctor", "--url", url).stdout.split())
+    assert "share no cluster key" in report and "cluster key note" in report and "traffic note" in report
     with pytest.raises(TransportError, match="share no cluster key"):
         start("n4", url)
 

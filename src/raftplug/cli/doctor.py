@@ -36,6 +36,8 @@ _NOTE: Final = "note"  # About speed, or unknown: needs no action.
 _WARN: Final = "warn"
 _FAIL: Final = "FAIL"
 
+_CHECK_AGAIN: Final = "check again with the nodes' key"
+
 _SYNCS: Final = 50
 _SYNC_BYTES: Final = 4096
 _SLOW_SYNC_MS: Final = 20.0
@@ -73,7 +75,8 @@ def command(
     """Check the Redis server, the disk and the installation.
 
     "FAIL" means that a node would not run. "warn" marks a problem that will cause failures later and also needs action.
-    "note" concerns performance, an unfinished key rotation, or something that could not be checked.
+    "note" concerns performance, a key that differs from the nodes' or is being rotated, or something that could not be
+    checked.
 
     \b
     Exit codes: 0 no action needed; 1 a check failed or warned; 2 usage error.
@@ -92,9 +95,14 @@ def command(
         for check in _redis(server, prefix, key)
     ]
     is_reachable = all(check.result != _FAIL for check in checks)
-    checks.append(key_check)
-    if key_check.result != _FAIL:
-        checks += _traffic(url if is_reachable else None, prefix, cluster_keys(key))
+    if key_check.result == _FAIL:
+        checks.append(key_check)
+    elif any(check.result != _OK and "cluster key" in check.found for check in checks):
+        # A transport that authenticates its connections, as TCP does, shows a stranger no directory.
+        checks.append(_doubted(key_check, "refused by the transport"))
+        checks.append(_Check("traffic", _NOTE, "not checked", _CHECK_AGAIN))
+    else:
+        checks += _key_and_traffic(key_check, url if is_reachable else None, prefix, cluster_keys(key))
     checks += own
     failed = [check for check in checks if check.result in (_WARN, _FAIL)]
     if as_json:
@@ -210,14 +218,34 @@ def _key(url: str | None, given: options.KeyOption) -> _Check:
     return _Check("cluster key", _WARN, "none", output.with_options(warning or ""))
 
 
-def _traffic(url: str | None, prefix: str, keys: Sequence[Key]) -> Iterator[_Check]:
-    """Check whether traffic is encrypted, by the given keys and by those that the nodes at `url` announce."""
+def _key_and_traffic(key_check: _Check, url: str | None, prefix: str, keys: Sequence[Key]) -> Iterator[_Check]:
+    """Compare the given keys with those of the nodes at `url`.  `key_check` stands unless they all have others."""
     try:
-        announced = _announced_keys(url, prefix, keys) if url and keys else {}
+        records = _node_records(url, prefix, keys) if url else []
     except Exception as error:  # A plugin's transport may raise anything.
+        yield key_check
         yield _Check("traffic", _NOTE, "not checked", f"the directory cannot be read: {described(error)}")
         return
-    reports = {"this command": report_keys(keys), **announced}
+    claimed = _announced_keys(records)
+    authentic = _announced_keys([each for each in records if is_authentic(each, keys)])
+    if authentic or not claimed:
+        yield key_check
+        # Another cluster under the prefix may have the same ids, so an authentic record wins.
+        yield from _traffic({"this command": report_keys(keys), **{id: authentic.get(id) for id in sorted(claimed)}})
+        return
+    found = "given, but the nodes have another, or none" if keys else "none, but the nodes have one"
+    yield _doubted(key_check, found)
+    yield _Check("traffic", _NOTE, f"not verified: {describe_traffic(claimed)}", _CHECK_AGAIN)
+
+
+def _doubted(key_check: _Check, found: str) -> _Check:
+    """The check of a key that the nodes do not have.  That is only a note: it may be meant for a new cluster."""
+    result = _NOTE if key_check.result == _OK else key_check.result
+    return _Check(key_check.check, result, found, f"to reach the nodes, give their key as {VARIABLE} or --key-file")
+
+
+def _traffic(reports: Reports) -> Iterator[_Check]:
+    """Check whether traffic is encrypted, and whether a rotation is unfinished."""
     if None in reports.values():
         advice = "a node whose keys are unknown uses another key, or an earlier release"
         yield _Check("traffic", _NOTE, describe_traffic(reports), advice)
@@ -228,17 +256,21 @@ def _traffic(url: str | None, prefix: str, keys: Sequence[Key]) -> Iterator[_Che
         yield _Check("key rotation", _NOTE, f"unfinished: {rotation}", advice)
 
 
-def _announced_keys(url: str, prefix: str, keys: Sequence[Key]) -> Reports:
-    """Return the keys of each node in the directory.  They are unknown unless one of `keys` signed its record."""
-    with closing(_open(url, prefix, signed=True)) as cluster:
+def _announced_keys(records: list[dict[str, Any]]) -> Reports:
+    return {str(each.get("id")): keys_in(each) if "mac" in each else [] for each in records}
+
+
+def _node_records(url: str, prefix: str, keys: Sequence[Key]) -> list[dict[str, Any]]:
+    """Return the records of the nodes in the directory, whichever key signed them."""
+    is_redis = scheme_of(url) in REDIS_SCHEMES  # Another transport may call its directory complete before it connects.
+    with closing(_open(url, prefix, signed=bool(keys))) as cluster:
         trust(cluster, keys)
         deadline = time.monotonic() + _CONNECT_S
-        while not (cluster.directory() and cluster.directory_is_complete()) and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            if (cluster.directory() or is_redis) and cluster.directory_is_complete():
+                break
             cluster.wait(_CONNECT_S / 20)
-        records = [each for each in cluster.directory() if isinstance(each, dict) and each.get("groups")]
-    # Another cluster under the prefix may have the same ids, so an authentic record wins.
-    authentic = {str(each.get("id")): keys_in(each) for each in records if is_authentic(each, keys)}
-    return {id: authentic.get(id) for id in sorted(str(each.get("id")) for each in records)}
+        return [each for each in cluster.directory() if isinstance(each, dict) and each.get("groups")]
 
 
 def _seen(seen: dict[str, Any]) -> Iterator[_Check]:

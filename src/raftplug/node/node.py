@@ -59,7 +59,7 @@ from raftplug.transport.cluster import Cluster, Servers, transport_url, with_def
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
 from raftplug.urls import Several
-from raftplug.wire.cluster_key import KeyInput, cluster_keys
+from raftplug.wire.cluster_key import KeyInput, cluster_keys, warn_of_rotation
 from raftplug.wire.description import cluster_name
 
 if TYPE_CHECKING:
@@ -553,6 +553,7 @@ class Node(forks.OfOneProcess):
         loop = self._runtime.loop
         if not (keys and self._keys):
             raise InvalidArgument("adding or removing the cluster key needs a restart")
+        warn_of_rotation(self._keys, keys, str(self.id))
         self._key = key
         self._keys[:] = keys
         if loop is not None:

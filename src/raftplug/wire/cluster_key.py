@@ -41,10 +41,11 @@ HINT: Final = (
     "make one with `raftplug key FILE`, or one that does not encrypt with: "
     'python -c "import secrets; print(secrets.token_hex(32))"'
 )
-INSTALL: Final = "pip install 'raftplug[encryption]'"
+INSTALL: Final = "pip install 'cryptography>=42'"
 _SEPARATOR: Final = re.compile(r"[,\s]+")
 _WRONG_SEPARATOR: Final = re.compile(r"[:;|]")
-_LIKE_ENCRYPT: Final = re.compile(r"""(^|[,\s])["']?encrypt(ed|ion)?:""", re.IGNORECASE)
+_LIKE_ENCRYPT: Final = re.compile(r"""(^|[,\s=])["']?encrypt(ed|ion)?:""", re.IGNORECASE)
+_ASSIGNMENT: Final = re.compile(r"""=["']?encrypt:""")
 _BOM: Final = "\ufeff"
 
 KeyInput = bytes | str | Sequence[bytes | str]
@@ -107,8 +108,27 @@ def read_key_file(path: str | os.PathLike[str]) -> tuple[str, ...]:
         InvalidArgument: the file is unreadable or holds no valid key.
     """
     words = _split(reading.read_text(path, "key file", max_bytes=_FILE_BYTES))
-    _keys(words, f"key file {os.fspath(path)}")
+    where = f"key file {os.fspath(path)}"
+    _keys(words, where)
+    if len(words) > 1 and any(word.startswith("#") for word in words):
+        _logger.warning(
+            "%s: the word that begins with '#' is used as a signing key; remove it if it is a comment", where
+        )
     return words
+
+
+def warn_of_rotation(old: Sequence[Key], new: Sequence[Key], node: str) -> None:
+    """Log a warning if a node's change of keys exposes its traffic, or may cut it off."""
+    if old[0].cipher is not None and new[0].cipher is None:
+        _logger.warning(
+            "%s: now sends in clear text, because its first cluster key does not begin with %r", node, ENCRYPT
+        )
+    if not any(key in old for key in new):
+        _logger.warning(
+            "%s: kept none of its cluster keys, so it refuses nodes and clients that still send with those; "
+            "to rotate without downtime, give all of them old,new, then new,old, then only the new key",
+            node,
+        )
 
 
 def other_key(group: str, keys: Sequence[Key]) -> str:
@@ -124,6 +144,14 @@ def _split(text: str) -> tuple[str, ...]:
 
 
 def _keys(given: Sequence[bytes | str], where: str) -> tuple[Key, ...]:
+    words = [word for word in given if isinstance(word, str)]
+    if _ASSIGNMENT.search(" ".join(words).replace(" = ", "=")):
+        raise InvalidArgument(f"{where}: give only the key: remove NAME= and any quotes, and keep {ENCRYPT!r}")
+    is_invalid = len(words) > _MOST_KEYS or any(
+        len(word.encode("utf-8", "surrogatepass")) < LEAST_BYTES for word in words
+    )
+    if is_invalid and any(word.startswith("#") for word in words):  # A valid key may begin with '#', too.
+        raise InvalidArgument(f"{where}: comments are not supported: remove '#' and the rest of its line")
     if not 1 <= len(given) <= _MOST_KEYS:
         raise InvalidArgument(f"{where}: give one key, or two during a rotation, not {len(given)}; {HINT}")
     return tuple(_key(value, where) for value in given)
@@ -181,5 +209,6 @@ def _cipher(secret: bytes, where: str) -> FrameCipher:
         return FrameCipher(secret)
     except ImportError as error:
         raise InvalidArgument(
-            f"{where}: an encrypting key needs the package cryptography ({error}): {INSTALL}"
+            f"{where}: an encrypting key needs the package cryptography, "
+            f"from the extra raftplug[encryption] ({error}): {INSTALL}"
         ) from None

@@ -1,7 +1,8 @@
 """The directory: one stream in which the processes of a prefix announce themselves, and what this process read there.
 
 Its records are hints, because every user of the Redis can write them.  So their number is bounded, and records that the
-owner believes are kept first.
+owner believes are kept first.  Those from before a rotation of the cluster key are dropped, though: a client with the
+old key would send its requests, perhaps in clear text, to nodes that refuse them.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ _Records = dict[tuple[Any, Any], tuple[int, dict[str, Any]]]
 _READ_ENTRIES: Final = 1000
 _MOST_BELIEVED: Final = 10_000
 _MOST_OTHERS: Final = 100
+_SILENT_MS: Final = 15_000  # A node that runs renews its record sooner, however many groups it has.
 _READ_S: Final = 0.5
 _CHECK_S: Final = 2.0
 _LONG_AGO: Final = -1e9
@@ -212,9 +214,12 @@ class Directory:
                 continue
             key, record, written_ms = entry
             gone = bool(record.get("gone"))
-            known = self._believed if self._believes(record) or gone else self._others
-            known.pop(key, None)
+            for known in (self._believed, self._others):
+                if key in known and (gone or _is_same_node(known[key][1], record)):
+                    del known[key]
             if not gone:
+                known = self._believed if self._believes(record) else self._others
+                known.pop(key, None)
                 known[key] = (written_ms, record)
                 self.has_news = True
         if entries:
@@ -222,12 +227,44 @@ class Directory:
             oldest_ms = self._newest_ms - TTL_S * 1000
             _forget(self._believed, oldest_ms, _MOST_BELIEVED)
             _forget(self._others, oldest_ms, _MOST_OTHERS)
+            self._forget_rotated_clusters()
+
+    def _forget_rotated_clusters(self) -> None:
+        """Drop the believed records of a cluster that runs only under another key.  Killed nodes left them."""
+        if not self._others:
+            return
+        believed_ms = _last_announced(self._believed)
+        others_ms = _last_announced(self._others)
+        for key, (_, record) in list(self._believed.items()):
+            cluster_id = _cluster_id(record)
+            if cluster_id and others_ms.get(cluster_id, 0) - believed_ms[cluster_id] > _SILENT_MS:
+                del self._believed[key]
 
     def _believes(self, record: dict[str, Any]) -> bool:
         try:
             return self.is_believed(record)
         except Exception:
             return False
+
+
+def _cluster_id(record: dict[str, Any]) -> str:
+    """Return the id of the record's cluster; empty before that is founded."""
+    founded = record.get("founded")
+    return founded if isinstance(founded, str) else ""
+
+
+def _is_same_node(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Return whether two records with equal names are of one node.  Another cluster may use the same names."""
+    return any(one.get(field) and one[field] == other.get(field) for field in ("founded", "nonce"))
+
+
+def _last_announced(known: _Records) -> dict[str, int]:
+    """Return the time of each cluster's newest record, by the cluster's id."""
+    times: dict[str, int] = {}
+    for written_ms, record in known.values():
+        cluster_id = _cluster_id(record)
+        times[cluster_id] = max(written_ms, times.get(cluster_id, 0))
+    return times
 
 
 def _forget(known: _Records, oldest_ms: int, most: int) -> None:
