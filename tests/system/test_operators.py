@@ -547,7 +547,8 @@ def test_the_first_commands_of_a_page_can_be_pasted(
     lines = [line for line in block.strip().splitlines() if not line.startswith("pip install ")]
     words, made = paste(lines, tmp_path, starts)
     assert words[0] == "REVISION"
-    assert words[-1].startswith(last)
+    assert words[-1].startswith("traffic: ")
+    assert [line for line in words if line][-2].startswith(last)
     assert made == directories
 
 

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from raftplug.cli import result_stream
+from raftplug.cli.result_stream import binary
 from raftplug.cli.terminal import Column, escaped, escaped_line, table_lines, width_of, wrapped
 
 # The option of a command for each argument that an error of the library names.
@@ -183,7 +183,7 @@ def binary_stdout() -> Iterator[BinaryIO]:
         with _EscapingWriter() as writer:
             yield cast(BinaryIO, writer)
     else:
-        yield result_stream.binary()
+        yield binary()
     sys.stdout.flush()
 
 
