@@ -36,7 +36,7 @@ _MOST_PROBLEMS: Final = 20  # Of other groups.
 _OF_CLIENT: Final = "this client: "
 _OF_OTHER_GROUPS: Final = frozenset(
     {"id", "role", "liveness", "term", "commit", "applied", "lag", "metrics", "problems", "problem_details"}
-    | {"address", "url", "urls", "version", "machine", "machine_version", "disk", "certificates"}
+    | {"address", "url", "urls", "version", "machine_version", "disk", "certificates"}
 )
 
 
@@ -46,7 +46,7 @@ class Cluster:
     `GET /status` returns a sample with these fields:
 
     - `me`, `leader`, `followers`: `id` and `address`, as in hraftd.  The leader's are empty if there is none.
-    - `group`, `term`, `quorum`, `survives`, `obstacle`, `nodes`, `cluster`: as in `raftplug status --json`.
+    - `group`, `machine`, `term`, `quorum`, `survives`, `obstacle`, `nodes`, `cluster`: as in `raftplug status --json`.
     - `nodes[].metrics`: counters since the node started.  A duration has `total_us`, and `counts[k]` for
       [2^(k-1), 2^k) µs.  `peers` has the frames sent, bytes sent, frames received and bytes received for each peer.
     - `problems`: each with `node`, `code`, `text` and `remedy`, and with `group` if it is another group's.
@@ -193,7 +193,7 @@ class Cluster:
             row = self._node.status(self._group)
         row.update(columns([*problems_in(row), problem]))
         quorum = {"needed": len(row.get("voters", ())) // 2 + 1, "reachable": 1}
-        known = {name: row.get(name) for name in ("leader", "term", "obstacle")}
+        known = {name: row.get(name) for name in ("machine", "leader", "term", "obstacle")}
         return {"group": self._group, **known, "quorum": quorum, "nodes": [row]}
 
     def _complete(self, found: Json) -> Json:
@@ -226,6 +226,7 @@ class Cluster:
             "leader": next((each for each in members if each["id"] == found["leader"]), no_leader),
             "followers": [each for each in members if each["id"] != found["leader"]],
             "group": found["group"],
+            "machine": found.get("machine"),
             "term": found["term"],
             "quorum": found["quorum"],
             "survives": found.get("survives"),

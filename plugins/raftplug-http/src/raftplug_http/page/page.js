@@ -225,7 +225,7 @@ function sent(was, is, ms) {
 }
 
 /** The version of the machine "sqlite" is SQLite's version number, followed by two digits for the plugin's revision. */
-function machineVersion({ machine, machine_version: version }) {
+function machineVersion(machine, version) {
   if (!/^(raftplug_)?sqlite\b/.test(machine) || !(version >= 1e8)) return `${version ?? "–"}`;
   const parts = [1e8, 1e5, 100].map((unit) => Math.floor(version / unit) % 1000);
   return `SQLite ${parts.join(".")}, revision ${version % 100}`;
@@ -240,7 +240,7 @@ function showGroups(now) {
   // Only what is shown may redraw the rows, or their links would lose the focus.
   const rows = shown.map((group) => {
     const { name, state, available, leader, up, voters, machine } = group;
-    return { name, state, available, leader, up, voters, machine, version: machineVersion(group) };
+    return { name, state, available, leader, up, voters, machine, version: machineVersion(machine, group.machine_version) };
   });
   fill($("#groups tbody"), rows, ({ name, state, available, leader, up, voters, machine, version }) =>
     make(
@@ -270,7 +270,7 @@ function showHosts(now) {
     const cells = [
       ["", [...addresses].join(", ") || "–"],
       ["wide", node.version ?? "–"],
-      ["wide number", machineVersion(node)],
+      ["wide number", machineVersion(now.machine, node.machine_version)],
       [`number${mark("disk_")}`, node.disk ? size(node.disk.free) : "–"],
       [`date${mark("certificate_")}`, date],
     ];
