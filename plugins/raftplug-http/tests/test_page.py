@@ -151,7 +151,7 @@ def test_the_page_shows_values_as_the_commands_do(tmp_path: Path, browser: Any) 
 
 
 def test_a_click_opens_the_health_of_another_group_but_not_its_data(tmp_path, browser, monkeypatch):
-    sqlite = pytest.importorskip("raftplug_sqlite")
+    sqlite = pytest.importorskip("raftplug_sqlite.dbapi")
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     groups = {"default": "kv", "other": "kv", "sql": "sqlite", "unopened": "kv"}
     options = {"url": f"memory://{tmp_path.name}", "data_dir": tmp_path, "bootstrap": True, "serve": [url]}
