@@ -170,7 +170,12 @@ class _Commands(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         with _one_line_errors():
-            value = super().invoke(ctx)
+            try:
+                value = super().invoke(ctx)
+            except (click.exceptions.Exit, SystemExit):
+                if sys.stdout is not None:
+                    sys.stdout.flush()  # A result that cannot be written must not end with exit code 0.
+                raise
             sys.stdout.flush()  # A closed pipe is handled here, not at exit.
             return value
 

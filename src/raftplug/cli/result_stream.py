@@ -60,11 +60,11 @@ class _Sorter(io.BufferedIOBase):
             self.results.flush()
 
     def finish(self) -> None:
-        """At exit, give up what a closed pipe did not take.  Python would complain about it."""
+        """At exit, give up what a closed pipe or a full disk did not take.  The command has failed already."""
         try:
             self.flush()
-        except BrokenPipeError:
-            with suppress(BrokenPipeError):
+        except OSError:
+            with suppress(OSError):
                 self.results.close()
 
     def _is_result(self, frame: FrameType | None) -> bool:
