@@ -2,12 +2,13 @@
 
 import contextlib
 import os
+import sys
 
 import pytest
 
 from raftplug.errors import Corrupt
 from raftplug.storage.disk import DirectoryStorage
-from raftplug.storage.interface import LostEntries, Write
+from raftplug.storage.interface import LostEntries, Piece, Write
 
 
 @pytest.fixture
@@ -45,6 +46,14 @@ def assert_restorable(storage, log, directory):
         assert not again.rows.lost
         assert again.configuration("g") == b"the members"
         assert b"".join(again.load("g").blocks) == log.slice(1, 4)
+
+
+def test_checksumming_a_piece_does_not_keep_it_in_memory(storage):
+    data = os.urandom(1000)
+    references = sys.getrefcount(data)
+    storage.commit([Write("g", 1, None, pieces=(Piece(0, 0, data),))])
+    left = sys.getrefcount(data)
+    assert left == references
 
 
 def test_cleaning_drops_no_row_of_a_damaged_record(storage, log, tmp_path):

@@ -24,6 +24,7 @@ from raftplug.errors import MalformedMessage, StorageError, Unavailable
 from raftplug.replica.driver import Driver
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.rows import without_remedy
 from raftplug.storage.scrub import check_journal, check_snapshot, read_scrub_time, write_scrub_time
 
 _logger = logging.getLogger("raftplug")
@@ -159,7 +160,7 @@ class Scrubber:
         driver = self._drivers.get(group)
         if driver is not None and not self._is_stopping():
             # This is ignored if the pieces are gone because a newer snapshot has replaced this one.
-            self._call(driver, driver.snapshots.report_damage, snapshot, str(error))
+            self._call(driver, driver.snapshots.report_damage, snapshot, without_remedy(error))
         self._on_done()
 
     def _check_machine(self, group: str) -> None:

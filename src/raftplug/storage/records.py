@@ -827,11 +827,11 @@ class RecordStorage(Storage):
             self._rows.close()
 
 
-@lru_cache(_PLACES_REMEMBERED)
 def _seal(table: str, name: str, number: int, body: bytes) -> bytes:
     return _SEAL.pack(core.bulk_crc32(body, _place_check(table, name, number)))
 
 
+@lru_cache(_PLACES_REMEMBERED)
 def _place_check(table: str, name: str, number: int) -> int:
     return crc32(f"{table}/{name}/{number}".encode())
 
