@@ -11,6 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 import raftplug
+from raftplug.classes.evolution import history
+from raftplug.classes.evolution.own_code import OwnCode
 from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
 from raftplug.cli import main
 from raftplug.rehearsal.plan import MOST_PATHS, OTHER_PATHS, Plan
@@ -241,3 +243,67 @@ def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeyp
     assert list(group["obstacles"].values()) == [2 if is_keyed else 1] * 3, group
     shown = rehearse(path, "Edited").stderr
     assert all(name in shown for name in ("Line.price", "Line.currency", "cents"))
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_what_a_migration_forgets_is_no_bare_pass(is_keyed, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        interface_of = OwnCode._interface
+
+        def without_types(*args):
+            interface = interface_of(*args)
+            interface.get(history.USAGE, {}).pop("types", None)  # As before protocol 6.
+            return interface
+
+        patch.setattr(OwnCode, "_interface", without_types)
+        path = backup_of(tmp_path / "b", is_keyed, [("a", 1), ("b", 2)])
+
+    @dataclass
+    class Line:
+        price: str
+        currency: str
+
+    class Forgetful(raftplug.Replicated):
+        version = 2
+        types = raftplug.Types(Line)
+        __init__ = Wallet.__init__
+
+        def migrate(self, old_version):
+            pass
+
+        @raftplug.replicated
+        def add(self, cents):
+            self.cents += cents
+
+    monkeypatch.setitem(globals(), "Forgetful", Forgetful)
+    assert "WARNING" not in rehearse(path, "Wallet").stdout
+    done = rehearse(path, "Forgetful")
+    assert "passed with 2 WARNINGS" in done.stdout and "no differences" not in done.stdout, done.stderr
+    assert "lack Line.currency" in done.stderr and "Line.price is annotated as str" in done.stderr
+
+
+class Tags(raftplug.Replicated):
+    def __init__(self):
+        self.tags = {"a", "b", "c"}
+        self.frozen = frozenset([1, 2, 3])
+
+    @raftplug.replicated
+    def add(self, tag):
+        self.tags.add(tag)
+
+
+class FewerTags(Tags):
+    version = 2
+
+    def migrate(self, old_version):
+        self.tags.discard("a")
+        self.frozen = frozenset([0, 1, 2, 3])
+
+
+def test_the_members_of_sets_are_matched_by_value(tmp_path):
+    with VirtualCluster(Tags) as cluster:
+        cluster.client.propose(["add", "d"])
+        cluster.client.backup(tmp_path / "b")
+    (group,) = json.loads(rehearse(tmp_path / "b", "FewerTags", "--json").stdout)["groups"]
+    found = [(change["kind"], change["example_path"], change["values"]) for change in group["plan"]]
+    assert found == [("added", "frozen[0]", 1), ("dropped", 'tags["a"]', 1)]

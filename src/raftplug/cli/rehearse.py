@@ -121,11 +121,15 @@ def _show(reports: list[Report]) -> None:
     rows = []
     for each in reports:
         versions = " to ".join(map(str, dict.fromkeys([each.from_version, each.to_version])))
-        result = "passed" if each.error is None else f"failed to {each.step}"
+        passed = f"passed with {_counted(len(each.misfits), 'WARNING').upper()}" if each.misfits else "passed"
+        result = passed if each.error is None else f"failed to {each.step}"
         rows.append([each.group, each.machine, versions if each.to_version else None, each.objects, result])
     output.table(("group", "machine", "version", "objects", "result"), rows)
     for each in reports:
         _show_plan(each)
+        for text, count in each.misfits.items():
+            scope = "" if each.objects is None else f", {_counted(count, 'object')}"
+            output.note(f"warning: group {each.group}{scope}: {text}")
         if each.warning is not None:
             output.note(f"warning: group {each.group}: {each.warning}")
         if each.error is not None:
@@ -148,7 +152,7 @@ def _show_other_obstacles(report: Report) -> None:
 
 
 def _show_plan(report: Report) -> None:
-    if report.plan is None or (report.error and not report.plan):
+    if report.plan is None or ((report.error or report.misfits) and not report.plan):
         return
     scope = f", without {_counted(report.failed_objects, 'failed object')}" if report.failed_objects else ""
     click.echo(f"\nPlan for {report.group}{scope}:{'' if report.plan else ' no differences'}")

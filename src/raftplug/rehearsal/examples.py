@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final
 
 from raftplug.classes.stored.json_forms import HIDDEN, to_json, visible_fields
-from raftplug.classes.stored.values import BodyDecoder, Instance, Pairs, Scalar, Secret
+from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, Scalar, Secret
+from raftplug.classes.tracking.containers import TRACKED
 from raftplug.typed.shapes import VALUE
 
 CONTAINERS: Final = (list, Pairs, Instance)
+_SET: Final = "~set"
 _CUT: Final = "..."
 _MOST_ITEMS: Final = 4
 _MOST_LEVELS: Final = 2
@@ -19,19 +22,41 @@ _TYPE_NAMES: Final = {"~decimal": "Decimal", "~uuid": "UUID", "Pairs": "dict", "
 
 
 class EnumDecoder(BodyDecoder):
-    """Keeps the class of an Enum's member, which an export does not tell from a str."""
+    """Keeps the class of an Enum's member, and marks sets.  An export does not tell them from a str and a list."""
+
+    def __init__(self, pieces: Iterable[bytes] = ()) -> None:
+        super().__init__(pieces)
+        self._sets: set[int] = set()  # The ids of the present body's lists that stand for sets.
+
+    def next_body(self) -> Body:
+        self._sets.clear()
+        return super().next_body()
+
+    def _new_object(self, kind: str | int) -> Any:
+        made = super()._new_object(kind)
+        if isinstance(kind, int) and issubclass(list(TRACKED)[kind], set):
+            self._sets.add(id(made))
+        return made
 
     def _value(self, form: dict[Any, Any]) -> Any:
         if len(form) == 1 and "~enum" in form:
             class_name, *_, member = form["~enum"]
             return Instance(class_name, {VALUE: member})
-        return super()._value(form)
+        value = super()._value(form)
+        if type(value) is list and ("~frozenset" in form or id(value) in self._sets):
+            return Instance(_SET, {VALUE: value})
+        return value
+
+
+def is_set(value: Any) -> bool:
+    """Return whether `EnumDecoder` has marked a value as a set."""
+    return type(value) is Instance and value.class_name == _SET
 
 
 def type_of(value: Any) -> str:
     """Return the name of a value's type.  As in an export, any sequence or set is a list."""
     if type(value) is Instance:
-        return value.class_name
+        return "list" if is_set(value) else value.class_name
     name = value.tag if type(value) is Scalar else type(value).__name__
     return _TYPE_NAMES.get(name, name.removeprefix("~"))
 

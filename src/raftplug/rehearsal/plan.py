@@ -1,8 +1,8 @@
 """`Plan`: what an edit does to the stored values, found by comparing each object before and after.
 
 Both states are decoded as for an export, so no code of the user takes part.  Fields are matched by name, the items of a
-dict by key, and those of a list by position.  Differences are totalled by *path*, such as `orders[*].price`, so the
-size of a plan follows the classes and not the data.
+dict by key, those of a list by position, and those of a set by value.  Differences are totalled by *path*, such as
+`orders[*].price`, so the size of a plan follows the classes and not the data.
 
 The decoded graphs are compared, and not their JSON, which hides a changed secret and writes a Decimal like a str.
 """
@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug.classes.stored.json_forms import HIDDEN, to_json, visible_fields
 from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
-from raftplug.rehearsal.examples import CONTAINERS, Examples, type_of, unwrapped
+from raftplug.rehearsal.examples import CONTAINERS, Examples, is_set, type_of, unwrapped
 
 MOST_PATHS: Final = 1_000
 OTHER_PATHS: Final = "(other paths)"
@@ -174,17 +174,18 @@ def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, An
     The search is breadth first, so a shared container counts once, at its shortest path.  It also enters what is added
     or dropped as a whole, so that the numbers in there have sums.
     """
-    pending: deque[tuple[_Place, Any, Any]] = deque([(_Place("", {}), before, after)])
+    pending: deque[tuple[_Place, Any, Any, bool]] = deque([(_Place("", {}), before, after, False)])
     # An added value may refer back to the object, which is not added for that.
     pairs = {(id(before), id(after)), (id(before), id(_ABSENT)), (id(_ABSENT), id(after))}
     matched = {id(before), id(after)}
     while pending:
-        place, old_container, new_container = pending.popleft()
+        place, old_container, new_container, is_unordered = pending.popleft()
         for container in (new_container, old_container):
             if type(container) is Instance:
                 place = place.within(container.class_name)
                 break
-        for step, old, new in _items(old_container, new_container):
+        pair_up = _members if is_unordered and type(old_container) is type(new_container) else _items
+        for step, old, new in pair_up(old_container, new_container):
             old_content = _content(old)
             new_content = _content(new)
             if old_content is _ABSENT and new_content is _ABSENT:
@@ -209,7 +210,7 @@ def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, An
             for first, second in entered:
                 if first is not second and (id(first), id(second)) not in pairs:
                     pairs.add((id(first), id(second)))
-                    pending.append((child, first, second))
+                    pending.append((child, first, second, is_set(old) or is_set(new)))
 
 
 def _content(value: Any) -> Any:
@@ -231,6 +232,26 @@ def _items(old: Any, new: Any) -> Iterator[tuple[str | tuple[Any], Any, Any]]:
         yield step, old_item, new_item
     for step, new_item in unmatched.values():
         yield step, _ABSENT, new_item
+
+
+def _members(old: list[Any], new: list[Any]) -> Iterator[tuple[str | tuple[Any], Any, Any]]:
+    """As `_items`, for sets.  The step to a member is the member itself."""
+    dropped = []
+    added = []
+    as_dicts = [Pairs([(member, member) for member in members]) for members in (old, new)]
+    for step, old_member, new_member in _items(*as_dicts):
+        if new_member is _ABSENT:
+            dropped.append(old_member)
+        elif old_member is _ABSENT:
+            added.append(new_member)
+        else:
+            yield step, old_member, new_member
+    # An edit of the members' class changes them all, and keeps their order.
+    if len(dropped) == len(old) == len(new) and all(type(unwrapped(member)) is Instance for member in old):
+        yield from (((before,), before, after) for before, after in zip(old, new, strict=True))
+    else:
+        yield from (((member,), member, _ABSENT) for member in dropped)
+        yield from (((member,), _ABSENT, member) for member in added)
 
 
 def _named_items(container: Any) -> Iterator[tuple[Any, str | tuple[Any], Any]]:

@@ -12,6 +12,7 @@ from typing import IO, Any, Final
 
 from raftplug._machine.adapters import MigrationFailed, subject_of
 from raftplug.classes import calls
+from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.evolution.undeclared import SUPERSEDED
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
@@ -20,6 +21,7 @@ from raftplug.classes.stored.values import Instance
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
 from raftplug.rehearsal.examples import EnumDecoder
+from raftplug.rehearsal.misfits import misfits_in
 from raftplug.rehearsal.plan import Change, Plan
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
 from raftplug.storage.interface import PLAIN
@@ -48,6 +50,7 @@ class Report:
         objects, failed_objects: the numbers of keyed objects.
         failures: the errors of the first failed objects, by key.
         obstacles: each reason for a failure, and how many objects or messages have it.
+        misfits: what a node accepts although it does not fit the code, and how many objects have it.
         plan: what changes in the objects that have passed; None if the values could not be compared.
     """
 
@@ -62,7 +65,13 @@ class Report:
     failed_objects: int = 0
     failures: dict[str, str] = field(default_factory=dict)
     obstacles: dict[str, int] = field(default_factory=dict)
+    misfits: dict[str, int] = field(default_factory=dict)
     plan: list[Change] | None = None
+
+    def add_misfits(self, texts: list[str]) -> None:
+        """Count the misfits of one object."""
+        for text in texts:
+            self.misfits[text] = self.misfits.get(text, 0) + 1
 
     def add_obstacles(self, error: BaseException) -> None:
         """Count each finding of a refusal, or else the error itself."""
@@ -131,10 +140,13 @@ def _convert(
             _try_objects(replica, backup, report, progress)
             if report.failed_objects:
                 return None
+        is_single = isinstance(replica.machine, ReplicatedMachine) and not is_keyed
+        has_recorded_types = is_single and recorded_types(replica.machine.state.interface) is not None
         replica.upgrade()
         report.begin(Step.SNAPSHOT)
         saved = replica.save(file)
-        if isinstance(replica.machine, ReplicatedMachine) and not is_keyed:
+        if is_single:
+            report.add_misfits(misfits_in(replica.machine.state, has_recorded_types))
             plan = Plan()
             plan.compare(None, next(_states(backup.reader())), _state_in(replica.machine.state.capture()))
             report.plan = plan.changes()
@@ -184,6 +196,7 @@ def _try_objects(replica: LocalReplica, backup: Backup, report: Report, progress
             if report.failed_objects <= _MOST_NAMED:
                 report.failures[key] = str(error)
         else:
+            report.add_misfits(misfits_in(machine.state, machine.has_recorded_types()))
             plan.compare(key, before, _state_in(pieces))
         progress(size * number // count, size)
     report.plan = plan.changes()

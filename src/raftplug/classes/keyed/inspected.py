@@ -12,6 +12,7 @@ from typing import Any
 
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import local_keys
+from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.tracking.current import here
@@ -42,6 +43,11 @@ class InspectedMachine(KeyedMachine):
             yield
         finally:
             here.key = outer_key
+
+    def has_recorded_types(self) -> bool:
+        """Return whether the group's last schema has the annotations of its class."""
+        schema = self._steps.schema
+        return schema is not None and recorded_types(schema.interface) is not None
 
     def rehearse(self, key: str, at: ApplyContext) -> list[bytes]:
         """Load an object, migrate it, encode it and load it again, as a node would.  Return its snapshot."""

@@ -1,0 +1,34 @@
+"""Finds what a node accepts in a migrated state, although methods may fail on it."""
+
+from __future__ import annotations
+
+from raftplug.classes.state import State
+from raftplug.classes.tracking.carried import reached
+from raftplug.typed.shapes import unassigned_fields
+
+
+def misfits_in(state: State, has_recorded_types: bool) -> list[str]:
+    """Describe the missing fields.  If the backup does not tell which annotations have changed, also test them all."""
+    found = [f"stored objects lack {field}: assign it in migrate" for field in sorted(_missing_fields(state))]
+    if not has_recorded_types:
+        types = state.shaper.code.stored_types
+        texts = types.misfits(vars(state.subject), state.timers.table, dict.fromkeys(types.texts, ""))
+        for text in texts.values():
+            fact = text.replace(" is now ", " is ", 1)
+            found.append(f"{fact}: if that annotation is new, convert the values in migrate")
+    return found
+
+
+def _missing_fields(state: State) -> set[str]:
+    expected = {}
+    for layout in state.shaper.code.layouts.values():
+        names = layout.names or [field.name for field in getattr(layout.kind, "__attrs_attrs__", ())]
+        if names:
+            expected[layout.kind] = layout, set(names) - unassigned_fields(layout.kind)
+    missing: set[str] = set()
+    if expected:
+        for stored in reached([vars(state.subject), state.timers.table], skipped=()).values():
+            if stored.__class__ in expected:
+                layout, fields = expected[stored.__class__]
+                missing.update(f"{layout.kind.__name__}.{name}" for name in fields.difference(layout.read(stored)))
+    return missing
