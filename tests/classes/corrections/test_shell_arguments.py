@@ -2,6 +2,7 @@
 
 import enum
 import json
+import re
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass
@@ -39,6 +40,9 @@ class Book(raftplug.Replicated):
     def echo(self, *days: "date", side: Side = None, fill: Fill = None, table: dict = None, **others: str | Decimal):  # noqa: RUF013
         return [*days, *filter(None, [side, fill, table]), *others.values()]
 
+    def strict(self, value: list[str]):
+        return value
+
     def loose(self, anything, key: Hashable = 0):
         return [anything, key]
 
@@ -56,6 +60,7 @@ def by_keyword(**kwargs):
         (by_keyword(fill={"~object": ["Fill", {"price": "2"}]}), [Fill(Decimal(2))]),
         (by_keyword(table={"~counter": [["a", 1]]}), [Counter(a=1)]),
         (["loose", {"1": [1.5, "**********", {"~int": "0x10"}]}, "k"], [{"1": [1.5, "**********", 16]}, "k"]),
+        (["loose", {"~int": "10"}, {"~int": 8}], [16, 8]),
         (["loose", {"~dict": [[{"~tuple": [1]}, 2]]}, {"~tuple": []}], [{(1,): 2}, ()]),
     ],
 )
@@ -81,3 +86,12 @@ def test_the_commands_convert_or_refuse_and_print_tags_only_for_programs(tmp_pat
         monkeypatch.setattr(output, "is_terminal", lambda: True)
         assert run("propose", add(0)).stdout == '"11.60"\n'
         assert json.loads(run("read", '{"key": "k", "call": ["echo", "2030-01-31"]}').stdout) == ["2030-01-31"]
+
+
+@pytest.mark.parametrize("value", [1.5, 8, "a", True, None, [1], {"a": [1.5]}])
+def test_a_refusal_tells_how_to_send_the_argument_as_it_is(value):
+    machine = Driven(Book).machine
+    (answer,) = machine.query({calls.CONVERT: [json.dumps(["strict", value])]})[calls.CONVERTED]
+    tagged = re.search("write (.*)", answer["error"])[1].replace("VALUE", json.dumps(value))
+    (answer,) = machine.query({calls.CONVERT: [f'["strict", {tagged}]']})[calls.CONVERTED]
+    assert repr(codec.decode(answer["request"])) == repr(["strict", value])

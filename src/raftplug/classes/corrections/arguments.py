@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.classes import calls
-from raftplug.classes.corrections.conversion import DEEPEST, Converter, NoForm, is_deeper, is_tagged
+from raftplug.classes.corrections.conversion import DEEPEST, Converter, Mismatch, NoForm, is_deeper, is_tagged
 from raftplug.classes.corrections.expectations import Place
 from raftplug.classes.definition import definition_of
 from raftplug.errors import InvalidArgument, InvalidTransition
@@ -21,8 +21,7 @@ from raftplug.typed.annotations import UNKNOWN, resolved
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import TAGS
 
-# The content of these tags may be as `show` prints it, or as `Types.encode` makes it.
-_TAGS_WITH_TWO_FORMS: Final = ("~object", "~int", "~tuple", "~set", "~frozenset", "~dict")
+_TAG_NAMES: Final = {"Decimal": "float", "NoneType": "none"}  # For parsed JSON, where they differ from its class.
 
 
 def converted_requests(kind: type, texts: list[str]) -> dict[str, Any]:
@@ -68,7 +67,14 @@ def _arguments(kind: type, name: str, args: list[Any], kwargs: dict[str, Any]) -
             return _plain(given)
         place = Place(f"{name}: {parameter.name}", _annotation(kind, name, parameter))
         if not is_deeper(given, DEEPEST):
-            return definition.types.encode(converter.convert(given, place))
+            try:
+                return definition.types.encode(converter.convert(given, place))
+            except Mismatch as mismatch:
+                if is_tagged(given):
+                    raise
+                tag = _TAG_NAMES.get(type(given).__name__, type(given).__name__)
+                advice = f'to send {parameter.name} as it is, write {{"~{tag}": VALUE}}'
+                raise InvalidArgument(f"{mismatch}; {advice}") from None
         if place.annotation not in (UNKNOWN, Any, dict, list):
             raise InvalidArgument(f"{place.path} is nested more than {DEEPEST} levels deep")
         return _plain(given)
@@ -95,17 +101,27 @@ class _ArgumentConverter(Converter):
     """Converts as for a correction.  But an argument overwrites nothing, and may also be encoded as by a proxy."""
 
     def convert(self, given: Any, place: Place) -> Any:
-        if is_tagged(given) and given.keys() <= TAGS:
-            if next(iter(given)) in _TAGS_WITH_TWO_FORMS:
-                with suppress(InvalidArgument):
-                    value = super().convert(given, place)
-                    if not isinstance(value, dict) or value.keys() != given.keys():  # Else the tag became a key.
-                        return value
-            return self._unconverted(given, place)
+        if is_tagged(given):
+            return self._tagged(given, place)
         try:
             return super().convert(given, place)
         except NoForm:  # The annotation is abstract, such as Hashable or a Protocol.
             return self._unconverted(given, place)
+
+    def _tagged(self, given: dict[str, Any], place: Place) -> Any:
+        """Return the value that a tag names, even if the annotation does not allow it."""
+        (tag,) = given
+        if tag in TAGS and tag != "~object":
+            with suppress(InvalidTransition):  # The content may also be as `show` prints it.
+                return self._unconverted(given, place)
+        with suppress(InvalidArgument):
+            value = super().convert(given, place)
+            has_become_key = isinstance(value, dict) and value.keys() == given.keys()
+            if tag not in TAGS or not has_become_key:
+                return value
+        if tag == "~object":
+            return self._unconverted(given, place)
+        return self._convert_to_named(given, Place(place.path, UNKNOWN))
 
     def _unconverted(self, given: Any, place: Place) -> Any:
         return self._types.decode(_plain(given), self._types.known() if type(given) in (list, dict) else None)
