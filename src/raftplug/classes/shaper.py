@@ -299,6 +299,8 @@ class Shaper:
                 continue  # The class is new, so no stored object lacks a field.
             if "fields" not in interface and name in self.code.nested:
                 continue  # Before the first schema, nothing records which attributes a nested class had.
+            if history.USAGE not in interface and is_plain(classes[name]):
+                continue  # Nor, before protocol 5, which an attrs class had.
             added = set(fields).difference(given[name], plain.get(name, ()), [UNSET])
             if added:
                 # A model keeps all of its private attributes in one dict.
@@ -320,7 +322,8 @@ class Shaper:
                 unsent[classes[name]] = added
         unstored = self._provisional_fields(state.interface)
         for kind, fields in unstored.items():
-            if self._types.name_of(kind) in self.code.nested:  # It declares no fields, so the first loop has missed it.
+            # These declare no fields, so the first loop has missed them.
+            if self._types.name_of(kind) in self.code.nested or is_plain(kind):
                 unsent[kind] = fields
         state.types = self._types.hiding(unsent) if unsent else self._types
         state.commit.types = self._types.hiding(unstored) if unstored else self._types

@@ -32,7 +32,7 @@ from raftplug.classes.evolution.additions import Additions
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.parameters import PARAMETERS, Parameters, own_parameters
-from raftplug.classes.evolution.plain import constructed_attributes
+from raftplug.classes.evolution.plain import instance_attributes
 from raftplug.classes.evolution.schemas import attributes_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.rules import Rules
@@ -90,7 +90,7 @@ class State(Atomic):
         # Both are made now: what a container holds at this moment decides whether it is watched.
         self._constants_in_060 = Constants(self.definition.constants)
         self._constants_in_050 = Constants(self.definition.constants_in_050, rechecks=False)
-        self.class_defaults = ClassDefaults(self.types, self._constants_in_060, constructed_attributes)
+        self.class_defaults = ClassDefaults(self.types, self._constants_in_060, instance_attributes)
         self._constants = self._watcher(self.rules)
         self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
         attributes, timers = self.initial()

@@ -11,7 +11,7 @@ from support.carts import Driven
 
 SOURCE = """
 import collections, copy, dataclasses, functools, operator, attrs, pydantic
-from raftplug import Replicated, Types, replicated
+from raftplug import Replicated, Types, logged, replicated, unchecked
 {row}
 class App(Replicated):
     types = Types(Row)
@@ -33,6 +33,13 @@ DATACLASS = "@dataclasses.dataclass\nclass Row:\n    n: int\n"
 FROZEN = DATACLASS.replace("dataclass\n", "dataclass(frozen=True)\n")
 ATTRS = "@attrs.define(slots=False)\nclass Row:\n    n: int\n"
 MODEL = "class Row(pydantic.BaseModel, extra='allow'):\n    n: int\n"
+
+
+def with_notes(row, default):
+    """Add an attribute to the constructor of a class, and its default to the body."""
+    hook = {DATACLASS: "__post_init__", ATTRS: "__attrs_post_init__"}.get(row)
+    head = f"{row}    def {hook}(self):" if hook else f"{row.rstrip()};"
+    return f"{head} self.notes = {default}\n    notes = {default}\n"
 
 
 def app(row, migrate=None, **parts):
@@ -80,10 +87,12 @@ def test_migrate_sees_the_stored_value_of_a_newly_declared_field(start, row, old
 
 
 def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
-    change = "self.rows[0].cents = 100"
+    change = "if logged.version() == 1: self.rows[0].cents = 100"  # Other calls would await the migration.
     driven = start(app(DATACLASS, change=change))
     row = DATACLASS + "    cents: int = 0\n"
-    driven.restart(app(row, "for row in self.rows: row.cents += 1", change=change, read="self.rows[0].cents"))
+    driven.restart(
+        app(row, "for row in self.rows: row.cents += 1", change=change, read="logged.version() and self.rows[0].cents")
+    )
     driven.call("a", "change")
     driven.upgrade()
     assert driven.read("a", "read") == 101
@@ -98,9 +107,54 @@ def test_each_object_gets_its_own_copy_of_a_default_in_the_class_body(start, row
         "read": f"[row.notes{path} for row in self.rows]",
     }
     for expected in ([3], [3, 3]):
-        driven.restart(app(row + f"    notes = {default}\n", **parts))
+        driven.restart(app(with_notes(row, default), **parts))
         driven.call("a", "change")
         assert driven.read("a", "read") == [expected, []]
+
+
+MEMO = """
+    {name} = {empty}
+    table = [1]
+    def forget(self): self.{name} = {empty}
+    @unchecked
+    def square(self, n):
+        while len(self.{name}) <= n:
+            size = len(self.{name})
+            self.{name}.{add}
+        return self.{name}[n]
+"""
+
+
+@pytest.mark.parametrize("row", [PLAIN, FROZEN])
+@pytest.mark.parametrize("name", ["_memo", "memo"])
+@pytest.mark.parametrize(("empty", "add"), [("{}", "update({size: size**2})"), ("[]", "append(size**2)")])
+def test_the_caches_and_tables_of_a_class_stay_shared(start, row, name, empty, add):
+    use = "[self.rows[0].square({}), Row(n=1).square({}), self.rows[0].table is Row.table]"
+    row += MEMO.format(name=name, empty=empty, add=add)
+    driven = start(app(row, change="return " + use.format(2, 3), read=use.format(4, 5)))
+    assert driven.call("a", "change") == [4, 9, True]
+    assert driven.read("a", "read") == [16, 25, True]
+    (stored,) = Contents(iter(driven.snapshot())).objects()
+    assert stored.state(False) == {"rows": [{"n": 1}] * 2}
+
+
+@pytest.mark.parametrize("migrate", [None, "pass"])
+@pytest.mark.parametrize("row", [ATTRS, ATTRS.replace("False", "True")])
+def test_a_mutable_attrs_class_gains_fields_with_defaults(start, row, migrate):
+    driven = start(app(row))
+    edited = row + "    fee: int = 4\n    notes: list = attrs.Factory(list)\n"
+    parts = {
+        "change": "self.rows[0].notes.append(3); self.rows[0].fee += 1",
+        "read": "[[row.fee, row.notes] for row in copy.deepcopy(self.rows)]",
+    }
+    driven.restart(app(edited, migrate, **parts))
+    driven.call("a", "change")
+    driven.restart(app(row, change="self.rows[0].n += 1"))  # A rollback keeps the values.
+    driven.call("a", "change")
+    driven.restart(app(edited, migrate, **parts))
+    if migrate:
+        driven.upgrade()
+    assert driven.read("a", "read") == [[5, [3]], [4, []]]
 
 
 def test_a_large_default_that_the_constructor_assigns_is_copied(start):
@@ -115,7 +169,7 @@ def test_a_large_default_that_the_constructor_assigns_is_copied(start):
 def test_a_failed_call_keeps_no_copy_of_a_default(start):
     driven = start(
         app(
-            PLAIN + "    notes = []\n",
+            with_notes(PLAIN, "[]"),
             change="operator.iadd(self.rows[0].notes, [3]); 1 / 0",
             read="self.rows[0].notes",
         )
@@ -132,11 +186,20 @@ def test_a_table_that_calls_only_read_stays_a_part_of_the_code(start):
     assert driven.call("a", "change") == 9
 
 
-@pytest.mark.parametrize(("row", "target"), [(PLAIN, "Row(n=1)"), (FROZEN, "self.rows[0]")])
-def test_an_untracked_object_cannot_change_the_default_of_its_class(start, row, target):
-    driven = start(
-        app(row + "    notes = ([],)\n", change=f"operator.iadd({target}.notes[0], [3])", read="self.rows[1].notes[0]")
-    )
+@pytest.mark.parametrize("target", ["Row(n=1)", "self.rows[0]"])
+@pytest.mark.parametrize("row", [PLAIN, FROZEN])
+def test_a_call_cannot_change_a_list_that_objects_share(start, row, target):
+    change = f"operator.iadd({target}.notes, [3])"
+    driven = start(app(row + "    notes = []\n", change=change, read="self.rows[1].notes"))
+    with pytest.raises(ReadOnlyState, match="notes"):
+        driven.call("a", "change")
+    assert driven.read("a", "read") == []
+
+
+def test_a_copy_of_an_old_object_cannot_change_the_default_of_its_class(start):
+    driven = start(app(PLAIN))
+    change = "copy.copy(self.rows[0]).notes.append(3)"
+    driven.restart(app(with_notes(PLAIN, "[]"), change=change, read="self.rows[1].notes"))
     with pytest.raises(ReadOnlyState, match=r"Row\.notes"):
         driven.call("a", "change")
     assert driven.read("a", "read") == []

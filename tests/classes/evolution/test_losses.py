@@ -320,7 +320,10 @@ def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(gro
 
 @pytest.mark.parametrize(
     ("decorator", "old", "new"),
-    [("@attrs.define", "amount: int", "amount: int\nfee: int = 43"), ("", plain("amount"), plain("amount", "fee"))],
+    [
+        ("@attrs.define", "amount: int", "amount: int\nfee: int = attrs.field(default='43', converter=int)"),
+        ("", plain("amount"), plain("amount", "fee")),
+    ],
 )
 def test_an_attribute_that_plain_objects_lack_needs_a_migration(group, decorator, old, new):
     group.start(listed(decorator, old))

@@ -68,6 +68,8 @@ class LossCheck:
     ) -> None:
         self._classes = classes
         self._own = own.interface
+        # Before protocol 6, no schema gives defaults to the objects of an attrs class.
+        self._defaults = {} if history.recorded_types(stored) is None else own.defaults
         self._usage = usage
         self._stored = stored
         self._is_newer = is_newer
@@ -187,11 +189,12 @@ class LossCheck:
                         f"stored objects lack {owner}.{name}, and {doubt}: give it a default in the class body, or "
                         "raise the version and assign it in migrate"
                     )
-        # The objects of a plain class get no defaults, so only a value in the class body can stand in.
+        # For the objects of a plain class, only a default of attrs or a value in the class body can stand in.
         for place in self._added:
             owner = owner_of(place)
             is_missing = owner in plain_attributes(self._own) and self._stays_missing(owner, name_of(place))
-            if is_missing and self._member(place) is _ABSENT:
+            has_default = name_of(place) in self._defaults.get(owner, ())
+            if is_missing and not has_default and self._member(place) is _ABSENT:
                 self.obstacles[place] = self._lacking(place)
 
     def _stays_missing(self, owner: str, name: str) -> bool:

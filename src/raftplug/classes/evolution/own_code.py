@@ -17,6 +17,7 @@ from raftplug.classes.evolution import history, schemas, timer_matching, undecla
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.evolution.inner import InnerClass
 from raftplug.classes.evolution.other_classes import without_classes
+from raftplug.classes.evolution.plain import attrs_defaults
 from raftplug.classes.evolution.schemas import ClassSchema, Interface
 from raftplug.classes.evolution.stored_types import StoredTypes
 from raftplug.classes.evolution.timer_matching import KnownTimer
@@ -133,7 +134,7 @@ class OwnCode:
 
     def _dump_defaults(self, name: str, layout: Shape) -> dict[str, bytes]:
         """Return the defaults of one class that are equal on every replica, by their `field_names`."""
-        values = layout.defaults(fields={}, accepts=is_pure)
+        values = layout.defaults(fields={}, accepts=is_pure) | self._attrs_defaults(layout)
         values.pop(UNSET, None)  # It differs between objects, so `Fills` computes it.
         for key in (EXTRA, PRIVATE):
             if key in schemas.field_names(layout):
@@ -144,6 +145,13 @@ class OwnCode:
             values.update(self._nested_defaults(name))
         bodies = {field: self._dump_value(value) for field, value in values.items()}
         return {field: body for field, body in bodies.items() if body}
+
+    def _attrs_defaults(self, layout: Shape) -> dict[str, Any]:
+        if not self._state.rules.has_faithful_records:
+            return {}
+        defaults = attrs_defaults(layout.kind, is_pure)
+        # `migrate` may recognize an old object by the lack of a field.
+        return {field: value for field, value in defaults.items() if not self.usage.migrates(field)}
 
     def _nested_defaults(self, name: str) -> dict[str, Any]:
         rules = self._state.rules
@@ -205,7 +213,9 @@ class OwnCode:
     ) -> Interface:
         """Return the interface of the schema, while the state is the initial one."""
         state = self._state
-        fields = {name: schemas.field_names(layout) for name, layout in layouts.items()}
+        fields = {
+            name: [*schemas.field_names(layout), *self._attrs_defaults(layout)] for name, layout in layouts.items()
+        }
         fields |= {name: inner.names for name, inner in self.nested.items()}
         interface = {**state.interface, "given": attributes, "fields": fields}
         if known_timers:

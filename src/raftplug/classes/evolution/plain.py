@@ -1,6 +1,6 @@
 """Finds the attributes of *plain* classes: those without declared fields, and attrs classes that are not frozen.
 
-An instance is stored with whatever attributes it has, and a schema declares no fields for it and gives it no defaults.
+An instance is stored with whatever attributes it has.  A schema gives it no defaults, except `attrs_defaults`.
 To notice an edit of such a class, a state records which attributes its constructor assigns (see `history.py`).
 """
 
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import dis
 import inspect
+from collections.abc import Callable
 from functools import cache
 from itertools import pairwise
 from types import FunctionType, MemberDescriptorType
-from typing import Final
+from typing import Any, Final
 
 from raftplug.classes.tracking.nested import MACHINE
-from raftplug.typed.shapes import has_fields
+from raftplug.typed.shapes import AttrsShape, has_fields, is_mutable_attrs
 
 _CONSTRUCTORS: Final = ("__init__", "__attrs_post_init__")
 
@@ -34,6 +35,21 @@ def constructed_attributes(kind: type) -> frozenset[str]:
             if isinstance(constructor, FunctionType):
                 names.update(_assigned_to_self(constructor))
     return frozenset(name for name in names if not _has_setter(kind, name))
+
+
+def attrs_defaults(kind: Any, accepts: Callable[[Any], bool]) -> dict[str, Any]:
+    """Return the defaults of an attrs class that is not frozen.  `accepts` says whether a factory may be called."""
+    if not is_mutable_attrs(kind):
+        return {}
+    converted = [field.name for field in kind.__attrs_attrs__ if field.converter]  # These store another value.
+    return AttrsShape(kind).defaults({}, converted, accepts)
+
+
+def instance_attributes(kind: type) -> frozenset[str]:
+    """Return the `constructed_attributes` of any class, with those that a dataclass adds in `__post_init__`."""
+    hooks = [inspect.unwrap(vars(base).get("__post_init__", object)) for base in kind.__mro__]
+    added = [_assigned_to_self(hook) for hook in hooks if isinstance(hook, FunctionType)]
+    return constructed_attributes(kind).union(*added)
 
 
 def has_instance_dict(kind: type) -> bool:

@@ -2,10 +2,13 @@
 
 Python gives that one list to every object that lacks the attribute.  It is in no snapshot, so a change of it would
 reach all objects, and be lost at a restart.  So a record *borrows* a copy for the call, and stores it if the call has
-changed it.  Storing every copy would freeze a table that is only read, and that an edit should still change.
+changed it.  Storing every copy would freeze a default that is only read, and that an edit should still change.
 
 A new or frozen object is not tracked, and one with slots has no room for a copy.  A call that changes the class's own
-value through such an object, or that changes a larger table, is refused.
+value through such an object is refused.
+
+This concerns only attributes that the constructor assigns too.  Any other value is a table or a cache of the class, and
+stays shared: the scan and `Constants` refuse its changes, except in reads and in `unchecked` functions.
 """
 
 from __future__ import annotations
@@ -25,11 +28,7 @@ from raftplug.typed.scalars import SCALARS
 from raftplug.typed.shapes import is_model, shape_of
 from raftplug.typed.types import ATOMS, Types
 
-# A value whose name no constructor assigns may be a constant table.  A copy for each use, or even a comparison after
-# each call, would be too costly if it has more parts than this.
-_MOST_COPIED: Final = 16
-_MOST_WATCHED: Final = 1_000
-_MOST_PARTS: Final = 100_000  # Of any value.  It ends the walk through a cycle.
+_MOST_PARTS: Final = 100_000  # It ends the walk through a cycle.
 _IMMUTABLE: Final = frozenset({*ATOMS, *SCALARS})
 
 
@@ -58,17 +57,14 @@ class ClassDefaults:
         has_room = types._is_record(kind) and kind.__dictoffset__ and not is_model(kind)
         owners = {name: base for base in reversed(kind.__mro__) for name in vars(base).copy()}
         for name, owner in owners.items():
-            if name.startswith("__") or name.isupper() or name in ("model_config", "_field_defaults"):
+            if name not in constructed or name.startswith("__") or name.isupper():
                 continue
             value = vars(owner)[name]
             if hasattr(type(value), "__get__") or not _is_mutable(value, types):
                 continue
-            table_size = 0 if name in constructed else len(_flattened(value, types))
-            if table_size > _MOST_WATCHED:
-                continue
             default = _Default(owner, name, types)
             self._defaults.append(default)
-            if has_room and table_size <= _MOST_COPIED:
+            if has_room:
                 type.__setattr__(tracked_class(kind), name, default)
 
     def borrow(self, record: Record, default: _Default) -> Any:
