@@ -1,6 +1,7 @@
 """Dicts last until they are dropped, and watches until they are closed."""
 
 import asyncio
+import inspect
 
 import pytest
 from raftplug_kv import KV, AsyncKV, DistributedDict, Machine
@@ -57,6 +58,12 @@ def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
         assert flags.get("beta") is None and list(Catalog(kv).dicts()) == [b"flags/"]
         kv.change({"op": "dict", "prefix": b"flags/", "remove": True})
         virtual.sleep(61)
+
+
+@pytest.mark.parametrize("make", [AsyncKV.watch, AsyncKV.watch_revisions])
+def test_frameworks_recognize_a_watch_as_an_asynchronous_generator(virtual, make):
+    watch = make(AsyncKV(virtual.client), b"quiet")
+    assert inspect.isasyncgen(watch) and not watch.ag_running
 
 
 def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):

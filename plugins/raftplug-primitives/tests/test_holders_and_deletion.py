@@ -107,6 +107,38 @@ def test_tasks_consume_the_items_that_they_got_through_other_tasks(virtual):
     virtual.run(run())
 
 
+def test_a_task_consumes_its_own_item_before_a_prefetched_one(virtual):
+    async def run():
+        jobs = AsyncLockingQueue(virtual.client, "jobs")
+        await jobs.put_all("ab")
+        assert await jobs.get() == "a" and await asyncio.create_task(jobs.get()) == "b"
+        assert await jobs.consume() and await jobs.release()
+        assert await jobs.get() == "b"
+
+    virtual.run(run())
+
+
+@pytest.mark.parametrize("wrap", [asyncio.shield, partial(asyncio.wait_for, timeout=60)])
+def test_a_lost_lock_is_replaced_only_by_its_own_task(virtual, wrap):
+    async def run():
+        lock = AsyncLock(virtual.client, "again", ttl=1, renew=False)
+        assert await lock.acquire()
+        virtual.sleep(2)
+        assert await in_a_function_of_a_task(lock) and not lock.is_held()
+        virtual.sleep(2)
+        assert await wrap(lock.acquire()) and lock.is_held()
+
+    virtual.run(run())
+
+
+def test_a_thread_that_was_refused_may_extend_the_lock_for_its_holder(virtual):
+    lock = Lock(virtual.client, "shared", ttl=1, renew=False)
+    assert lock.acquire()
+    virtual.spawn(lambda: lock.acquire(0) or lock.extend(60)).result()
+    virtual.sleep(2)
+    assert lock.release()
+
+
 def test_a_thread_that_fails_to_regain_a_lock_does_not_hold_it(client):
     lock = Lock(client, "regain", ttl=1, renew=False)
     assert lock.acquire()

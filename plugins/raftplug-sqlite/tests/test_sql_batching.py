@@ -8,6 +8,8 @@ from raftplug_sqlite.client import AsyncDatabase, Database
 from raftplug_sqlite.loads import load
 from raftplug_sqlite.rqlite.queued import Queue
 
+from raftplug.errors import OutcomeUnknown, SessionExpired
+
 STEPS = 50_000
 COUNT = "(with r(n) as (select 1 union all select n + 1 from r limit {}) select count(*) from r)"
 COSTLY = f"update t set a = a + {COUNT.format(1_000)}"  # About a third of the steps.
@@ -55,6 +57,20 @@ def test_a_queued_request_outlasts_a_transaction_that_exceeds_its_timeout(three,
             other.commit()
 
     monkeypatch.setattr(AsyncDatabase, "_await_turn", without_patience)
+    assert queued(lambda: AsyncDatabase(three.client), [COSTLY]) == []
+    assert other.execute("select a from t").fetchall() == [(1_005,)]
+
+
+@pytest.mark.parametrize("kind", [OutcomeUnknown, SessionExpired])
+def test_a_queued_request_outlasts_the_loss_of_its_ticket(three, open_one, monkeypatch, kind):
+    other = open_one()
+    other.execute("update t set a = 5")
+
+    def unanswered(*_):
+        other.commit()
+        raise kind("the request for a ticket has failed")
+
+    monkeypatch.setattr(AsyncDatabase, "_take", unanswered)
     assert queued(lambda: AsyncDatabase(three.client), [COSTLY]) == []
     assert other.execute("select a from t").fetchall() == [(1_005,)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
-from types import MethodType
+from types import AsyncGeneratorType, MethodType
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -157,6 +157,13 @@ class AsyncChanges(AsyncGenerator[T, None]):
     def __init__(self, watching: Watching, generator: AsyncGenerator[T, None]) -> None:
         self._stop = watching.stop
         self._generator = generator
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        return AsyncGeneratorType  # Frameworks stream a result only if `inspect.isasyncgen` accepts it.
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_generator"), name)
 
     async def asend(self, value: None) -> T:
         """Wait for the next change."""

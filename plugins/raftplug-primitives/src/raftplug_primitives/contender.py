@@ -192,9 +192,9 @@ class Contender:
     def _hold(self) -> Ticket | None:
         return self._meant(self._granted)
 
-    def _held(self) -> Ticket:
+    def _held(self, *, even_if_refused: bool = False) -> Ticket:
         hold = self._hold
-        if hold is None or hold.is_hidden(self._lineage()):
+        if hold is None or (not even_if_refused and hold.is_hidden(self._lineage())):
             raise NotHeld(self.name)
         hold.claim(self._lineage())
         return hold
@@ -231,9 +231,14 @@ class Contender:
 
     def _forget_replaced(self) -> None:
         """Forget each lost ticket whose user has a later one."""
+        caller = self._caller()
+        # An item that was fetched in the background must not take the place of the one that is being worked on.
+        acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
         later: Counter[Owner | None] = Counter()
         for old in self._granted[::-1]:
             user = old.user()
+            if user is caller:
+                user = acquirer
             is_replaced = later[user] >= (_MOST_UNCLAIMED if user is None else 1)
             is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
             if is_replaced and not is_counted and not old.is_held():
@@ -318,7 +323,7 @@ class Contender:
             InvalidArgument: the TTL is invalid, or the resource was acquired before this process was forked.
             ClusterError: the group cannot be reached.
         """
-        hold = self._held()
+        hold = self._held(even_if_refused=True)  # Whoever may release for another may also extend.
         hold.require_own(f"the lease of {self.name!r}")
         ttl = hold.ttl if ttl is None else ttl_of(ttl)
         sent = clock(self._client)

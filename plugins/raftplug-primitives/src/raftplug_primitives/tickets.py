@@ -92,7 +92,8 @@ def candidates(tickets: list[Ticket], lineage: list[Owner]) -> list[Ticket]:
     tickets = [each for each in tickets if not each.is_inherited()] or tickets
     for caller in lineage:
         if own := [each for each in tickets if each.user() is caller]:
-            return own
+            # A task that it has started may have worked on something else, so what that has left comes second.
+            return [each for each in own if each.owner is caller] or own
         tickets = [each for each in tickets if caller not in (each.rivals or ())]
         if lent := [each for each in tickets if caller in each.heirs and each.is_orphan()]:
             tickets = lent  # A task that it has started works with them.

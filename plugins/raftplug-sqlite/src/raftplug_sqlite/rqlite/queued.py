@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftplug import was_executed
-from raftplug.errors import NotLeader, Overloaded, Unavailable
+from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable
 from raftplug.kit.batching import SerialBatcher
 from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
@@ -130,7 +130,8 @@ class Queue:
 
 def _is_temporary(error: Exception) -> bool:
     is_locked = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
-    return is_locked or isinstance(error, NotLeader | Overloaded | Unavailable)
+    # An OutcomeUnknown may concern only the request for a ticket, which `was_executed` tells.
+    return is_locked or isinstance(error, NotLeader | OutcomeUnknown | Overloaded | SessionExpired | Unavailable)
 
 
 def _needs_own_call(sql: str) -> bool:
