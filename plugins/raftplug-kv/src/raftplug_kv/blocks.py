@@ -13,7 +13,7 @@ A *record* is one version of a key; see records.py.  Records sort by their revis
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from copy import copy
 from itertools import filterfalse
 from typing import Final
@@ -23,7 +23,8 @@ from raftplug_kv.records import HEAD, costs, deletion, hashes, stamp
 _MOST_KEYS: Final = 680  # A dict doubles its table at 683.
 _SHORT: Final = 16  # Up to so many old versions are a tuple, which the garbage collector stops tracking.
 
-_History = dict[bytes, Sequence[bytes]]  # By key, the replaced records and the tombstones, the oldest first.
+_History = dict[bytes, tuple[bytes, ...] | list[bytes]]
+"""By key, the replaced records and the tombstones, the oldest first."""
 _BulkDeletion = tuple[int, dict[bytes, bytes]]  # A revision, and the records that it deleted.
 
 
@@ -77,10 +78,10 @@ class Block:
         if bulk_deletions:  # They are earlier, so they must enter the history first.
             old = self.old
         history = old.get(key, ())
-        if type(history) is list:
+        if isinstance(history, list):
             history += records
         elif len(history) < _SHORT:
-            old[key] = (*history, *records)
+            old[key] = history + records
         else:
             old[key] = [*history, *records]  # A tuple would be copied for each further version.
 

@@ -47,6 +47,7 @@ Call = tuple[str, list[Any], dict[str, Any]]
 MOST_BYTES: Final = 16 << 10
 """Of the fingerprint that a record keeps for one call."""
 _HASH_BYTES: Final = 8
+_EMPTY_HASH: Final = blake2b(digest_size=_HASH_BYTES)  # A copy is cheaper than a new one.
 _UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})  # Tags of values whose order is irrelevant.
 _HAS_EQUAL_FORMS: Final = frozenset({"~decimal", "~datetime"})  # Tags of values that can be written in several ways.
 _MOST_DIGITS: Final = 1_000  # Of a Decimal that is compared by its value.
@@ -313,8 +314,13 @@ def _canonical_scalar(plain: Any) -> Any:
 
 
 def _encoded(plain: Any) -> bytes:
-    return codec.encode(plain, codec.SNAPSHOT_DEPTH)
+    try:
+        return core.encode(plain)
+    except InvalidTransition:  # A slot's lists may put a valid argument beyond the depth that the core accepts.
+        return codec.encode(plain, codec.SNAPSHOT_DEPTH)
 
 
 def _hash(plain: Any) -> bytes:
-    return blake2b(_encoded(plain), digest_size=_HASH_BYTES).digest()
+    state = _EMPTY_HASH.copy()
+    state.update(_encoded(plain))
+    return state.digest()
