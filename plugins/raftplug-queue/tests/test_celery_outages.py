@@ -161,11 +161,24 @@ def test_a_deleted_exclusive_queue_leaves_nothing_behind(cluster, connection, jo
     assert cluster.client.read({"op": "tube", "tube": jobs.tube}) is None
 
 
-@pytest.mark.parametrize("what", ["connection", "channel", "consumer"])
+@pytest.mark.parametrize("what", ["connection", "channel"])
 def test_closing_ends_the_thread_that_waits_for_a_message(connection, jobs, what):
     consumer = connection.SimpleQueue(jobs.tube)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(consumer.get)
         wait_until(lambda: jobs.stats().waiting, "the consumer")
-        {"connection": connection, "channel": consumer.channel, "consumer": consumer}[what].close()
+        {"connection": connection, "channel": consumer.channel}[what].close()
         assert isinstance(waiting.exception(60), Unavailable)
+
+
+def test_a_waiting_thread_outlasts_a_change_of_consumers(connection, jobs):
+    queue = connection.SimpleQueue(jobs.tube)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(queue.get)
+        wait_until(lambda: jobs.stats().waiting, "the consumer")
+        queue.consumer.cancel()
+        wait_until(lambda: not jobs.stats().waiting, "its cancellation")
+        queue.consumer.consume()
+        queue.put("later")
+        connection.transport.bell().ring()
+        assert waiting.result(60).payload == "later"

@@ -270,7 +270,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             if self._declared_as(consumer.queue).limit and consumer.tube not in self._tubes():
                 self._let_go(consumer.queue)
             feed.pump()
-            self._transport.bell().ring()  # Another thread may wait for this consumer.
 
     def has_consumers(self) -> bool:
         """Return whether a message can still arrive."""
@@ -395,9 +394,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             feed.flush(self._broker.timeout)
 
     def close(self) -> None:
+        had_consumers = self.has_consumers()
         if not self.closed and (feed := self.feed):
             feed.watch([])
             for tag in list(self._consuming):
                 self.basic_cancel(tag)
             feed.close(self._broker.timeout)
         super().close()
+        if had_consumers:
+            self._transport.bell().ring()  # Another thread may wait for them.

@@ -132,12 +132,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         until = math.inf if timeout is None else monotonic() + timeout
         closings = self._closings
-        needs_consumer = timeout is None and self._has_consumers()
+        # Cancelling a consumer ends no wait, since its program may only be switching queues.
+        awaited = [channel for channel in list(self.channels) if timeout is None and channel.has_consumers()]
         while not self._deliver_one():
             if self._closings != closings:
                 raise Unavailable("the connection was closed")
-            if needs_consumer and not self._has_consumers():
-                raise Unavailable("the connection's last consumer was cancelled")
+            if awaited and all(channel.closed for channel in awaited) and not self._has_consumers():
+                raise Unavailable("the channel was closed")
             self._pump()
             if (left := until - monotonic()) <= 0:
                 raise TimeoutError
