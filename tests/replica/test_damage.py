@@ -157,6 +157,23 @@ def test_the_rebuilt_replica_counts_for_the_majority(group):
     assert group.client.propose(0) == 1001
 
 
+@cases("restarts", [1, 2])
+def test_a_retraction_outlasts_a_restart(group, restarts):
+    group.cluster.kill(group.follower)
+    group.machines[group.leader].lose_a_write()
+    group.machines[group.leader].can_reset = False
+    assert group.client.propose(1) == 901
+    group.cluster.wait_until(lambda: group.row(group.leader)["damage"]["findings"])
+    for _ in range(restarts):
+        group.cluster.sleep(0.01)
+        group.cluster.kill(group.leader)
+        group.cluster.restart(group.leader)
+    group.cluster.sleep(5)
+    assert group.client.propose(0) == 1001
+    group.cluster.restart(group.follower)
+    group.assert_whole(1001, repaired=group.leader)
+
+
 def test_a_follower_that_differs_finds_its_damage_instead_of_blaming_the_code(group):
     group.machines[group.follower].lose_a_write()
     assert group.client.propose(1) == 1001

@@ -119,7 +119,9 @@ class Failure:
         self._relapse_until = 0
         self._retract_at = NEVER
         self._damage_pause_us = 0
-        self._log_end_at_reset = 0
+        self._log_end_at_reset = self._raft.log.last_index
+        if verifier.retracted:
+            context.damage.found("a restart has interrupted the repair of the state machine's files", STATE)
 
     def stop(self, error: BaseException) -> None:
         """Stop the replica because of `error`.
@@ -314,7 +316,7 @@ class Failure:
         if not self._context.damage.is_rebuilding() or not self._replica_status.may_answer:
             return
         if self._execution.applied >= min(self._log_end_at_reset, self._raft.log.last_index):
-            self._verifier.retracted = 0
+            self._replay.record.set_retracted(0)
             self._relapse_until = self._raft.now + _RELAPSE_US
             self._context.damage.repaired(STATE)
 

@@ -30,7 +30,7 @@ _OUTCOMES_MAGIC: Final = b"raftplug outcomes 1\n"
 _INTACT, _LAGGING = b"+", b"-"  # The byte after `_OUTCOMES_MAGIC`: whether every write has succeeded.
 _ROW_CRC: Final = Struct("=I")
 _ROW_HEAD: Final = Struct("=BIQQI")  # Kind, size of the body, group, index, the log's checksum there.
-_ROW_WRITER, _ROW_RUN, _ROW_NOTES, _ROW_CLOSED, _ROW_CLAIM, _ROW_DIVERGED = range(1, 7)
+_ROW_WRITER, _ROW_RUN, _ROW_NOTES, _ROW_CLOSED, _ROW_CLAIM, _ROW_DIVERGED, _ROW_RETRACTED = range(1, 8)
 _SLACK_BYTES: Final = 1 << 20  # The file is rewritten once it has twice the size that it began with, and this.
 _RETRY_WRITES: Final = 256  # After a failed write, so many are left out before the file is rewritten.
 MOST_NOTED: Final = 1_024
@@ -59,6 +59,7 @@ class GroupOutcomes:
         checksums: of the outcomes of the entries that end with `last`.
         claim: see `CLAIM`; of the state after `last`.  Empty before the group's first SEAL entry.
         diverged: the index of a state that is known to be wrong, and is on a machine's own disk; or 0.
+        retracted: the last entry that was applied to a damaged state, until that is repaired; or 0.
         is_failing: whether the file lacks rows, and does not say so.
         is_complete: whether no later entry was ever applied here.
         stop: where the replica stopped, until it has applied those entries.
@@ -71,6 +72,7 @@ class GroupOutcomes:
     checksums: Checksums = cython.declare(object, visibility="readonly")
     claim: bytes = cython.declare(bytes, visibility="readonly")
     diverged: int = cython.declare(cython.longlong, visibility="readonly")
+    retracted: int = cython.declare(cython.longlong, visibility="readonly")
     is_failing: bool = cython.declare(cython.bint, visibility="public")
     is_complete: bool = cython.declare(cython.bint, visibility="public")
     stop: StoppedAt | None = cython.declare(object, visibility="public")
@@ -80,7 +82,7 @@ class GroupOutcomes:
     _number: Any
 
     def __init__(self, record: "Outcomes", number: int) -> None:
-        self.last = self.chain = self.diverged = 0
+        self.last = self.chain = self.diverged = self.retracted = 0
         self.checksums, self.claim = array("I"), b""
         self.is_complete = self.is_failing = False
         self.stop = None
@@ -110,7 +112,7 @@ class GroupOutcomes:
 
     def clear(self) -> None:
         """Forget all applied entries; the file follows likewise."""
-        self.last = self.chain = 0
+        self.last = self.chain = self.retracted = 0
         self.checksums, self.skipped, self.is_complete, self.claim = array("I"), [], False, b""
 
     def save(self) -> None:
@@ -123,6 +125,12 @@ class GroupOutcomes:
             self.diverged = index
             self.rewrite()
 
+    def set_retracted(self, index: int) -> None:
+        """Change `retracted`.  A sync on a disk that has just failed could hold up the hand-over, so there is none."""
+        if index != self.retracted:
+            self.retracted = index
+            self._record.write(_row(_ROW_RETRACTED, b"", self._number, index))
+
     def rewrite(self) -> None:
         """Write the whole file, after a change of `checksums`."""
         self._record.rewrite()
@@ -131,7 +139,8 @@ class GroupOutcomes:
         """Return the rows that describe this record."""
         kind, body = _ROW_CLAIM if self.claim else _ROW_RUN, self.claim + self.checksums.tobytes()
         verdict = _row(_ROW_DIVERGED, b"", self._number, self.diverged) if self.diverged else b""
-        return _row(kind, body, self._number, self.last, self.chain) + self._notes() + verdict
+        retraction = _row(_ROW_RETRACTED, b"", self._number, self.retracted) if self.retracted else b""
+        return _row(kind, body, self._number, self.last, self.chain) + self._notes() + verdict + retraction
 
     def _notes(self) -> bytes:
         notes = [self.is_complete, self.stop, list(self.marks.items()), self.skipped]
@@ -141,6 +150,8 @@ class GroupOutcomes:
         """Take over a row of the file."""
         if kind == _ROW_DIVERGED:
             self.diverged = index
+        elif kind == _ROW_RETRACTED:
+            self.retracted = index
         elif kind == _ROW_RUN or (kind == _ROW_CLAIM and len(body) >= CLAIM.size):
             self.claim = body[: CLAIM.size] if kind == _ROW_CLAIM else b""
             checksums = array("I", body[len(self.claim) :])

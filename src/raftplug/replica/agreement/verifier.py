@@ -71,8 +71,6 @@ class Verifier:
         is_unordered: whether equal code has given it the items of a result in another order.
         variation: a text that says where equal code has given it other results, but the same state.
         is_leaving: whether it is stopping cleanly, and asks the leader to grant nothing until it returns.
-        retracted: the last entry that it executed on a state which proved to be damaged, until the new state has
-            caught up; else 0.  See retraction.py.
     """
 
     def __init__(
@@ -99,7 +97,6 @@ class Verifier:
         self.distrust_until = 0
         self.is_unordered = False
         self.is_leaving = False
-        self.retracted = 0
         self.variation: str | None = None
         self._context = context
         self._raft = context.raft
@@ -129,6 +126,11 @@ class Verifier:
     def code(self) -> Code:
         """The code of this replica's state machine."""
         return self.identity.code
+
+    @property
+    def retracted(self) -> int:
+        """The last entry that it executed on a damaged state, until the new state has caught up; else 0."""
+        return self._replay.record.retracted
 
     @property
     def divergence(self) -> Divergence | None:
@@ -322,7 +324,7 @@ class Verifier:
         self.distrust_until = 0  # The damage explains a difference, so the code may well be deterministic.
         divergence = self._divergences.own
         if divergence is None:
-            self.retracted = max(self.retracted, self.trail.last)
+            self._replay.record.set_retracted(max(self.retracted, self.trail.last))
         elif not divergence.is_edit:
             # It vouches for nothing as it is.  But under a grant, it may have answered reads from the wrong state.
             self._context.damage.doubt(min(self.trail.verified + 1, divergence.index), self.trail.last)
