@@ -35,6 +35,7 @@ def raftplug_state_machines() -> Mapping[str, Callable[..., Any]]:  # type: igno
         `directory` and `options` if it has such parameters without defaults; then the node also calls the machine's
         `close`.  A name has 1 to 64 letters, digits, dots, underscores or dashes.  An attribute `path_options` names
         the options that are paths, and `check_options(options)` validates them for `raftplug config check`.
+        `check_snapshot(pieces)` gets a backup's streamed state from `raftplug verify`, and may raise `StateDamaged`.
     """
 
 

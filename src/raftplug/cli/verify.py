@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
+from raftplug._util.foreign import described
 from raftplug.cli import options, output
-from raftplug.errors import Corrupt, MalformedMessage, StorageError
+from raftplug.errors import Corrupt, MalformedMessage, StateDamaged, StorageError
 
 if TYPE_CHECKING:
+    from raftplug.client.backup import Backup
     from raftplug.storage.interface import Storage
 
 
@@ -52,11 +56,14 @@ def _of_backup(path: str) -> dict[str, Any]:
     from raftplug.client.backup import verified
 
     name = "<stdin>" if path == "-" else path
+    warnings: list[str] = []
     with click.open_file(path, "rb") as file, output.progress(f"verify {name}") as progress:
         try:
-            backups = verified(cast(BinaryIO, file), name, progress)
+            backups = verified(cast(BinaryIO, file), name, progress, partial(_check_state, warnings))
         except MalformedMessage as error:
             return {"file": name, "groups": [], "problems": [str(error)]}
+    for warning in warnings:
+        output.note(warning)
     groups = []
     for backup in backups:
         row = {key: value for key, value in backup.describe().items() if key != "file"}
@@ -68,6 +75,21 @@ def _of_backup(path: str) -> dict[str, Any]:
             }
         )
     return {"file": name, "groups": groups, "problems": []}
+
+
+def _check_state(warnings: list[str], backup: Backup, pieces: Iterator[bytes]) -> None:
+    """Have a group's plugin examine its state, which may have been damaged before the digest was computed."""
+    from raftplug.plugins import default
+
+    try:
+        if backup.machine is not None and backup.machine in default().machines():
+            factory = default().machine_factory(backup.machine)
+            if hasattr(factory, "check_snapshot"):
+                factory.check_snapshot(pieces)
+    except StateDamaged as error:
+        raise MalformedMessage(str(error)) from None
+    except Exception as error:  # Such as a lack of temporary space, which says nothing about the backup.
+        warnings.append(f"warning: only the digest of group {backup.group!r} was checked: {described(error)}")
 
 
 def _of_directory(data_dir: Path) -> dict[str, Any]:

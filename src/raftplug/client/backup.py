@@ -47,6 +47,8 @@ File = str | os.PathLike[str] | BinaryIO
 """A path, or a binary stream, which need not be seekable and is left open."""
 Progress = Callable[[int, int], None]
 """Called with two numbers: the bytes that are done, and all bytes."""
+CheckState = Callable[["Backup", Iterator[bytes]], None]
+"""Called with a group, and the bytes that its machine has streamed.  Their digest is compared only at their end."""
 
 
 def ignore(done: int, of: int) -> None:
@@ -235,7 +237,7 @@ class Writer(StreamWriter):
         self._new.abandon()
 
 
-def verified(file: BinaryIO, name: str, progress: Progress = ignore) -> list[Backup]:
+def verified(file: BinaryIO, name: str, progress: Progress = ignore, check: CheckState | None = None) -> list[Backup]:
     """Read a whole backup from a buffered stream, and return its groups.
 
     Raises:
@@ -245,7 +247,7 @@ def verified(file: BinaryIO, name: str, progress: Progress = ignore) -> list[Bac
     groups: list[Backup] = []
     while not groups or groups[-1].following:
         groups.append(Backup(name, file, groups[-1] if groups else None))
-        groups[-1].verify(progress)
+        groups[-1].verify(progress, check)
     with os_errors(name, "read"):
         if file.read(1):
             raise MalformedMessage(f"{name} is too long: data follows its last group")
@@ -324,7 +326,7 @@ class Backup:
             raise MalformedMessage("it is cut off")
         return data
 
-    def verify(self, progress: Progress = ignore) -> None:
+    def verify(self, progress: Progress = ignore, check: CheckState | None = None) -> None:
         """Read the whole snapshot, and compare its digest with the head's.
 
         Raises:
@@ -334,11 +336,27 @@ class Backup:
         try:
             first = self.part(0)
             self.machine = _machine_in(first)
-            parts = chain([first], map(self.part, range(1, self.snapshot.count)))
-            for number, _ in enumerate(snapshot_format.verify(self.snapshot, parts), 1):
-                progress(min(number * _PART_BYTES, self.snapshot.size), self.snapshot.size)
+            failures: list[Exception] = []
+            parts = self._verified_parts(first, progress, failures)
+            if check is not None:
+                check(self, snapshot_format.stream_in(self.snapshot, parts))
+            for _ in parts:
+                pass
+            if failures:
+                raise failures[0]
         except MalformedMessage as error:
             raise MalformedMessage(f"{self.path} is damaged in group {self.group!r}: {error}") from None
+
+    def _verified_parts(self, first: bytes, progress: Progress, failures: list[Exception]) -> Iterator[bytes]:
+        """Yield all parts, and compare their digest.  An error also goes to `failures`, since a plugin may catch it."""
+        parts = chain([first], map(self.part, range(1, self.snapshot.count)))
+        try:
+            for number, part in enumerate(snapshot_format.verify(self.snapshot, parts), 1):
+                progress(min(number * _PART_BYTES, self.snapshot.size), self.snapshot.size)
+                yield part
+        except Exception as error:
+            failures.append(error)
+            raise
 
     def reader(self) -> Reader:
         """Reads the contents of the snapshot: configuration, sessions and the machine's state."""

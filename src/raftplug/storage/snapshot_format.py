@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
+from itertools import tee
 from struct import Struct
 from typing import Any, Final
 
@@ -150,8 +151,16 @@ class Reader:
             skip = max(0, skip - len(piece))
 
 
-def verify(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[None]:
-    """Check pieces against a snapshot's size and digest.  It yields after each, so that the caller can do other work.
+def stream_in(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Do `Reader.stream` with pieces that can be read only once."""
+    source, from_start = tee(pieces)
+    reader = Reader(snapshot, lambda _: next(source))
+    source = from_start  # The reader has decoded the head, and asks for all pieces again.
+    yield from reader.stream()
+
+
+def verify(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Check pieces against a snapshot's size and digest.  It yields each, so that the caller can do other work.
 
     Raises:
         MalformedMessage: after the last piece, if they do not match.
@@ -161,7 +170,7 @@ def verify(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[None]:
     for piece in pieces:
         hasher.update(piece)
         size += len(piece)
-        yield
+        yield piece
     if (size, hasher.digest()) != (snapshot.size, snapshot.digest):
         raise MalformedMessage(f"the digest of the snapshot at index {snapshot.index} is wrong: it was refused")
 

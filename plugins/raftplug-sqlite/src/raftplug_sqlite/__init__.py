@@ -1,5 +1,6 @@
 """Replicated SQLite with transactions.  The package has the names of `raftplug_sqlite.dbapi`, a DB-API 2.0 module."""
 
+from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -36,7 +37,13 @@ def _check_options(options: dict[str, Any]) -> None:
     Machine.check_options(options)
 
 
-vars(_machine).update(check_options=_check_options)
+def _check_snapshot(pieces: Iterable[bytes]) -> None:
+    from raftplug_sqlite.backups import check_snapshot
+
+    check_snapshot(pieces)
+
+
+vars(_machine).update(check_options=_check_options, check_snapshot=_check_snapshot)
 
 
 @hookimpl

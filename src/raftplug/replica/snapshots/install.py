@@ -89,7 +89,7 @@ class SnapshotInstall:
         self.stage = stage
         self.download = download
         self.reader = reader
-        self.verification: Iterator[None] | None = None
+        self.verification: Iterator[bytes] | None = None
         self.copied_from: Id | None = None
         self.is_patch = False
 

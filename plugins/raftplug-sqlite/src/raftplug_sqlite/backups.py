@@ -1,0 +1,43 @@
+"""Examines the database in a backup, for `raftplug verify`.
+
+Releases up to 0.6.0 copied damaged pages into snapshots.  No checksum shows that, also not in the snapshots that a
+later release makes of such a database.
+"""
+
+import tempfile
+from collections.abc import Iterable
+from contextlib import closing
+from itertools import takewhile
+from pathlib import Path
+
+import apsw
+
+from raftplug.errors import StateDamaged
+from raftplug.kit.state import read_stream
+from raftplug_sqlite.engine import REVISION
+
+
+def check_snapshot(pieces: Iterable[bytes]) -> None:
+    """Raise StateDamaged if the database in the output of `Machine.stream_snapshot` is malformed."""
+    _, records = read_stream(pieces, "sqlite", newest=REVISION)
+    next(records)
+    for _spool in ("journal", "staged"):
+        for _ in takewhile(bool, records):
+            pass
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "backup.db")
+        with path.open("wb") as file:
+            file.writelines(records)
+        verdict = _verdict_on(path)
+    if verdict != "ok":
+        raise StateDamaged(f"its database is malformed: {verdict.splitlines()[-1]}")
+
+
+def _verdict_on(path: Path) -> str:
+    """Check the pages only: indexes and constraints may depend on functions that only the nodes have."""
+    try:
+        with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
+            db.drop_modules(None)  # Valid statements can leave a virtual table at odds with its own rows.
+            return str(db.execute("PRAGMA ignore_check_constraints=ON; PRAGMA quick_check(1)").get)
+    except (apsw.CorruptError, apsw.NotADBError) as error:
+        return str(error)
