@@ -105,9 +105,33 @@ def constructed(lines, body="", base="(Replicated)", more="", **parts):
     return rows(f"class Row{base}:", body, more="types = Types(Row)\n" + more, **parts)
 
 
+WITH_SOURCE = "__file__ = (lambda: None).__code__.co_filename\n"  # Lets `inspect` find the generated module.
+
+
 def flags(members):
-    above = f"Right = enum.Flag('Right', dict({members}))"
+    above = f"{WITH_SOURCE}Right = enum.Flag('Right', dict({members}))"
     return wallet(above=above, deposit="self.balance = Right.B", read="100 * (self.balance is Right.B)")
+
+
+def flag_class(members):
+    above = f"{WITH_SOURCE}class Right(enum.Flag): {members}"
+    return wallet(above=above, deposit="self.balance = Right.B", read="100 * (self.balance is Right.B)")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (flag_class("B = enum.auto(); A = enum.auto()"), flag_class("A = enum.auto(); B = enum.auto()")),
+        (flags("").replace("dict()", "'B A'"), flags("").replace("dict()", "'A B'")),
+        (flag_class("A = 1; B = 2"), flag_class("A = 1; NEW = 2; B = 4")),
+    ],
+    ids=["auto", "names", "inserted"],
+)
+def test_a_state_of_release_050_refuses_a_renumbered_flag(group, old, new):
+    group.start(old, protocol=4)
+    group.refuses(new, r"Right\.B was stored as")
+    group.deploy(old)
+    assert group.read() == 100
 
 
 TOTAL = wallet(init="self.balance = self.total = 0")
@@ -119,10 +143,12 @@ METHOD = "def total(self): return self.balance\n"
     ("old", "new"),
     [
         (flags("B=2, A=1"), flags("A=1, B=2")),
+        (flag_class("B = 1 << 1; A = 1"), flag_class("A = 1; B = 1 << 1")),
+        (flag_class("A = 1; B = 4"), flag_class("A = 1; NEW = 2; B = 4")),
         (TOTAL, wallet(more=PROPERTY, read="self.total")),
         (constructed(""), constructed("self.new = 100", read="self.rows[0].new")),
     ],
-    ids=["sorted flag", "property", "nested constant"],
+    ids=["sorted flag", "sorted lines", "filled gap", "property", "nested constant"],
 )
 def test_a_state_of_release_050_takes_the_edits_that_it_accepted(group, old, new):
     group.start(old, protocol=4)

@@ -36,6 +36,7 @@ obstacles.py       their form
 edits.py           the checks that compare declarations
 losses.py          the checks that depend on what the state really holds
 stored_types.py    compares stored values with changed annotations
+moved_flags.py     whether a Flag was renumbered, for a state that records only the order of its members
 history.py         what a state remembers of earlier edits
 parameters.py      whether stored timers still pass their arguments to the same parameters
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug._machine.failures import stops
 from raftplug._util.foreign import described
-from raftplug.classes.evolution import edits, history, losses
+from raftplug.classes.evolution import edits, history, losses, moved_flags
 from raftplug.classes.evolution.history import MACHINE_OWNER, name_of, place_of
 from raftplug.classes.evolution.obstacles import Conflict, refusal
 from raftplug.classes.evolution.own_code import OwnCode
@@ -118,6 +118,7 @@ class EditGuard:
     def check_sent(self, version: int, stored: Interface, is_kept: Callable[[str], bool]) -> None:
         """Refuse the conflicts of those classes of which a waiting message or a kept outcome has a value."""
         conflicts = [conflict for conflict in self._conflicts(version, stored) if not conflict.is_only_dropped]
+        conflicts += self._renumbered_suspects(stored, values=[])
         kept = set(filter(is_kept, {conflict.owner for conflict in conflicts} - {MACHINE_OWNER}))
         if kept:
             where = "in a waiting message or the kept result of a call"
@@ -129,7 +130,7 @@ class EditGuard:
 
     def could_lose_values(self, version: int, stored: Interface) -> bool:
         """Return whether `watching_load` could refuse a state with this version and interface, for what it holds."""
-        if self.has_other_types(version, stored):
+        if self.has_other_types(version, stored) or self._suspect_flags(stored):
             return True
         own = self._code.schema(PRESENT)
         if own is None or self._was_accepted(stored):
@@ -181,14 +182,30 @@ class EditGuard:
     def _changed_flags(self, own: ClassSchema, stored: Interface) -> list[str]:
         """After a load, describe the renumbered Flags that the state holds, or that callers send or get."""
         conflicts = list(losses.renumbered_flags(own.interface, stored))
-        if not conflicts:
+        if not conflicts and not self._suspect_flags(stored):
             return []
-        held = stored_flags([self._attributes(), self._state.timers.table])
+        values = stored_flags([self._attributes(), self._state.timers.table])
+        conflicts += self._renumbered_suspects(stored, values)
+        held: set[type] = {type(value) for value in values}
         definition = self._state.definition
         classes = definition.types.classes()
         in_signatures = re.findall(r"\w+", str([*definition.writes.values(), *definition.reads.values()]))
         held.update(kind for kind in classes.values() if kind.__name__ in in_signatures)
         return [conflict.text for conflict in conflicts if classes[conflict.owner] in held]
+
+    def _suspect_flags(self, stored: Interface) -> list[Conflict]:
+        """Return the Flags that may have been renumbered since a state from before protocol 5."""
+        if self._was_accepted(stored):
+            return []
+        return list(moved_flags.suspects(self._state.definition.types.classes(), stored))
+
+    def _renumbered_suspects(self, stored: Interface, values: list[Any]) -> list[Conflict]:
+        classes = self._state.definition.types.classes()
+        return [
+            suspect
+            for suspect in self._suspect_flags(stored)
+            if moved_flags.is_renumbered(classes[suspect.owner], stored["classes"][suspect.owner], values)
+        ]
 
     def _changed_types(self, stored: Interface) -> dict[str, str]:
         """Return the places of a state whose annotations this code changes, each with its earlier one."""

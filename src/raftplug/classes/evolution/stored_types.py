@@ -181,9 +181,9 @@ def _text(annotation: Any, depth: int = _DEPTH) -> str:
     return " | ".join(sorted(texts))
 
 
-def stored_flags(roots: Iterable[Any]) -> set[type]:
-    """Return the Flag classes of which these containers reach a value."""
-    found: set[type] = set()
+def stored_flags(roots: Iterable[Any]) -> list[enum.Flag]:
+    """Return the values of Flags that these containers reach."""
+    found: list[enum.Flag] = []
     for holder in reached(roots, skipped=()).values():
         if isinstance(holder, dict):
             parts: Iterable[Any] = [*holder, *holder.values()]
@@ -191,5 +191,5 @@ def stored_flags(roots: Iterable[Any]) -> set[type]:
             parts = holder
         else:
             parts = shape_of(holder.__class__).read(holder).values()
-        found.update(type(part) for part in parts if isinstance(part, enum.Flag))
+        found += [part for part in parts if isinstance(part, enum.Flag)]
     return found
