@@ -6,7 +6,8 @@ import pytest
 
 import raftplug
 from raftplug.classes.outline import Outline
-from raftplug.errors import InvalidArgument
+from raftplug.core import Future
+from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.testing import ThreeNodes
 from support.carts import Cart
 
@@ -51,6 +52,50 @@ def test_the_first_writes_of_a_client_keep_their_order():
 
     with ThreeNodes(Wallet) as three:
         assert asyncio.run(add_all(raftplug.async_proxy(Wallet, three.client, 60))) == list(range(1, 201))
+
+
+class SlowReads:
+    """A client whose reads the test ends."""
+
+    status = None
+
+    def __init__(self):
+        self.reads = []
+        self.written = []
+
+    def read_async(self, query, **options):
+        self.reads.append(Future())
+        return self.reads[-1]
+
+    def propose_async(self, call, **options):
+        if call[1] == "invalid":
+            raise InvalidArgument("invalid")
+        self.written.append(call[1])
+        done = Future()
+        done.set_result(call[1])
+        return done
+
+
+def test_no_write_overtakes_a_held_one_and_each_gets_its_own_outcome():
+    client = SlowReads()
+
+    async def write():
+        values = ["timed out", "cancelled", 1, "invalid", 2, 3]
+        tasks = [asyncio.create_task(raftplug.async_proxy(Wallet, client).add(value)) for value in values]
+        await asyncio.sleep(0)
+        client.reads[0].set_exception(Unavailable("no quorum"))
+        tasks[1].cancel()
+        await asyncio.wait(tasks[:2])
+        client.reads[4].set_result(None)
+        await tasks[4]
+        raftplug.proxy(Wallet, client).add(4)
+        for late in (2, 3, 5):
+            client.reads[late].set_exception(Unavailable("lost"))
+        return await asyncio.gather(*tasks, return_exceptions=True)
+
+    outcomes = [each if type(each) is int else type(each) for each in asyncio.run(write())]
+    assert outcomes == [Unavailable, asyncio.CancelledError, 1, InvalidArgument, 2, 3]
+    assert client.written == [1, 2, 3, 4]
 
 
 def test_the_objects_of_an_unrelated_class_change_nothing():

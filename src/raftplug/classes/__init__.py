@@ -29,6 +29,7 @@ scan/                  finds clocks, randomness, I/O and untracked changes in it
 
 proxies.py             the caller's side; workers.py has that of messages, failed_timer_calls.py that of failed timers
 proxy_methods.py       the methods of proxies, as callbacks for other libraries
+outline.py             whether a proxy's class stands for its group's; first_writes.py holds writes until that is known
 calls.py               the requests that stand for calls
 local.py               drives an object without a replica, as in a unit test; local_keys.py has its key
 

@@ -37,6 +37,7 @@ from raftplug.classes.calls import (
     request_of,
 )
 from raftplug.classes.definition import definition_of
+from raftplug.classes.first_writes import FirstWrites
 from raftplug.classes.ledger.request_fingerprints import Call, fingerprints_of
 from raftplug.classes.outline import Outline, outline_of
 from raftplug.errors import (
@@ -55,8 +56,8 @@ from raftplug.typed.types import ATOMS
 
 message_in_progress: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
 """The id of the outbox message that this thread or task has received last, until it acknowledges that."""
-# By client or node, the groups and classes that were compared.  So a proxy that is made for one call asks nothing.
-_compared: WeakKeyDictionary[Any, set[tuple[str | None, type]]] = WeakKeyDictionary()
+# By client or node, and then by group and class.  So a proxy that is made for one call asks nothing.
+_first_writes: WeakKeyDictionary[Any, dict[tuple[str | None, type], FirstWrites]] = WeakKeyDictionary()
 
 
 class Route:
@@ -77,24 +78,26 @@ class Route:
         # An application's stand-in for a client expects only the requests of its calls.
         self.may_write = not hasattr(type(client), "status")
 
-    def require_related_class(self, timeout: float | None) -> Steps[None]:
-        """Set `may_write`, or raise InvalidArgument if the group runs a class that has nothing to do with this one."""
-        compared = set()
+    @cached_property
+    def first_writes(self) -> FirstWrites:
+        """What holds the writes until `require_related_class` has passed."""
+        of_client: dict[tuple[str | None, type], FirstWrites] = {}
         with suppress(TypeError):  # A wrapper of a client may be unhashable.
-            compared = _compared.setdefault(self.target, set())
-        if (self.group, self.machine) not in compared:
-            answer = None
-            with suppress(QueryFailed):  # Earlier releases and other state machines do not know the query.
-                answer = yield from self.client.reading({OUTLINE: None}, timeout, LINEARIZABLE)
-            match answer:
-                case {"raftplug.outline": [names, version, methods, attributes, *_]}:
-                    if not outline_of(self.machine).is_related_to(Outline(names, version, methods, attributes)):
-                        raise InvalidArgument(
-                            f"the group runs the class {names[0]}, not {self.machine.__name__}, so nothing was "
-                            f"changed: choose another group; if it is the right one, name your class {names[0]}"
-                        )
-            compared.add((self.group, self.machine))
-        self.may_write = True
+            of_client = _first_writes.setdefault(self.target, {})
+        return of_client.setdefault((self.group, self.machine), FirstWrites())
+
+    def require_related_class(self) -> Steps[None]:
+        """Raise InvalidArgument if the group runs a class that has nothing to do with this one."""
+        answer = None
+        with suppress(QueryFailed):  # Earlier releases and other state machines do not know the query.
+            answer = yield from self.client.reading({OUTLINE: None}, self.timeout, LINEARIZABLE)
+        match answer:
+            case {"raftplug.outline": [names, version, methods, attributes, *_]}:
+                if not outline_of(self.machine).is_related_to(Outline(names, version, methods, attributes)):
+                    raise InvalidArgument(
+                        f"the group runs the class {names[0]}, not {self.machine.__name__}, so nothing was "
+                        f"changed: choose another group; if it is the right one, name your class {names[0]}"
+                    )
 
     @cached_property
     def tolerant_client(self) -> TypedClient:
@@ -198,16 +201,19 @@ class Calls:
         return lambda: None if timeout is None else max(0.0, began + timeout - clock())
 
     def _write(self, steps: Callable[[Any, float | None], Steps[Any]], request: Any) -> Steps[Any]:
-        if self.route.may_write:
-            return self._send(steps, request, self.route.timeout)
-        return self._first_write(steps, request)
+        route = self.route
+        if not route.may_write:
+            if not route.first_writes.are_over():
+                return self._first_write(steps, request)
+            route.may_write = True
+        return self._send(steps, request, route.timeout)
 
     def _first_write(self, steps: Callable[[Any, float | None], Steps[Any]], request: Any) -> Steps[Any]:
         time_left = self.countdown(self.route.timeout)
         _blame_argument(request)  # An invalid call fails at once, also if the group is down.
         request = deepcopy(request)  # Another task may change an argument during the wait.
-        yield from self.route.require_related_class(self.route.timeout)
-        return (yield from self._send(steps, request, time_left()))
+        check = self.route.require_related_class()
+        return (yield from self.route.first_writes.send(check, lambda: self._send(steps, request, time_left())))
 
     def _send(
         self, steps: Callable[[Any, float | None], Steps[Any]], request: Any, timeout: float | None
