@@ -14,6 +14,7 @@ from raftplug.cli import main
 from raftplug.client.backup import Archive
 from raftplug.errors import InvalidArgument, MachineFailed, MalformedMessage
 from raftplug.testing import VirtualCluster, advance, emitted, with_key
+from raftplug.wire.description import Description, MachineName
 from support.backups import written
 from support.carts import Cart, Cart2, Empty
 from support.earlier_releases import VALUES, Items, unpack
@@ -214,3 +215,10 @@ def test_a_local_object_has_its_key_in_reads_calls_and_timers():
         with pytest.raises(Empty) as caught:
             call()
         assert caught.value.owner == owner
+
+
+def test_a_backup_cannot_name_a_module_to_import(backup, monkeypatch):
+    name = MachineName("support.carts:Cart", ("Cart",))
+    monkeypatch.setattr("raftplug.rehearsal.replica.description_of", lambda _: Description(name))
+    done = rehearse(backup, "--group", "one")
+    assert done.exit_code == 2 and "names no plugin" in done.stderr

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftplug._machine.adapters import MigrationFailed
+from raftplug._machine.machine_factory import is_import_path
 from raftplug._util.foreign import described
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
@@ -109,7 +110,7 @@ def _plugin_of(backup: Backup) -> str:
     from raftplug.rehearsal.replica import recorded
 
     name = recorded(backup)
-    if name is None or not name.plugin:
+    if name is None or not name.plugin or is_import_path(name.plugin):  # Only the user may name a module to import.
         raise InvalidArgument(
             f"the backup names no plugin for group {backup.group!r}: give --group {backup.group}=MACHINE, with an "
             f"installed state machine or MODULE:{name or 'CLASS'}"
