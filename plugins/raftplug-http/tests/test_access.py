@@ -6,12 +6,15 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection, IncompleteRead
 
 import pytest
+from etcd_oracle import free_ports
 from raftplug_http import application
 from raftplug_http.server import check
-from served import ask, served
+from served import Machine, ask, served, wait_until_ready
 
+from raftplug import Node
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener import Right, read_tokens, reload_all
+from raftplug.problems import Problem
 
 READER, WRITER, ADMIN = "r" * 16, "w" * 16, "a" * 16
 # The requests that each right adds, stated independently of the routes' own declarations.
@@ -145,3 +148,33 @@ def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path, monke
             events.read()
         assert b"events" not in cut.value.partial
     assert has_fast_path or "slower with uvicorn 0.999.0" in caplog.text
+
+
+class Quoting(Machine):
+    """Quotes its data wherever a machine can report trouble."""
+
+    def __init__(self, data):
+        super().__init__()
+        self.quoted = data
+
+    def state_problems(self):
+        return [Problem("timer_failed", f"object {self.quoted}", f"Delete {self.quoted}.")]
+
+    def state_gauges(self):
+        raise KeyError(self.quoted)
+
+
+def test_a_token_shows_the_problems_of_another_group_without_its_data(tmp_path):
+    (tmp_path / "tokens").write_text(ADMIN)
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    groups = {"default": Quoting("own-key"), "other": Quoting("secret-key")}
+    options = {"url": f"memory://{tmp_path.name}", "data_dir": tmp_path / "n1", "bootstrap": True}
+    with Node("n1", peers=["n1"], groups=groups, serve=[f"{url}?tokens={tmp_path}/tokens"], **options):
+        wait_until_ready(url)
+        assert ask(f"{url}/status?group=other")[0] == 401
+        for query in ("?group=other", ""):
+            _, found = ask(f"{url}/status{query}", headers={"Authorization": ADMIN})
+            problems = [(each.get("group", found["group"]), each["code"]) for each in found["problems"]]
+            assert ("other", "timer_failed") in problems
+            assert "secret-key" not in str(found)
+        assert "own-key" in str(found["problems"])

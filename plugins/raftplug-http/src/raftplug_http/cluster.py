@@ -61,9 +61,11 @@ class Cluster:
         node: a running node.
         group: the group's name.
         readings: the source of the state machines' gauges.
+        has_tokens: withhold the texts of other groups' problems, which may quote keys and values.
     """
 
-    def __init__(self, node: Node, group: str, readings: Readings | None = None) -> None:
+    def __init__(self, node: Node, group: str, readings: Readings | None = None, *, has_tokens: bool = False) -> None:
+        self._has_tokens = has_tokens
         self._readings = readings or Readings(node, group)
         self._node = node
         self._group = group
@@ -176,11 +178,21 @@ class Cluster:
         """The first gauges of this node's state machines."""
         found = await self._readings.read(dict.fromkeys([self._group, *islice(self._node.leaders(), _MOST_GROUPS)]))
         gauges = ({"group": group, **gauge._asdict()} for group, each in found.items() for gauge in each.gauges)
+        errors = {group: Problem("gauges_failed", each.error) for group, each in found.items() if each.error}
         return {
             "gauges": list(islice(gauges, _MOST_GAUGES)),
             "gauge_count": sum(len(each.gauges) for each in found.values()),
-            "gauge_errors": [{"group": group, "text": each.error} for group, each in found.items() if each.error],
+            "gauge_errors": [{"group": group, "text": self._shown(group, error)} for group, error in errors.items()],
         }
+
+    def _serves(self, group: str) -> bool:
+        return group == self._group
+
+    def _shown(self, group: str, problem: Problem) -> Problem:
+        """A group's problem as this service's clients may see it.  A machine's own remedy may quote data, too."""
+        if self._serves(group) or not self._has_tokens:
+            return problem
+        return Problem(problem.code, f"{problem.code} (a token does not give the details of group {group})")
 
     def _open(self) -> Client:
         return Client(group=self._group, **self._node.client_options())
@@ -213,6 +225,9 @@ class Cluster:
             leaders = self._node.leaders()
             groups = [{"name": name, "leader": leader} for name, leader in islice(leaders.items(), _MOST_GROUPS)]
             count = len(leaders)
+        for group in groups:
+            for each in group.get("problems", ()):
+                each.update(self._shown(group["name"], Problem(each["code"], each["text"], each["remedy"])).plain())
         others = (
             {**problem, "group": each["name"]}
             for each in groups
@@ -245,11 +260,15 @@ class _OtherGroup(Cluster):
     """A group that the service does not serve.  Its tokens give no right to that group's data, only to its health."""
 
     def __init__(self, served: Cluster, group: str) -> None:
-        super().__init__(served._node, group, served._readings)
+        super().__init__(served._node, group, served._readings, has_tokens=served._has_tokens)
         self._idle_s = _OTHER_IDLE_S
         self.urls = dict(served.urls)
 
+    def _serves(self, group: str) -> bool:
+        return False
+
     def _complete(self, found: Json) -> Json:
-        sample = super()._complete(found)
+        rows = [row | columns(self._shown(self._group, each) for each in problems_in(row)) for row in found["nodes"]]
+        sample = super()._complete({**found, "nodes": rows})
         nodes = [{name: row[name] for name in row if name in _OF_OTHER_GROUPS} for row in sample["nodes"]]
         return {**sample, "nodes": nodes, "is_served": False}

@@ -18,7 +18,8 @@ from raftplug_http.routes import Routes
 def routes_of(node: Node, group: str, tokens: Collection[str] | None, listener: Listener | None) -> Routes:
     """See `raftplug_http.application`."""
     readings = Readings(node, group)
-    cluster, buffers = Cluster(node, group, readings), Buffers(listener.turned_away) if listener else Buffers()
+    cluster = Cluster(node, group, readings, has_tokens=bool(tokens))
+    buffers = Buffers(listener.turned_away) if listener else Buffers()
     gateway = Gateway(node, group, cluster, tokens or {}, buffers, listener)
     routes = [
         *gateway.routes(),
