@@ -488,7 +488,7 @@ def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_p
 def test_a_plot_without_matplotlib_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['matplotlib'] = None\n")
     done = raftplug("bench", "--plot", str(tmp_path / "b.svg"), PYTHONPATH=path_with(tmp_path))
-    refused(done, 1, "pip install 'raftplug[bench]'")
+    refused(done, 1, "pip install 'matplotlib>=3.8'")
 
 
 @pytest.mark.slow

@@ -216,3 +216,10 @@ def test_the_core_is_chosen_before_a_path_loads_a_plugin(write, in_file, words):
     command = [sys.executable, "-c", program, "node", "--config", file, *words]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "python\n", done.stderr
+
+
+def test_a_list_in_an_error_keeps_its_lines(write, tmp_path, monkeypatch):
+    (tmp_path / "listing_bank.py").write_text(r"raise ValueError('two faults:\n  first\n  second')")
+    monkeypatch.syspath_prepend(tmp_path)
+    done = invoke("config", "check", write(**VALID | {"machine": "listing_bank:Bank"}))
+    assert done.returncode == 2 and "\n    first\n    second" in done.stderr

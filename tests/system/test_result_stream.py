@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -43,7 +44,7 @@ atexit.register(say, "exit")
 
 @raftplug.hookimpl
 def raftplug_clusters():
-    print("transports")
+    (say if "LOUD" in os.environ else print)("transports")
 
 @click.command()
 def own():
@@ -66,10 +67,10 @@ def run(tmp_path):
     (info / "entry_points.txt").write_text("[raftplug]\nnoisy = noisy\n")
     (tmp_path / "noisy.py").write_text(PLUGIN)
 
-    def run(*words, **env):
+    def run(*words, code=0, **env):
         command = [sys.executable, "-m", "raftplug", *words]
         done = subprocess.run(command, cwd=tmp_path, env=os.environ | env, capture_output=True)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == code, done.stderr
         return done
 
     return run
@@ -94,3 +95,21 @@ def test_a_streamed_backup_and_a_value_stay_whole(run, tmp_path):
         assert run("kv", "get", "a", "--redis", cluster.redis).stdout == b"b\n"
         (tmp_path / "all.backup").write_bytes(run("backup", "-", "--redis", cluster.redis).stdout)
     run("verify", "all.backup")
+
+
+def test_a_node_leaves_standard_output_to_its_plugins(run):
+    words = ["--id", "n1", "--peers", "n1", "--url", "memory://c", "--data-dir", "n1", "--machine", "absent"]
+    assert run("node", *words, code=2).stdout.count(b"import") == WAYS
+
+
+@pytest.mark.slow
+@pytest.mark.server
+def test_dumps_stay_whole_and_the_program_of_a_lock_keeps_its_output(run):
+    tests = {"PYTHONPATH": str(Path(__file__).parents[1])}
+    with dev("--nodes", 1, "--machine", "support.carts:Cart", env=tests) as cluster:
+        for words in ("kv dump -", "sql dump - --group sqlite", "objects export - --group cart"):
+            done = run(*words.split(), "--redis", cluster.redis, LOUD="1")
+            assert done.stdout and b"transports" not in done.stdout
+            assert done.stderr.count(b"transports") == WAYS
+        done = run("lock", "run", "--redis", cluster.redis, "--group", "primitives", "a", "--", "echo", "b")
+        assert done.stdout == b"b\n"

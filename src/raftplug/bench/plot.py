@@ -90,7 +90,7 @@ _BARS: Final = (
 def check_installed() -> None:
     """Raises Unavailable where matplotlib is not installed."""
     if find_spec("matplotlib") is None:
-        raise Unavailable("pictures need matplotlib: pip install 'raftplug[bench]'")
+        raise Unavailable("pictures need matplotlib: pip install 'matplotlib>=3.8'")
 
 
 def draw(report: Report, file: Path, *, full: bool = True) -> None:

@@ -115,7 +115,8 @@ class _Commands(click.Group):
                 if isinstance(stream, io.TextIOWrapper):
                     stream.reconfigure(encoding="utf-8", errors=stream.errors)
         program = Path(sys.argv[0])
-        if program.stem == "raftplug" or program.match("raftplug/__main__.py"):  # Another program keeps its stdout.
+        is_raftplug = program.stem == "raftplug" or program.match("raftplug/__main__.py")
+        if is_raftplug and _has_result(sys.argv[1:]):  # Another program keeps its stdout.
             result_stream.reserve()
         # Else click would replace `*`, `~` and `$NAME` in keys and values on Windows.
         return super().__call__(*args, **{"windows_expand_args": False, **kwargs})
@@ -180,14 +181,23 @@ class _Commands(click.Group):
             return value
 
 
+def _has_result(args: list[str]) -> bool:
+    """Whether a program may read the command's standard output.  That of a server is a log, which plugins share."""
+    if args[:1] == ["dev"]:
+        return "--json" in args
+    return args[:1] != ["node"]
+
+
 def _lend_stdout(ctx: click.Context, command: click.Command, args: list[str]) -> None:
-    """Give descriptor 1 to a plugin's command, and to one that is told to open it as a file."""
+    """Give descriptor 1 to a third party's command, and to one that runs a program or opens it as a file."""
     name = args[0]
     if name not in reserved_commands() and name in _given():
         package = str(getattr(command.callback, "__module__", "")).partition(".")[0]
         is_ours = name in _PACKAGES and package in OURS
-        ctx.with_resource(result_stream.lent(is_foreign=not is_ours))
-    elif any(word.endswith(("/dev/stdout", "/fd/1")) for word in args):
+        if not is_ours or package == "raftplug_primitives":  # `lock` and `election` run the user's programs.
+            ctx.with_resource(result_stream.lent(is_foreign=not is_ours))
+            return
+    if any(word.endswith(("/dev/stdout", "/fd/1")) for word in args):
         _given()  # Plugins are imported first.
         ctx.with_resource(result_stream.lent(is_foreign=False))
 

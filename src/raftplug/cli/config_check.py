@@ -67,7 +67,9 @@ def check(file: str, id: Id | None, as_json: bool) -> None:
         for text in report.warnings:
             output.note(f"Warning: {text}")
         for text in report.errors:
-            output.error(text)
+            first, *details = text.split("\n")
+            output.error(first)
+            output.details(details, err=True)
         if not report.errors:
             click.echo(output.clean(f"{file} is valid"))
     if report.errors:

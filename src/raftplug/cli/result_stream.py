@@ -7,7 +7,7 @@ are two ways to standard output, and `reserve` takes over both:
 - `sys.stdout` sorts each write by the code that makes it.  `redirect_stdout` around the calls of plugins would not do:
   a transport runs in other threads, while the command writes its result.
 
-A plugin's own command may produce its result in any way, so it borrows descriptor 1 while it runs.
+A third party's command may produce its result in any way, so it borrows descriptor 1 while it runs.
 """
 
 from __future__ import annotations

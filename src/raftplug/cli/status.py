@@ -149,7 +149,7 @@ def _show_details(status: dict[str, Any]) -> None:
     if services:
         _gap()
         output.table(("node", *_OF_SERVICES), services)
-    hosts = [_host(node) for node in status["nodes"]]
+    hosts = [_host(node, status.get("machine")) for node in status["nodes"]]
     if any(cell for host in hosts for cell in host[1:]):
         _gap()
         output.table(_OF_HOSTS, hosts)
@@ -211,14 +211,22 @@ def _nodes_by_text(nodes: list[dict[str, Any]], texts_of: Callable[[dict[str, An
     return {text: ", ".join(ids) for text, ids in found.items()}
 
 
-def _host(node: dict[str, Any]) -> list[Any]:
+def _machine_version(machine: str | None, version: Any) -> Any:
+    """The version of "sqlite" is SQLite's number and two digits of a revision.  Show it as one word: 3.50.4-r2."""
+    is_sqlite = str(machine).partition(".")[0] in ("sqlite", "raftplug_sqlite")
+    if not is_sqlite or not isinstance(version, int) or version < 10**8:
+        return version
+    return f"{version // 10**8}.{version // 10**5 % 1000}.{version // 100 % 1000}-r{version % 100}"
+
+
+def _host(node: dict[str, Any], machine: str | None) -> list[Any]:
     disk, dates = node.get("disk"), [each["expires"] for each in node.get("certificates", ())]
     return [
         node["id"],
         [each for each in (node.get("address"), *node.get("urls", ())) if each],
         disk and f"{output.size(disk['free'])} of {output.size(disk['total'])}",
         _date(min(dates)) if dates else None,
-        node.get("machine_version"),
+        _machine_version(machine, node.get("machine_version")),
         node.get("code"),
     ]
 
@@ -249,7 +257,8 @@ def _show_groups(status: dict[str, Any], optional: Sequence[str] = ()) -> None:
 def _group(row: dict[str, Any]) -> list[Any]:
     up = f"{row['up']} of {len(row['voters'])}" if row["voters"] else None
     codes = list(dict.fromkeys(each["code"] for each in row["problems"]))
-    return [row["name"], row["state"], row["leader"], row["term"], up, row["machine"], row["machine_version"], codes]
+    version = _machine_version(row["machine"], row["machine_version"])
+    return [row["name"], row["state"], row["leader"], row["term"], up, row["machine"], version, codes]
 
 
 def _date(seconds: int) -> str:
