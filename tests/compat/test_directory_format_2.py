@@ -8,6 +8,7 @@ import os
 import random
 import shutil
 import sqlite3
+import traceback
 
 import pytest
 from click.testing import CliRunner
@@ -113,9 +114,12 @@ def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
 @pytest.mark.slow
 def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
     expected, files, calls, failing = state_of(old, begin=False), files_of(old), [], 0
+    optional = set()  # The steps that write a spare copy, which a full disk does without.
 
     def fail(call):
         calls.append(call)
+        if not failing and call == "write" and "_repeat_snapshot_rows" in [at.name for at in traceback.extract_stack()]:
+            optional.add(len(calls))
         if len(calls) == failing:
             raise OSError(code, os.strerror(code))
 
@@ -125,8 +129,11 @@ def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
     for failing in range(1, steps + 1):
         put_back(old, files)
         calls.clear()
-        with pytest.raises(StorageError):
-            state_of(old)
+        if code == errno.ENOSPC and failing in optional:
+            assert state_of(old) == expected
+        else:
+            with pytest.raises(StorageError):
+                state_of(old)
         assert not (old / DATABASE).exists() or files_of(old) == files, failing
         assert state_of(old) == expected and is_migrated(old)
 
