@@ -186,8 +186,9 @@ def _request(tracer: trace.Tracer, send: Any, client: Client, method: Any, timeo
     future = send(client, method, timeout, *arguments)
     if kind == "read" and arguments[:1] == (_CLASS_CHECK,):
         # It precedes a proxy's first write, and is of interest only if it ends that call.
-        trace_it = partial(copy_context().run, _trace, tracer, client, began, lambda: kind, [future], _running_call())
-        future.when_done(lambda _: isinstance(future.exception(), ClusterError) and trace_it())
+        trace_it = partial(_trace, tracer, client, began, lambda: kind, [future], _running_call())
+        context = copy_context()
+        future.when_done(lambda _: isinstance(future.exception(), ClusterError) and context.run(trace_it))
     elif kind in ("propose", "read", "wait") and arguments:
         _trace(tracer, client, began, lambda: _operation(codec.decode(arguments[0])) or kind, [future], _running_call())
     elif kind in ("status", "info", "ask"):

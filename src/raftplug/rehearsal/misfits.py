@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftplug.classes.state import State
+from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.tracking.carried import reached
 from raftplug.typed.shapes import unassigned_fields
 
 
-def misfits_in(state: State, has_recorded_types: bool) -> list[str]:
+def misfits_in(state: EvolvingState, has_recorded_types: bool) -> list[str]:
     """Describe the missing fields.  If the backup does not tell which annotations have changed, also test them all."""
     found = [f"stored objects lack {field}: assign it in migrate" for field in sorted(_missing_fields(state))]
     if not has_recorded_types:
@@ -19,7 +19,7 @@ def misfits_in(state: State, has_recorded_types: bool) -> list[str]:
     return found
 
 
-def _missing_fields(state: State) -> set[str]:
+def _missing_fields(state: EvolvingState) -> set[str]:
     expected = {}
     for layout in state.shaper.code.layouts.values():
         names = layout.names or [field.name for field in getattr(layout.kind, "__attrs_attrs__", ())]

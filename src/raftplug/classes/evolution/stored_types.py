@@ -134,7 +134,7 @@ def _parts(value: Any, kind: Any, arguments: tuple[Any, ...]) -> Iterator[tuple[
     elif not arguments or kind is typing.Literal or has_fields(kind):
         return
     elif isinstance(value, dict):
-        for items, hint in zip((value.keys(), value.values()), arguments, strict=False):
+        for items, hint in zip((iter(value), iter(value.values())), arguments, strict=False):
             yield from zip(items, repeat(hint))
     elif kind is tuple and ... not in arguments:
         yield from zip(value, arguments, strict=True)
