@@ -266,7 +266,10 @@ class Plugins:
                 if name in seen and not _is_remnant(seen[name]):
                     continue
                 _insist_on_entries(distribution)
-                entries = [entry for entry in distribution.entry_points if entry.group == hooks.PROJECT]
+                declared = distribution.entry_points
+                entries = [entry for entry in declared if entry.group == hooks.PROJECT]
+                if not entries:
+                    self._report_wrong_group(distribution, {entry.group for entry in declared})
             except Exception as error:
                 if is_interrupt(error):
                     raise
@@ -274,6 +277,15 @@ class Plugins:
                 continue
             seen[name] = None if entries else distribution
             yield from ((entry, distribution) for entry in entries)
+
+    def _report_wrong_group(self, distribution: metadata.Distribution, groups: Iterable[str]) -> None:
+        """List a distribution as broken if one of its entry point groups seems meant for raftplug."""
+        if group := min(filter(_resembles_our_group, groups), default=None):
+            text = (
+                f"its entry point is in the group {short(group)}, which raftplug does not load: "
+                f"write [project.entry-points.{hooks.PROJECT}] in pyproject.toml, and install the package again"
+            )
+            self._broken(str(distribution.name), distribution.version, InvalidArgument(text))
 
     def _found_distributions(self) -> Iterator[metadata.Distribution]:
         places = [place for place in sys.path if isinstance(place, str)]  # Imports ignore other types, too.
@@ -495,9 +507,12 @@ class Plugins:
             return givers[0]
         names = ", ".join(sorted(given)) or "none"
         broken = "; ".join(f"{record.name}: {record.errors[0]}" for record in self._plugins if record.errors)
+        near = _near(name, given)
+        may_be_class = hook == _MACHINES and (not near or "." in str(name))
         raise unknown(
-            f"no plugin provides a {kind} {short(name)}{_near(name, given)}; installed: {names}"
+            f"no plugin provides a {kind} {short(name)}{near}; installed: {names}"
             + (f"; broken plugins: {broken}" if broken else "")
+            + (f"; for a class that is not installed, {machine_factory.PATH_FORM}" if may_be_class else "")
         )
 
     def _gather_all(self, hook: str) -> dict[str, list[tuple[_Plugin, Any]]]:
@@ -691,7 +706,10 @@ def _usable(hook: str, value: Any) -> Sequence[tuple[str, Any]]:
                 raise InvalidArgument(f"the {name}:// service must be an async function: {short(factory)} is not")
             continue
         if not callable(factory):
-            raise InvalidArgument(f"the factory of {name!r} must be callable: {short(factory)} is not")
+            raise InvalidArgument(
+                f"the factory of {name!r} must be callable: {short(factory)} is not; "
+                "give the class itself, without parentheses, or a function that returns a new instance"
+            )
         if iscoroutinefunction(factory) or isgeneratorfunction(factory):
             raise InvalidArgument(f"the factory of {name!r} must be a plain function: no generator or async def")
     return list(value.items())
@@ -720,6 +738,14 @@ def _insist_on_entries(distribution: metadata.Distribution) -> None:
     if isinstance(place, Path):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), open(place / "entry_points.txt", "rb"):
             pass
+
+
+def _resembles_our_group(group: str) -> bool:
+    """Whether an entry point group is a variant of "raftplug", and no plugin's own, like raftplug_sqlite.functions."""
+    owner, dot, _ = group.lower().partition(".")
+    if owner.startswith((f"{hooks.PROJECT}_", f"{hooks.PROJECT}-")):
+        return not dot
+    return bool(get_close_matches(owner, [hooks.PROJECT], cutoff=0.8))
 
 
 def _is_remnant(distribution: metadata.Distribution | None) -> bool:

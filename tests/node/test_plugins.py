@@ -346,6 +346,18 @@ def test_a_hostile_plugin_object_is_only_an_error() -> None:
     assert found.machines() == ["m"]
 
 
+@pytest.mark.parametrize("group", ["raftplug.plugins", "raftplug_plugins", "Raftplug", "raftplugin", "rafplug"])
+def test_an_entry_point_in_a_similar_group_is_reported(group: str, installed: Any, tmp_path: Path) -> None:
+    for name, its_group in (("astray", group), ("library", "raftplug_sqlite.functions")):
+        installed(name, SOUND)
+        (tmp_path / f"{name}-1.5.dist-info" / "entry_points.txt").write_text(f"[{its_group}]\n{name} = {name}\n")
+    found = Plugins().load()
+    (error,) = row(found, "astray")["errors"]
+    assert repr(group) in error and "[project.entry-points.raftplug]" in error
+    assert found.problems() == [f"plugin astray: {error}"]
+    assert "astray" not in sys.modules
+
+
 # -- machines ------------------------------------------------------------------------------------------------------
 
 

@@ -43,6 +43,7 @@ def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
             text = ""
             while "Ready." not in text:
                 text += process.stdout.readline() or pytest.fail(text)
+            assert os.path.isfile(re.search(r"logs +(\S+)", text)[1])
             leader, pid = re.search(r"default  machine kv  leader (n\d) \(pid (\d+)\)", text).groups()
             with Client(re.search("export RAFTPLUG_REDIS=(.*)", text)[1]) as client:
                 client.propose(PUT, timeout=60)
@@ -57,7 +58,7 @@ def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
     assert not os.path.exists(re.search(r"data +(\S+)", text)[1])
 
 
-def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_path):
+def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_path, capfd):
     data = tmp_path / "my data"
     with dev(data, "--nodes", 1) as cluster:
         with Client(cluster.redis) as client:
@@ -77,6 +78,7 @@ def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_pa
         with dev(data, env=env) as cluster, Client(cluster.redis) as client:
             assert client.read(GET, timeout=60) == 1
             assert ("later" in cluster.groups) == bool(env) and "broken" not in cluster.groups
+            assert capfd.readouterr().err.count("--machine later=MODULE:CLASS") == (0 if env else 1)
 
 
 @pytest.mark.parametrize("option", ["--port", "--http-port"])

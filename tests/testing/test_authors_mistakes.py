@@ -9,10 +9,10 @@ from unittest import mock
 import pytest
 
 import raftplug
-from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed, UnknownMachine
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import machine, run
-from support.processes import invoke
+from support.processes import invoke, succeeded
 
 
 class Till(raftplug.Replicated):
@@ -65,6 +65,35 @@ def test_the_kit_says_what_each_method_gave(make):
         checks["method unmarked"]()
 
 
+def test_a_check_with_a_warning_ends_in_it_and_succeeds(monkeypatch):
+    checks = [each for each in machine.checks(Till) if each.name in ("method unmarked", "method total")]
+    monkeypatch.setattr(machine, "checks", lambda name, options: checks)  # The others start processes.
+    monkeypatch.setattr("raftplug.plugins._default", providing(Till))
+    done = invoke("plugins", "check", "shop")
+    assert re.match(r"warning: .*method unmarked\. .*@raftplug.replicated", succeeded(done).stdout.splitlines()[-1])
+    del checks[[each.name for each in checks].index("method unmarked")]
+    assert "warning" not in invoke("plugins", "check", "shop").stdout
+
+
+def test_needless_parentheses_are_named():
+    with pytest.raises(TypeError, match="write @replicated without parentheses"):
+        raftplug.replicated()
+    with pytest.raises(UnknownMachine, match="the class itself, without parentheses"):
+        providing(Till()).machine("till")
+
+
+@pytest.mark.parametrize("other", ["kv", "primitives", "queue", "sqlite"])
+def test_a_proxy_that_reaches_another_machine_points_to_the_group(other, tmp_path):
+    pytest.importorskip(f"raftplug_{other}")
+    options = {"url": f"memory://astray-{other}", "data_dir": tmp_path, "bootstrap": True}
+    with raftplug.Node("n1", peers=["n1"], groups={"default": other}, **options) as node:
+        till = raftplug.proxy(Till, node, 60)
+        for call in (lambda: till.add("a", 1), lambda: till.add("a", {1}), lambda: till.of("a")):
+            with pytest.raises((TransitionFailed, QueryFailed), match="group=NAME") as raised:
+                call()
+            assert "group=" not in raised.value.message
+
+
 def test_a_fault_below_a_factory_names_the_line_of_the_author():
     def factory():
         return json.loads("{")
@@ -84,6 +113,7 @@ def test_a_list_of_findings_keeps_its_lines(monkeypatch):
     monkeypatch.setattr("raftplug.plugins._default", providing(factory))
     lines = invoke("plugins", "check", "shop").stdout.splitlines()
     assert len([line for line in lines if line.startswith("    ") and "mistakes.py" in line]) == 2
+    assert lines[-1] == "failed checks: 1 of 1"
 
 
 def test_optional_and_renamed_hooks_work_as_in_pluggy():
@@ -120,7 +150,7 @@ def test_a_method_that_the_nodes_lack_is_called_that(tmp_path):
         till = raftplug.proxy(Newer, node, 60)
         with pytest.raises(QueryFailed, match=r"^the nodes' class has no method 'size'.*deploy"):
             till.size()
-        with pytest.raises(TransitionFailed, match=r"no method 'clear'.*deploy") as raised:
+        with pytest.raises(TransitionFailed, match=r"no method 'clear'.*deploy.*@raftplug.replicated") as raised:
             till.clear(fully=True)
     assert raised.value.message.startswith("a list is wanted")
 

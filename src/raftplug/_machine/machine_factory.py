@@ -9,8 +9,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from difflib import get_close_matches
 from importlib import import_module
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, Final
 
 from raftplug._machine.adapters import HOOK
@@ -21,6 +23,7 @@ from raftplug._util.reserved_stdout import keeping_reserved_stdout
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
 
+PATH_FORM: Final = "write MODULE:CLASS, such as bank:Bank for the class Bank in bank.py"
 _OFFERED: Final = ("node_id", "group", "directory", "options")
 
 
@@ -37,9 +40,8 @@ def imported(path: str) -> Callable[..., Any]:
         InvalidArgument: the path is malformed, or the module has raised.
     """
     module, _, name = path.partition(":")
-    form = "write MODULE:CLASS, such as bank:Bank for the class Bank in bank.py"
     if not all(part.isidentifier() for part in f"{module}.{name}".split(".")):
-        raise InvalidArgument(f"invalid state machine {path!r}: {form}")
+        raise InvalidArgument(f"invalid state machine {path!r}: {PATH_FORM}")
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
     try:
@@ -49,15 +51,56 @@ def imported(path: str) -> Callable[..., Any]:
         if is_interrupt(error):
             raise
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-            raise UnknownMachine(f"there is no module {module!r} in {os.getcwd()} or on PYTHONPATH: {form}") from None
+            remedy = _shadowing(module) or _module_remedy(module)
+            raise UnknownMachine(f"there is no module {module!r} in {os.getcwd()} or on PYTHONPATH: {remedy}") from None
         raise InvalidArgument(f"cannot import state machine {path!r}: {located(error)}") from error
     try:
         factory: Callable[..., Any] = attrgetter(name)(found)
     except AttributeError:
-        raise UnknownMachine(f"{found!r} has no class {name!r}: {form}") from None
+        remedy = _shadowing(module) or _class_remedy(found, name)
+        raise UnknownMachine(f"{found!r} has no class {name!r}: {remedy}") from None
+    if module in sys.stdlib_module_names and (shadowing := _shadowing(module)):  # Such as queue:Queue.
+        raise UnknownMachine(f"state machine {path!r} is in the standard library: {shadowing}")
     if not callable(factory):
-        raise InvalidArgument(f"state machine {path!r} is no class or factory: {form}")
+        raise InvalidArgument(f"state machine {path!r} is no class or factory: {PATH_FORM}")
     return factory
+
+
+def _source_in(directory: Path, module: str) -> Path | None:
+    """The file that `module` has below a directory, if any."""
+    stem = directory.joinpath(*module.split("."))
+    return next(filter(os.path.isfile, (stem / "__init__.py", stem.with_suffix(".py"))), None)
+
+
+def _shadowing(module: str) -> str | None:
+    """Say so if the working directory has this module, but Python has imported another of its top-level name."""
+    top = module.partition(".")[0]
+    source = _source_in(Path.cwd(), module)
+    loaded = sys.modules.get(top)
+    if source is None or loaded is None:
+        return None
+    places = getattr(loaded, "__path__", None) or [getattr(loaded, "__file__", None)]
+    if any(place and source.resolve().is_relative_to(Path(place).resolve()) for place in places):
+        return None
+    other = f"the standard library's {top!r}" if top in sys.stdlib_module_names else repr(loaded)
+    return f"{source} is shadowed by {other}; rename your {top!r}"
+
+
+def _module_remedy(module: str) -> str:
+    """What to do about a module that was not found."""
+    if module.endswith(".py"):
+        return f"{PATH_FORM}; omit the .py"
+    for parent in Path.cwd().parents:
+        if _source_in(parent, module):
+            return f"it is in {parent}; run the command there, or add that directory to PYTHONPATH"
+    return f"{PATH_FORM}; run the command in the directory that has {module.replace('.', os.sep)}.py"
+
+
+def _class_remedy(module: object, name: str) -> str:
+    """What to do about a class that a module lacks."""
+    names = {each.lower(): each for each, value in vars(module).items() if callable(value)}
+    near = get_close_matches(name.lower(), names, 1)
+    return f"did you mean {names[near[0]]!r}?" if near else PATH_FORM
 
 
 def asked(factory: Any) -> tuple[str, ...]:
@@ -99,8 +142,24 @@ def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> 
     except BaseException as error:
         if is_interrupt(error):
             raise
-        raise InvalidArgument(f"{maker} cannot make {what}: {located(error)}") from error
+        text = f"{maker} cannot make {what}: {located(error)}"
+        if isinstance(error, TypeError) and (missing := _never_offered(factory)):
+            text += (
+                f"; raftplug has no value for {', '.join(missing)}: write a default, or name a function that "
+                "returns the machine in place of the class"
+            )
+        raise InvalidArgument(text) from error
     return machine
+
+
+def _never_offered(factory: Callable[..., Any]) -> list[str]:
+    """The required parameters of a factory for which no node has an argument."""
+    try:
+        parameters = signature_of(factory).parameters.values()
+    except (TypeError, ValueError):  # Some compiled classes have no signature.
+        return []
+    required = [p for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    return [p.name for p in required if p.name not in _OFFERED]
 
 
 def close(machine: Any) -> None:

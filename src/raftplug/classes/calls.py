@@ -234,4 +234,5 @@ def explain_missing_method(error: Exception) -> None:
     vars(error)["_raftplug_explanation"] = (
         f"the nodes' class has no method {name} among its {kind} methods ({names or 'none'}): "
         "if it is new, deploy the new code and restart the nodes"
+        + ("; if it lacks @raftplug.replicated, add that first" if isinstance(error, TransitionFailed) else "")
     )

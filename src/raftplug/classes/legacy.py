@@ -29,6 +29,7 @@ from raftplug._compat.dropped_timers import DroppedTimers, dropped_timer_rows
 from raftplug._compat.filling import Filling
 from raftplug._compat.inner_defaults import defaults_from_source
 from raftplug._compat.nested import APART, Nesting
+from raftplug._compat.refusals import lacks_op
 from raftplug._compat.schema_entries import split_description, with_description
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.ledger.ledger import Ledger
@@ -51,6 +52,7 @@ __all__ = [  # noqa: RUF022
     "awaiting_transactions",
     "lacking_feature",  # These recognize such refusals.
     "lacks_reserve",
+    "lacks_op",  # Recognizes the refusal of a call by a machine that is no class.
     "keywords",  # Keyword arguments that are sent as positions.
     "dropped_timer_rows",  # The failed timers of a group before protocol 5.
 ]

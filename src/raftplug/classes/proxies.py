@@ -25,14 +25,13 @@ from raftplug.classes.base import Replicated
 from raftplug.classes.calls import (
     WAIT,
     checked_key,
-    explain_missing_method,
     request_of,
 )
 from raftplug.classes.decorators import ORDER
 from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.classes.proxy_methods import ORIGIN, Method, no_method
 from raftplug.classes.proxy_requests import Calls as Calls
-from raftplug.classes.proxy_requests import Route
+from raftplug.classes.proxy_requests import Route, explain_refusal
 from raftplug.core.stop_signal import StopSignal
 from raftplug.errors import (
     InvalidArgument,
@@ -236,7 +235,7 @@ class _BareProxy(_NoAttributes):
                     return send(as_list, None)
                 return send(request, as_list)
             except (TransitionFailed, QueryFailed) as error:
-                explain_missing_method(error)
+                explain_refusal(error)
                 raise
 
         return call

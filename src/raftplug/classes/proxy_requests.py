@@ -227,7 +227,7 @@ class Calls:
             raise
         except (TransitionFailed, QueryFailed) as error:
             if not (yield from self._await_upgrade(error, time_left)):
-                explain_missing_method(error)
+                explain_refusal(error)
                 raise
         return (yield from steps(request, time_left()))
 
@@ -282,6 +282,16 @@ class Calls:
             if not (yield from legacy.awaiting_transactions(error, self.client.waiting, time_left)):
                 raise
         return (yield from self._proposing(transaction, time_left()))
+
+
+def explain_refusal(error: TransitionFailed | QueryFailed) -> None:
+    """Add the remedy if the group did not understand a proxy's call.  The logged `message` stays."""
+    explain_missing_method(error)
+    if legacy.lacks_op(error):
+        error._raftplug_explanation = (
+            f"{error.kind}: {error.message}; this group seems to run another state machine: name the group of your "
+            "class, as in Client(url, group=NAME) or proxy(cls, node, group=NAME); `raftplug status` lists the groups"
+        )
 
 
 def _version_needed(refusal: str) -> int:

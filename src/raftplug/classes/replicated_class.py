@@ -24,6 +24,7 @@ from raftplug.classes.tracking.nested import MACHINE
 from raftplug.errors import InvalidArgument
 
 F = TypeVar("F", bound=Callable[..., Any])
+_REQUIRED: Any = object()  # A default only so that `@replicated()` gets an error with its remedy.
 
 
 class _Mark:
@@ -73,7 +74,7 @@ class _Mark:
             bare.mark(owner, name)
 
 
-def replicated(method: F) -> F:
+def replicated(method: F = _REQUIRED) -> F:
     """Mark a method that changes the state: each call is a transition, which every replica executes.
 
     Derive the class from `Replicated`.  Without that base it is a state machine too, but its state is plain data, and
@@ -82,6 +83,10 @@ def replicated(method: F) -> F:
     Raises:
         InvalidArgument: the argument is no method, or one without `self`, or a cache.
     """
+    if method is _REQUIRED:
+        raise TypeError(
+            "replicated() missing 1 required positional argument: 'method'; write @replicated without parentheses"
+        )
     if type(method) is _Mark:
         return method
     return cast("F", _Mark(method))

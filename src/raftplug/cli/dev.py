@@ -122,7 +122,7 @@ def command(
             _warn(skipped)
             raise
         client = stack.enter_context(Client(server.url, next(iter(groups))))
-        warnings = [*skipped, *cluster.new_problems(client)]
+        warnings = [*skipped, *cluster.omissions(client), *cluster.new_problems(client)]
         if as_json:
             _warn(warnings)
             output.emit_json(summary)
@@ -158,6 +158,7 @@ class _Cluster:
         self._services = services
         self._is_interrupted = False
         self._reported: set[tuple[str, str]] = set()
+        self._omitted: set[str] = set()
 
     def interrupt(self, *_: object) -> None:
         """The signal handler.  It only sets a flag, so that a second signal cannot abort the cleanup."""
@@ -178,6 +179,13 @@ class _Cluster:
             "services": list(self._services),
         }
 
+    def omissions(self, client: Client) -> list[str]:
+        """A warning for each group that is on disk, but has no machine.  The status shows these only later."""
+        if self._omitted:
+            with contextlib.suppress(RaftplugError):  # A removed group may still be on disk.
+                self._omitted -= {each["name"] for each in client.groups(_CHECK_S) if each["state"] == "removed"}
+        return [f"group {group}: {_not_started(group)}" for group in sorted(self._omitted)]
+
     def new_problems(self, client: Client) -> list[str]:
         """The problems of groups that have appeared since the last call, each once for all nodes."""
         try:
@@ -188,8 +196,8 @@ class _Cluster:
             return []
         found = {}
         for group in groups:
-            if group["state"] == "not started":
-                found[group["name"], ""] = "not started, because its state machine is not loaded; its data is kept"
+            if group["state"] == "not started" and group["name"] not in self._omitted:
+                found[group["name"], ""] = _not_started(group["name"])
             for each in group["problems"]:
                 found[group["name"], each["code"]] = f"{each['text']} [{each['code']}] {each['remedy']}"
         known, self._reported = self._reported, set(found)
@@ -217,8 +225,11 @@ class _Cluster:
 
     def _start_node(self, node: str, *, is_restart: bool = False) -> None:
         arguments = [f"--group={name}={machine}" for name, machine in self._groups.items()]
-        if not is_restart and _lacks_a_group(self._processes.directory / node, self._groups):
-            arguments += ["--bootstrap", "--peers", ",".join(self._pages)]
+        stored = None if is_restart else _stored_groups(self._processes.directory / node)
+        if stored is not None:
+            self._omitted |= stored.difference(self._groups)
+            if not stored.issuperset(self._groups):  # A node that has all its groups refuses --bootstrap.
+                arguments += ["--bootstrap", "--peers", ",".join(self._pages)]
         if url := self._pages[node]:
             arguments += ["--serve", url]
         if node == "n1":
@@ -347,21 +358,30 @@ def _listens(url: str) -> bool:
         return probe.connect_ex(("127.0.0.1", int(url.rpartition(":")[2]))) == 0
 
 
-def _lacks_a_group(data_dir: Path, groups: Iterable[str]) -> bool:
-    """Whether a node needs --bootstrap, which it refuses if its directory has all groups."""
+def _not_started(group: str) -> str:
+    return (
+        "not started, because its state machine is not loaded; its data is kept. "
+        f"To run it, give --machine {group}=MODULE:CLASS at every start, or install its plugin"
+    )
+
+
+def _stored_groups(data_dir: Path) -> set[str] | None:
+    """The groups in a node's directory; None if it is damaged."""
     try:
         with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
-            return not set(groups) <= set(storage.groups())
+            return set(storage.groups())
     except WrongDirectory:  # It is new.
-        return True
+        return set()
     except Corrupt:  # The node repairs or reports it.
-        return False
+        return None
 
 
 def _print(summary: dict[str, Any], warnings: list[str], *, is_kept: bool) -> None:
     nodes, groups = summary["nodes"], summary["groups"]
     click.echo(f"server  {summary['redis']}  {summary['server']}")
     click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
+    logs = [str(Path(summary["data"], f"{name}.log")) for name in nodes]
+    click.echo(f"logs    {'  '.join(logs)} (with what your code prints)")
     for name, node in nodes.items():
         click.echo(f"node    {name}  pid {node['pid']}  {node['http'] or ''}".rstrip())
     for url in summary["services"]:

@@ -72,6 +72,23 @@ def _print_checks(rows: list[list[str]]) -> None:
             _say_lines(f"{part}: {why}")
 
 
+def _print_verdict(rows: list[list[str]]) -> None:
+    """Repeat the failures and warnings at the end, where a long table would otherwise read as a clean pass."""
+    from raftplug.testing.kits import FAILED, WARNING
+
+    warnings = [(check, why) for _, check, _, why in rows if why.startswith(WARNING)]
+    if warnings:
+        text = f"warning: see the rows above for {', '.join(check for check, _ in warnings)}"
+        if any("@raftplug.replicated" in why for _, why in warnings):
+            text += (
+                ". A method that changes the state needs @raftplug.replicated; "
+                "a helper that only replicated methods call does not, and is not reported if its name begins with _"
+            )
+        output.say(text)
+    if failures := sum(result == FAILED for _, _, result, _ in rows):
+        output.say(f"failed checks: {failures} of {len(rows)}")
+
+
 def _by_kind(plugin: dict[str, Any]) -> Iterator[tuple[Any, ...]]:
     """The rows of a plugin: one for each kind of thing that it provides."""
     provided = [f"{kind}: {', '.join(plugin[kind])}" for kind in _KINDS if plugin[kind]]
@@ -152,6 +169,7 @@ def check(
             output.say(f"own code of machine {machine_name}: {', '.join(packages)}")
         if own_code:
             output.say(OWN_CODE_RULE)
+        _print_verdict(rows)
     if all(result == "skipped" for _, _, result, _ in rows):
         reason = "each row says why" if rows else "it has no state machine, transport or service"
         output.note(f"warning: nothing of {name} was checked: {reason}")
