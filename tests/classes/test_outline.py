@@ -98,6 +98,23 @@ def test_no_write_overtakes_a_held_one_and_each_gets_its_own_outcome():
     assert client.written == [1, 2, 3, 4]
 
 
+class Alarm(raftplug.Replicated):
+    @raftplug.replicated
+    def set(self):
+        raftplug.logged.call_later(0, self._ring)
+
+    def _ring(self):
+        raise ValueError("broken")
+
+
+def test_a_failed_timer_is_discarded_by_its_id_through_any_class():
+    with raftplug.testing.VirtualCluster(raftplug.keyed(Alarm)) as cluster:
+        raftplug.objects(Alarm, cluster.client)["a"].set()
+        outbox = raftplug.outbox(raftplug.objects(Cart, cluster.client))
+        [failed] = cluster.wait_until(outbox.failed_timers)
+        assert outbox.discard_timer(failed.id) and not outbox.failed_timers()
+
+
 def test_the_objects_of_an_unrelated_class_change_nothing():
     with ThreeNodes(raftplug.keyed(Wallet)) as three:
         raftplug.objects(Stub, three.client)["a"].add(5)

@@ -46,6 +46,7 @@ def test_at_the_limit_a_binding_is_refused_until_another_is_deleted(queue, limit
     queue("unbind_all", tube="a")
     declare(queue, "b")
     assert queue.ask("usage")[3] == ["bindings", 1, queue.machine.size]
+    assert queue.ask("totals")["bytes"] == 0
 
 
 def test_bindings_use_the_quota_but_a_worker_can_start_on_a_full_queue(queue, limit):

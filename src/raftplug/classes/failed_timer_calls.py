@@ -112,8 +112,8 @@ class FailedTimerSteps:
         return self._resolve_all(calls.DISCARD_TIMERS)
 
     def _resolve_one(self, action: str, id: str) -> Steps[bool]:
-        """Retry or discard one timer, and return whether it was kept."""
-        return _was_kept(id) and (yield from self._group.propose({action: id}))
+        """Retry or discard one timer, and return whether it was kept.  Only the group can have told its id."""
+        return _was_kept(id) and (yield from self._group.propose_for_any_class({action: id}))
 
     def _resolve_all(self, action: str) -> Steps[int]:
         """Retry or discard the timers that have failed so far, and return their number.

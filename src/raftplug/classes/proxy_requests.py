@@ -186,6 +186,10 @@ class Calls:
         """Send a request as a transition."""
         return self._write(self._proposing, self.addressed(request))
 
+    def propose_for_any_class(self, request: Any) -> Steps[Any]:
+        """Send a transition that is right whichever class the group runs."""
+        return self._send(self._proposing, self.addressed(request), self.route.timeout)
+
     def read(self, request: Any) -> Steps[Any]:
         """Send a request as a query."""
         return self._send(self._reading, self.addressed(request), self.route.timeout)

@@ -16,7 +16,7 @@ show_secrets = click.option("--show-secrets", is_flag=True, help="Print secrets,
 @show_secrets
 @options.request_options(30.0)
 def command(target: options.Target, timeout: float, as_json: bool, name: str | None, show_secrets: bool) -> None:
-    """Print an object's attributes, version, revision and timers as JSON.
+    """Print an object's state, revision and timers as JSON.
 
     Leave out KEY for a single instance. The result has every write acknowledged before the command started. It is
     indented, or with --json in one line.

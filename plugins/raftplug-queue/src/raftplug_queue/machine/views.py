@@ -116,7 +116,7 @@ def totals(queue: QueueState) -> dict[str, Any]:
         "timeouts": queue.timeouts,
         "tubes": len(queue.store.tubes.keys() | queue.holders.pins.keys()),
         "waiting": len(queue.holders.waiters),
-        "bytes": queue.size,
+        "bytes": queue.store.size + queue.values.size,  # Without the bindings, which `usage` shows.
         "draining": queue.is_draining,
     }
 
