@@ -144,7 +144,7 @@ def primitives() -> None:
 @primitives.command("ls")
 @request_options()
 def list_names(target: Target, timeout: float, as_json: bool) -> None:
-    """List the counters, maps, queues and all else that takes space until it is deleted."""
+    """List the counters, maps, queues and all else that is stored."""
     with target.connect() as client:
         try:
             found = sync(read)(client, {"op": "names"}, timeout)
