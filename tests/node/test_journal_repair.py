@@ -158,7 +158,7 @@ def test_the_remedy_for_logs_that_are_all_damaged_works(d):
         flip(d.root / id, b"in the log" if id == "n2" else b"in the snapshot")
     d.start().sleep(10)
     remedies = {each["code"]: each["remedy"] for each in d.nodes["n1"].status()["problem_details"]}
-    assert "`raftplug members recover --unsafe` on the one with the highest LAST" in remedies["log_repair"]
+    assert "`raftplug members recover` on the one with the highest LAST" in remedies["log_repair"]
     survivor = max(IDS, key=lambda id: d.nodes[id].status()["last"])
     d.forget_clients()
     d.stop()

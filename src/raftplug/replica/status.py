@@ -32,7 +32,7 @@ _MOST_MACHINE_PROBLEMS: Final = 10  # The state machine's own list could be endl
 _SILENT_TIMEOUTS: Final = 2  # A leader misses a member that has not answered for so many election timeouts.
 _REPAIR_NEEDS_LEADER = (
     "The repair needs a leader, so start all nodes. If none is elected, no log is known to be complete: stop all "
-    "nodes, run `raftplug members recover --unsafe` on the one with the highest LAST, start it, and let the others "
+    "nodes, run `raftplug members recover` on the one with the highest LAST, start it, and let the others "
     "join on empty directories. That loses the entries after its LAST. If every LAST is 0, restore a backup."
 )
 

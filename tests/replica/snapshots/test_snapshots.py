@@ -78,7 +78,7 @@ def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: 
             pieces.append(piece.data)
         snapshot = making.made()
         assert {len(piece) for piece in pieces[:-1]} <= {piece_bytes}
-        assert list(snapshot_format.verify(snapshot, pieces)) == [None] * snapshot.count
+        assert list(snapshot_format.verify(snapshot, pieces)) == pieces
         reader = Reader(snapshot, pieces.__getitem__)
         assert (reader.kind, reader.configuration) == (kind, configuration)
         assert reader.sessions.snapshot() == sessions
