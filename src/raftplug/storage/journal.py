@@ -461,6 +461,9 @@ class Journal(Transactional):
         lane, start, end, data = encoded
         self._write(self.written[1 + lane], data, start, end)
         self._tail.written()
+        if self._kept != self._oldest:  # The record no longer lists these pairs.
+            self._take_record(self._tail)
+            self._remove_old()
 
     def end_tail(self) -> None:
         """Take over what the tail has written."""
@@ -469,6 +472,10 @@ class Journal(Transactional):
         with self.read_lock:
             self._take_rows()
         tail, self._tail = self._tail, None
+        self._take_record(tail)
+
+    def _take_record(self, tail: Any) -> None:
+        """Note the last record that a tail has written."""
         stamp, checksum, start, ends = tail.record()
         if stamp[0] > self._last.sequence:
             self._last, self._ends = Record(stamp[0], Stamp(*stamp), checksum, start, ends[stamp[0] & 1]), ends
