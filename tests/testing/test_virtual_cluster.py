@@ -15,7 +15,7 @@ from raftplug_primitives import AsyncLock, Lease, Lock
 from raftplug_queue import Jobs, NoJob
 
 import raftplug
-from raftplug import Client, Future, Node, logged
+from raftplug import Client, Future, Node, Settings, logged
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.testing import ThreeNodes, VirtualCluster, clock
 from support.cores import other_core_is_slow
@@ -49,7 +49,7 @@ def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
 
 
 def count_steps():
-    with VirtualCluster("primitives") as cluster:
+    with VirtualCluster("primitives", Settings(scrub_interval_ms=0)) as cluster:  # A scrub has its own thread.
         assert Lease(cluster.client, "cleanup", ttl=HOUR, holder="a").obtain()
         applied = cluster.nodes["n1"].status()["applied"]
         with patch.object(cluster._clock, "_resume", wraps=cluster._clock._resume) as switches:

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar, cast
 from raftplug.kit.forks import notice, on_fork
 
 Owner = threading.Thread | asyncio.Task[Any]
-_Method = TypeVar("_Method", bound=Callable[..., Any])
+_Method = TypeVar("_Method")  # With a bound, pyright would infer Any for the result of a decorated method.
 _Use = tuple[weakref.ref[Any], weakref.ref[Any]]  # An object, and a task that has used it.
 
 _MOST_USES: Final = 64  # That a context remembers.
@@ -94,4 +94,5 @@ class _NotingCaller(partial[Any]):
 def noting_caller(method: _Method) -> _Method:
     """Make a coroutine method of a `Contender` note the task that calls it, which need not be the one that runs it."""
     copied = (*WRAPPER_ASSIGNMENTS, "__annotations__")  # From Python 3.14 on, those of the class would show.
-    return cast("_Method", update_wrapper(_NotingCaller(method), method, copied))
+    function = cast("Callable[..., Any]", method)
+    return cast("_Method", update_wrapper(_NotingCaller(function), function, copied))
