@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -27,10 +28,7 @@ class TypedCalls:
         """Return whether a request has the form of a call, and the group may run a class."""
         if self._group_converts is False:
             return False
-        match request:
-            case [str(), *_] | {"key": _, "call": _}:
-                return True
-        return type(request) is dict and any(name.startswith("raftplug.") for name in request)
+        return _is_call(request) and not _is_beyond_conversion(request)
 
     def convert(self, text: str, request: Any) -> Any:
         """Return what to send for JSON that was parsed as `request`.  Raises InvalidArgument if it does not fit."""
@@ -76,3 +74,19 @@ class TypedCalls:
             click.echo(output.readable_json(plain_to_json(result), indent=2))
         else:
             output.emit_json({"result": result} if as_json else result)
+
+
+def _is_call(request: Any) -> bool:
+    match request:
+        case [str(), *_] | {"key": _, "call": _}:
+            return True
+    return type(request) is dict and any(name.startswith("raftplug.") for name in request)
+
+
+def _is_beyond_conversion(request: Any) -> bool:
+    """Whether the client will refuse it in any form.  The codec cannot tell: a huge integer may become a Decimal."""
+    try:
+        json.dumps(request, ensure_ascii=False, default=repr).encode()
+    except (UnicodeEncodeError, RecursionError):
+        return True
+    return False

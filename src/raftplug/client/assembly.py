@@ -37,6 +37,7 @@ def make_loop(
     keys: Sequence[Key] = (),
     name: str = "",
     wall_ms: Callable[[], int] = lambda: 0,
+    discovery: Discovery | None = None,
     core: Any = None,
     construct: Callable[..., ClientLoop] | None = None,
 ) -> ClientLoop:
@@ -52,6 +53,7 @@ def make_loop(
         keys: of the cluster: the first signs, all verify; none for frames without a signature.
         name: of the cluster; empty accepts any.
         wall_ms: wall-clock time in milliseconds, to tell how old a record of the directory is, and for `first_boot`.
+        discovery: finds the group's nodes; None makes one from `group`, `keys` and `name`.
         core: the namespace of one of the two cores; None is the one that was chosen for this process.
         construct: makes the loop from its parts; None is the core's class.
     """
@@ -60,7 +62,7 @@ def make_loop(
     boot = first_boot(wall_ms())
     sender = core.Sender(own_id, NO_CLUSTER, bytes(16), boot, generator.getrandbits(63), keys[0] if keys else None)
     outbox = core.Outbox(cluster, sender, frame_bytes(cluster, _FRAME_BYTES))
-    discovery = Discovery(group, keys, name)
+    discovery = discovery or Discovery(group, keys, name)
     loop: ClientLoop = (construct or core.ClientLoop)(
         cluster=cluster,
         own_id=own_id,

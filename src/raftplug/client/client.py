@@ -172,6 +172,12 @@ class Client(forks.OfOneProcess):
         """The settings of this client, such as `max_transition_bytes`.  The nodes may have others."""
         return self._settings
 
+    @property
+    def cluster_id(self) -> str | None:
+        """The id of the cluster, in hexadecimal; None until this client has found it.  It sends no request."""
+        forks.notice()
+        return self._runner.discovery.cluster_id.hex() or None
+
     def propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Any:
         """Propose a transition, wait, and return its result.
 

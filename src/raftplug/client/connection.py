@@ -20,6 +20,7 @@ from raftplug._base.settings import Settings
 from raftplug._util import exits, forks, threads
 from raftplug._util.foreign import described, log_raised
 from raftplug.client.assembly import make_loop
+from raftplug.client.discovery import Discovery
 from raftplug.client.loop import ClientLoop
 from raftplug.client.repairs import REPAIR_S, Repairs
 from raftplug.core import Loan, now_us
@@ -159,6 +160,7 @@ class Connection:
 
     def _assemble(self, cluster: Cluster, own_id: str) -> Runner:
         parameters = self._parameters
+        discovery = Discovery(parameters.group, parameters.keys, parameters.name)
         loop = make_loop(
             cluster=cluster,
             own_id=own_id,
@@ -167,10 +169,10 @@ class Connection:
             generator=random.Random(int.from_bytes(os.urandom(16))),
             session=parameters.session,
             keys=parameters.keys,
-            name=parameters.name,
+            discovery=discovery,
             wall_ms=parameters.clock.wall_ms,
         )
-        return Runner(loop, parameters.group, parameters.clock)
+        return Runner(loop, discovery, parameters.group, parameters.clock)
 
 
 def _new_id() -> str:
@@ -199,8 +201,9 @@ def _is_in_process(url: str) -> bool:
 class Runner:
     """Runs the loop of a client in a thread, without a reference to the client, so that this can become garbage."""
 
-    def __init__(self, loop: ClientLoop, group: str, clock: threads.Clock) -> None:
+    def __init__(self, loop: ClientLoop, discovery: Discovery, group: str, clock: threads.Clock) -> None:
         self.loop = loop
+        self.discovery = discovery
         self.clock = clock
         self._now_us = clock.now_us or now_us
         self.thread: threading.Thread | None = None

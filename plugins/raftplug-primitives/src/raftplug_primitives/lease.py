@@ -94,12 +94,18 @@ class _Lease:
             ClusterError: the group cannot be reached.
         """
         self._unreleased = 0
-        with changing((self._client.group, self._ticket), clock(self._client) + BELIEF * self._ttl) as claim:
+        yield from self._find_cluster()
+        with changing(self._client, self._ticket, clock(self._client) + BELIEF * self._ttl) as claim:
             self._token = yield from self._take_or_extend()
         self._unreleased = self._token
         self._claim = claim
         self._process = process_identity()
         return bool(self._token) and clock(self._client) < claim.end
+
+    def _find_cluster(self) -> Steps[None]:
+        """Have a new client learn its cluster's id, which tells this lease from its namesakes in other clusters."""
+        if getattr(self._client, "cluster_id", "") is None:  # A stand-in without the attribute never learns it.
+            yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
 
     def _take_or_extend(self) -> Steps[int]:
         """Return the token, or 0 if another holder has the lease."""
@@ -146,7 +152,8 @@ class _Lease:
             found = yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
             if found is None or found["token"] != self._unreleased:
                 return False
-        with changing((self._client.group, self._ticket), -math.inf):
+        yield from self._find_cluster()
+        with changing(self._client, self._ticket, -math.inf):
             was_held = yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s)
         self._unreleased = 0
         return bool(was_held)
