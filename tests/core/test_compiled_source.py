@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftplug.core import manifest
-from raftplug.core.manifest import SOURCES
 
 PACKAGE = Path(__file__).parents[2] / "src" / "raftplug"
+SOURCES = manifest.sources(PACKAGE)
+CLASS_SOURCES = manifest.sources(PACKAGE, "_classes")
 
 
 def parse(name):
@@ -27,9 +28,18 @@ def public(names):
 def test_the_generated_files_follow_the_manifest():
     found = {path: (PACKAGE / path).read_text() for path in manifest.generated()}
     assert found == manifest.generated(), "run: python src/raftplug/core/manifest.py"
-    assert re.findall(r'^include "(.*)"', (PACKAGE / "_core.pyx").read_text(), re.MULTILINE) == ["_includes.pxi"]
-    first, *included = manifest.CLASS_SOURCES
-    assert re.findall(r'^include "(.*)"', (PACKAGE / first).read_text(), re.MULTILINE) == included
+
+
+def test_the_manifest_names_only_included_files():
+    assert manifest.COUNTERPARTS.keys() <= manifest.EXPORTS.keys() <= set(SOURCES)
+
+
+@pytest.mark.parametrize("extension", manifest.EXTENSIONS)
+def test_each_file_is_included_once_and_only_by_the_pyx(extension):
+    """The source hash would miss a file that an included one includes."""
+    _, *included = manifest.sources(PACKAGE, extension)
+    assert included and len(included) == len(set(included))
+    assert not [file for file in included if re.search(r'^ *include "', (PACKAGE / file).read_text(), re.MULTILINE)]
 
 
 def test_both_cores_have_each_attribute_of_the_manifest_with_the_same_members(both_cores):
@@ -52,7 +62,7 @@ def test_the_stub_declares_what_is_only_compiled(both_cores):
             assert public(members) == public(dir(getattr(compiled, node.name))), node.name
 
 
-@pytest.mark.parametrize("file", [*SOURCES, *manifest.CLASS_SOURCES])
+@pytest.mark.parametrize("file", [*SOURCES, *CLASS_SOURCES])
 def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
     text = (PACKAGE / file).read_text()
     if file.endswith(".py"):
@@ -66,7 +76,7 @@ def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
 @pytest.mark.parametrize("extension", manifest.EXTENSIONS)
 def test_a_name_means_the_same_in_all_included_files(extension):
     """They share one namespace, in which the last definition would win without a warning."""
-    bodies = {name: parse(name).body for name in manifest.EXTENSIONS[extension] if name.endswith(".py")}
+    bodies = {name: parse(name).body for name in manifest.sources(PACKAGE, extension) if name.endswith(".py")}
     meanings = defaultdict(set)
     for file, body in bodies.items():
         for node in body:
@@ -96,7 +106,7 @@ def test_the_extension_of_classes_loads_no_module_that_it_replaces():
     loaded = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
     )
-    own = {"raftplug." + file.removesuffix(".py").replace("/", ".") for file in manifest.CLASS_SOURCES}
+    own = {"raftplug." + file.removesuffix(".py").replace("/", ".") for file in CLASS_SOURCES}
     assert "raftplug.classes.calls" in loaded.stdout.split() and own.isdisjoint(loaded.stdout.split())
 
 
@@ -106,7 +116,7 @@ def own(node, kind):
     return {each.attr for each in found if ast.unparse(each.value) == "self"}
 
 
-@pytest.mark.parametrize("file", [each for each in (*SOURCES, *manifest.CLASS_SOURCES) if each.endswith(".py")])
+@pytest.mark.parametrize("file", [each for each in (*SOURCES, *CLASS_SOURCES) if each.endswith(".py")])
 def test_no_operand_is_an_attribute_that_a_later_operand_assigns(file):
     """Compiled code reads `self.total` in `self.total - self.settle()` after the call, and Python before it."""
     for kind in (node for node in parse(file).body if isinstance(node, ast.ClassDef)):

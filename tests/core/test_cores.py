@@ -454,12 +454,14 @@ def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
 
 
 def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
+    package = Path(__file__).parents[2] / "src" / "raftplug"
+    sources = manifest.sources(package)
     hashes = {manifest.source_hash(tmp_path)}
-    for name in manifest.SOURCES:
+    for name in sources:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text("changed")
+        (tmp_path / name).write_bytes((package / name).read_bytes())
         hashes.add(manifest.source_hash(tmp_path))
-    assert len(hashes) == 1 + len(manifest.SOURCES)
+    assert "core/raft.py" in sources and len(hashes) == 1 + len(sources)
 
 
 @other_core_is_slow

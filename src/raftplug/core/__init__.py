@@ -10,7 +10,7 @@ pipeline.py       the queue of proposals, and the loops over appended and applie
 notices.py        notices of the commit index that wait for the next append
 durations.py      how long things take
 future.py         the outcome of a proposal (`future_type.pyi` adds the type of its result)
-manifest.py       what is compiled, here and in other packages
+manifest.py       the names that a core provides, here and in other packages
 
 It chooses the compiled core if that is installed and as new as its source, else the Python core.  RAFTPLUG_CORE=cython
 or RAFTPLUG_CORE=python forces one.  Both send the same bytes, so a cluster may mix them.  The attributes of this module
@@ -107,7 +107,7 @@ def compiled_classes() -> ModuleType | None:
 
 
 def use_compiled(namespace: dict[str, Any]) -> None:
-    """At the end of a module in the manifest's `CLASS_SOURCES`: replace its classes by the compiled ones."""
+    """At the end of a module that `_classes.pyx` includes: replace its classes by the compiled ones."""
     if (compiled := compiled_classes()) is not None:
         own = [
             key for key, each in namespace.items() if type(each) is type and each.__module__ == namespace["__name__"]

@@ -6,8 +6,11 @@ import ast
 import re
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 
-from raftplug.core.manifest import SOURCES
+from raftplug.core import manifest
+
+_COMPILED_FILES = manifest.sources(Path(__file__).parents[3] / "src" / "raftplug")
 
 
 @dataclass(frozen=True)
@@ -46,7 +49,7 @@ class Mutant:
     @property
     def is_compiled(self) -> bool:
         """Whether it is planted in the compiled core."""
-        return self.core == "cython" and self.module in SOURCES
+        return self.core == "cython" and self.module in _COMPILED_FILES
 
     def plant(self, text: str) -> str:
         """The text of the module with the bug in it.
