@@ -33,7 +33,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 ROOT = Path(__file__).resolve().parents[1]
 # The README's rows: the key in `Section.headlines`, and the row's label.
 HEADLINES = {
-    "core": "the consensus core alone, Cython against pure Python, batches of 64",
+    "core": "the consensus core alone, Cython against pure Python, entries of 16 bytes in batches of 64",
     "batch": "1 KB puts, 256 concurrent from one Python process",
     "failover": "pause of writes after the leader is killed",
     "per_key.spread": "one object per key, 64 concurrent calls among 50,000 objects",

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import distance
 import fleet
@@ -40,8 +40,8 @@ CART_LOADS = {
     "lone": "One call at a time",
     "hot": "64 in flight, one object",
     "spread": "64 in flight, 50,000 objects",
-    "retried": "The same, with idempotency keys",
-    "read": "The same, linearizable reads",
+    "retried": "64 in flight, 50,000 objects, with idempotency keys",
+    "read": "64 linearizable reads in flight, 50,000 objects",
     "fleet": "16 blocking client processes",
     "large": "64 in flight, 500,000 objects",
 }
@@ -49,10 +49,12 @@ CART_FIGURES = {
     "per_s": "calls per second",
     "p99_ms": "p99, ms",
     "cpu_us": "CPU per call, µs",
-    "caller_cpu_us": "of that in the caller, µs",
-    "entries_per_commit": "entries per commit",
+    "caller_cpu_us": "CPU per call in the caller alone, µs",
+    "entries_per_commit": "log entries per sync of a node",
 }
 CART_PEERS = {"transaction": "a transaction", "statement": "one statement"}
+
+IN_COMPARISON = {("commit", 16, 1), ("commit", 16, 1024)}  # The table of `raftplug bench` has these loads of the core.
 
 
 @dataclass
@@ -86,6 +88,25 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (head, ["---"] * len(head), *rows))
 
 
+class Pair(NamedTuple):
+    """Two loads that are compared.  Each has a row of its own, and a key among the figures of its script."""
+
+    base_key: str
+    base_label: str
+    key: str
+    label: str
+    base_name: str  # What the ratio calls the first load.
+
+
+def paired_table(pairs: Iterable[Pair], found: dict[str, list[float]], digits: int = 3) -> str:
+    rows = []
+    for pair in pairs:
+        ratio = times(ratios(found[pair.key], found[pair.base_key]))
+        rows.append([pair.base_label, cell(found[pair.base_key], digits), ""])
+        rows.append([pair.label, cell(found[pair.key], digits), f"{ratio} {pair.base_name}"])
+    return table(["load", "measured", "ratio"], rows)
+
+
 def script(name: str, timeout_s: float = 1_800, **options: object) -> Any:
     """Run a script of this folder, and return its JSON."""
     with tempfile.TemporaryDirectory() as directory:
@@ -104,7 +125,7 @@ def cores(smoke: bool) -> Section:
     runs = {(each.name, each.payload_bytes, each.window, each.core): each.runs for each in report.records}
     rows = []
     for name, size, window, which in runs:
-        if window and which == "cython":
+        if window and which == "cython" and (name, size, window) not in IN_COMPARISON:
             slow, fast = (runs[name, size, window, each] for each in ("python", "cython"))
             label = f"{size} B" if name == "commit" else f"{size} B, an object per entry"
             rows.append([label, number(window, 5), cell(slow), cell(fast), cell(ratios(fast, slow), 2)])
@@ -132,17 +153,22 @@ def end_to_end(smoke: bool) -> Section:
     lone, floor = ("loop_p50", "us", 1), ("floor_fdatasync_p50", "us", 1)
     labels = {
         "one write in the leader's process, p50, µs": lone,
-        "the same, p99, µs": ("loop_p99", "us", 1),
+        "one write in the leader's process, p99, µs": ("loop_p99", "us", 1),
         "one write from a `Client`, p50, µs": ("client_p50", "us", 1),
-        "floor, p50, µs": floor,
-        **{f"{window:,} in flight, per second": ("throughput", "entries/s", window) for window in e2e.WINDOWS},
+        "two hops and a sync without raftplug (the floor), p50, µs": floor,
+        **{f"{window:,} in flight, per second": ("throughput", "entries/s", window) for window in (64, 10_000)},
         **{f"CPU per write, {window:,} in flight, µs": ("cpu", "CPU s/M", window) for window in (1, 1024)},
     }
     rows = [[label, *(cell(each[key]) for each in found)] for label, key in labels.items()]
-    rows.insert(4, ["one write / floor", *(cell(ratios(each[lone], each[floor]), 2) for each in found)])
-    fast, _, slow = (number(spread(each["throughput", "entries/s", 1024])[1]) for each in found)
+    rows.insert(
+        4,
+        [
+            "one write in the leader's process / the floor",
+            *(cell(ratios(each[lone], each[floor]), 2) for each in found),
+        ],
+    )
     text = table(["", "Cython", "Cython, Redis on a Unix socket", "Python"], rows)
-    return Section(text, {"e2e": f"{fast} per second (pure Python: {slow})"}, report.records)
+    return Section(text, records=report.records)
 
 
 def transports() -> dict[str, str]:
@@ -205,11 +231,12 @@ def libraries(smoke: bool) -> Section:
         "compiled core / etcd's raft library": "peers.core.w{}.cython_over_etcd_raft",
     }
     rows = [
-        f"- {label}: " + ", ".join(cell(report.ratio_runs[name.format(window)], 2) for window in core.WINDOWS)
+        [label, *(cell(report.ratio_runs[name.format(window)], 2) for window in core.WINDOWS)]
         for label, name in labels.items()
         if name.format(1) in report.ratio_runs
     ]
-    return Section("\n".join(rows), records=report.records)
+    head = ["throughput", *(f"{window:,} in flight" for window in core.WINDOWS)]
+    return Section(table(head, rows), records=report.records)
 
 
 def work_queue(smoke: bool) -> Section:
@@ -239,19 +266,53 @@ def work_queue(smoke: bool) -> Section:
 
 def sql(smoke: bool) -> Section:
     found = script("sql.py", scale=0.02 if smoke else 1, megabytes=1 if smoke else 2000)
-    pairs = {
-        "inserts per second, 256 in flight; a local SQLite": ("inserts", "local"),
-        "p50 of a lone insert, µs; a kv put": ("insert_us", "put_us"),
-        "µs per statement in a transaction of 5,000; of 500": ("of_5000_us", "of_500_us"),
-        "ms for 20 read-only pages of 200 ms, four workers; a local SQLite": ("pages_ms", "local_pages_ms"),
-        "µs for `executemany` of 10,000 rows; a local SQLite": ("many_us", "local_many_us"),
-        "µs of CPU for a scan of 500,000 rows with a date modifier; with a literal": ("modifier_us", "literal_us"),
-    }
-    if "kept_us" in found:
-        pairs["µs for a query with a connection of its own; with a kept one"] = ("connecting_us", "kept_us")
-    rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
+    pairs = [
+        Pair(
+            "local",
+            "inserts per second into a local SQLite",
+            "inserts",
+            "inserts per second, 256 in flight",
+            "the local SQLite",
+        ),
+        Pair("put_us", "one kv put at a time, p50, µs", "insert_us", "one insert at a time, p50, µs", "the kv put"),
+        Pair(
+            "of_500_us",
+            "a statement in a transaction of 500, µs",
+            "of_5000_us",
+            "a statement in a transaction of 5,000, µs",
+            "that in one of 500",
+        ),
+        Pair(
+            "local_pages_ms",
+            "20 read-only pages of 200 ms on four workers, with a local SQLite, ms",
+            "pages_ms",
+            "20 read-only pages of 200 ms on four workers, ms",
+            "the local SQLite",
+        ),
+        Pair(
+            "local_many_us",
+            "`executemany` of 10,000 rows into a local SQLite, µs",
+            "many_us",
+            "`executemany` of 10,000 rows, µs",
+            "the local SQLite",
+        ),
+        Pair(
+            "literal_us",
+            "a scan that compares 500,000 rows with a literal date, CPU, µs",
+            "modifier_us",
+            "a scan that compares 500,000 rows with `datetime('now', '-1 day')`, CPU, µs",
+            "the literal",
+        ),
+        Pair(
+            "kept_us",
+            "a query on a connection that is kept, µs",
+            "connecting_us",
+            "a query that opens its own connection, µs",
+            "the kept connection",
+        ),
+    ]
     return Section(
-        table(["", "measured", "compared with", "ratio"], rows)
+        paired_table([pair for pair in pairs if pair.base_key in found], found)
         + f"\n\nA database of {cell(found['megabytes'])} MB reaches a new node in {cell(found['join_s'])} s,\n"
         f"under load, with {cell(found['peak_mb'])} MB of peak memory per node and {found['elections'][0]} elections."
     )
@@ -279,18 +340,53 @@ def per_key(smoke: bool) -> Section:
 def objects(smoke: bool) -> Section:
     count = 2_000 if smoke else 1_000_000
     found = script("objects.py", objects=count, rounds=1 if smoke else 7)
-    labels = {
-        "memory": f"resident MB, {count:,} objects against {count // 10:,}",
-        "killed": "start after a kill, s, likewise",
-        "stopped": "start after a stop, s, likewise",
-        "cached": "CPU of a call among 1,000 objects, µs, against a dict",
-        "cold": f"the same among {count // 10:,}, mostly not cached",
-        "watched": "CPU of a lone write, µs, with 500 watchers of other keys against none",
-    }
-    pairs = {label: (found[name], found[f"{name}_base"]) for name, label in labels.items()}
-    rows = [[label, cell(one, 2), cell(base, 2), cell(ratios(one, base), 2)] for label, (one, base) in pairs.items()]
-    text = f"All reach a new node in {cell(found['join_s'], 2)} s, with {cell(found['join_elections'])} elections."
-    return Section(f"{table(['', 'measured', 'against', 'ratio'], rows)}\n\n{text}")
+    few = count // 10
+    pairs = [
+        Pair(
+            "memory_base",
+            f"resident memory with {few:,} objects, MB",
+            "memory",
+            f"resident memory with {count:,} objects, MB",
+            f"that with {few:,}",
+        ),
+        Pair(
+            "killed_base",
+            f"a start after a kill with {few:,} objects, s",
+            "killed",
+            f"a start after a kill with {count:,} objects, s",
+            f"that with {few:,}",
+        ),
+        Pair(
+            "stopped_base",
+            f"a start after a clean stop with {few:,} objects, s",
+            "stopped",
+            f"a start after a clean stop with {count:,} objects, s",
+            f"that with {few:,}",
+        ),
+        Pair(
+            "cached_base",
+            "a call among 1,000 carts in the dict, CPU, µs",
+            "cached",
+            "a call among 1,000 objects, CPU, µs",
+            "the dict",
+        ),
+        Pair(
+            "cold_base",
+            f"a call among {few:,} carts in the dict, CPU, µs",
+            "cold",
+            f"a call among {few:,} objects, mostly not cached, CPU, µs",
+            "the dict",
+        ),
+        Pair(
+            "watched_base",
+            "one write at a time without watchers, CPU, µs",
+            "watched",
+            "one write at a time with 500 watchers of other keys, CPU, µs",
+            "that without",
+        ),
+    ]
+    joined = f"in {cell(found['join_s'], 2)} s, with {cell(found['join_elections'])} elections"
+    return Section(f"{paired_table(pairs, found, 2)}\n\n{count:,} objects reach a new node {joined}.")
 
 
 def bulk(smoke: bool) -> Section:
@@ -322,13 +418,13 @@ def export(smoke: bool) -> Section:
     small, large = (100, 200) if smoke else (100_000, 1_000_000)
     found = script("export.py", timeout_s=3_600, small=small, large=large)
     labels = {
-        "cpu_s": "export of a running group: CPU time in all, s",
-        "wall_s": "its elapsed time, s",
+        "cpu_s": "export of a running group: CPU time of all processes, s",
+        "wall_s": "export of a running group: elapsed time, s",
         "backup_cpu_s": "export of a backup: CPU time, s",
-        "copy_cpu_s": "PostgreSQL's `COPY`: CPU time in all, s",
-        "copy_wall_s": "its elapsed time, s",
+        "copy_cpu_s": "PostgreSQL's `COPY`: CPU time of all processes, s",
+        "copy_wall_s": "PostgreSQL's `COPY`: elapsed time, s",
         "p99_alone_ms": "a writer's p99 without an export, ms",
-        "p99_during_ms": "its p99 during an export, ms",
+        "p99_during_ms": "a writer's p99 during an export, ms",
         "elections": "elections during the exports",
     }
     rows = []
@@ -348,11 +444,18 @@ def edits(smoke: bool) -> Section:
         "stop_s": "a clean stop, s",
         "start_s": "the next start with edited code, until it answers a read, s",
         "pause_s": "the longest pause of writes, s",
-        "copied_kb": "copied by all nodes together, kB",
+        "copied_kb": "state that all nodes together copy in the rollout, kB",
     }
     pairs = {label: (found[name], found[f"{name}_base"]) for name, label in labels.items()}
     rows = [[label, cell(one, 2), cell(base, 2), cell(ratios(one, base), 2)] for label, (one, base) in pairs.items()]
-    rows.append(["disk over data under deletion and creation", cell(found["disk"], 2), cell(found["disk_base"], 2), ""])
+    rows.append(
+        [
+            "bytes on disk per byte of data, under deletion and creation",
+            cell(found["disk"], 2),
+            cell(found["disk_base"], 2),
+            "",
+        ]
+    )
     return Section(table(["", f"{large:,} MB", f"{small:,} MB", "ratio"], rows))
 
 
@@ -369,7 +472,9 @@ def rolling(smoke: bool) -> Section:
         f"the longest pause in {plain['restarts']} restarts by SIGTERM, ms": number(plain["gap_ms"]["largest"]),
         "the longest pause in a rollout of the edit, ms": cell(edited["edit_ms"]),
         "errors at the client": len(plain["errors"]) + len(edited["errors"]),
-        "a lone write's latency, `strict_outcomes` / default": cell(ratios(edited["strict_us"], edited["same_us"]), 2),
+        "latency of one write with `strict_outcomes` / without": cell(
+            ratios(edited["strict_us"], edited["same_us"]), 2
+        ),
     }
     return Section(table(["", "measured"], rows.items()))
 
@@ -381,6 +486,24 @@ def many_groups(smoke: bool) -> Section:
         f"All have leaders after {elected} s. "
         f"Quiesced, they take {cpu} % of a core per node, and {size} KB per group and node."
     )
+
+
+def scrub(smoke: bool) -> Section:
+    found = script("scrub.py", megabytes=20 if smoke else 1_000)
+    size, seconds = number(found["directory_mb"], 2), number(found["scrub_s"], 2)
+    alone, during = number(found["p99_alone_ms"], 2), number(found["p99_during_ms"], 2)
+    return Section(
+        f"A scrub of {size} MB takes {seconds} s. The writer's p99 is {during} ms meanwhile, and {alone} ms otherwise."
+    )
+
+
+def encryption(smoke: bool) -> Section:
+    found = script("encryption.py", pairs=2 if smoke else 81)
+    rows = [
+        [load, number(each["signing"]), number(each["encrypting"]), cell(each["ratio"], 2)]
+        for load, each in found.items()
+    ]
+    return Section(table(["puts per second", "a signing key", "an encrypting key", "encrypting / signing"], rows))
 
 
 SECTIONS: dict[str, Callable[[bool], Section]] = {
@@ -401,4 +524,6 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "memory": memory,
     "rolling": rolling,
     "groups": many_groups,
+    "scrub": scrub,
+    "encryption": encryption,
 }
