@@ -226,7 +226,10 @@ class CodeWalk:
         source = None if is_misnamed else source_of(module)
         is_told_by_file = source is not None and len(source.definitions.get(name, ())) == 1 and "<locals>" not in name
         if not is_told_by_file:
-            for fields in ("__dataclass_fields__", "__pydantic_fields__"):
+            tables = ["__dataclass_fields__", "__pydantic_fields__"]
+            if not self._legacy_rule and _is_model_of_early_pydantic(kind):  # Earlier releases overlooked its fields.
+                tables.append("model_fields")
+            for fields in tables:
                 for key, field in vars(kind).get(fields, {}).items():
                     self._add_named(key, (field.default, field.default_factory))
         for key, member in members_of(kind).items():
@@ -387,6 +390,12 @@ def _functions_in(member: Any, depth: int = 0, through_proxies: bool = False) ->
     for inner in contents:
         if inner is not None and depth < _MOST_WRAPPERS:
             yield from _functions_in(inner, depth + 1, through_proxies)
+
+
+def _is_model_of_early_pydantic(kind: type) -> bool:
+    """Whether it is a model of pydantic before 2.10, which has its fields only in `model_fields`."""
+    members = vars(kind)
+    return "__pydantic_complete__" in members and "model_fields" in members and "__pydantic_fields__" not in members
 
 
 def _version_of(package: str) -> list[bytes]:
