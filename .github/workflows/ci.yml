@@ -33,7 +33,8 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: python:3.11-bookworm
-      options: --privileged # For network and mount namespaces.
+      # Privileged for network and mount namespaces.  The seeded searches are faster if they fit in shared memory.
+      options: --privileged --shm-size=2g
     timeout-minutes: 360
     strategy:
       fail-fast: false

@@ -3,10 +3,21 @@
 import argparse
 import logging
 import os
+import shutil
 import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
+
+SHARED_MEMORY = "/dev/shm"
+NEEDED_BYTES = 1 << 30  # One seed of full_disks.py writes over 150 MB.  A container has 64 MB by default.
+
+
+def _directory_in_memory():
+    """Return shared memory, where a sync is free, or None if it is too small or TMPDIR names another place."""
+    if "TMPDIR" in os.environ or not os.access(SHARED_MEMORY, os.W_OK):
+        return None
+    return SHARED_MEMORY if shutil.disk_usage(SHARED_MEMORY).free >= NEEDED_BYTES else None
 
 
 def main(search, description):
@@ -19,9 +30,9 @@ def main(search, description):
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL + 1)
     seen, failed = Counter(), []
-    in_memory = "/dev/shm" if "TMPDIR" not in os.environ and os.access("/dev/shm", os.W_OK) else None
+    parent = _directory_in_memory()
     for seed in range(given.start, given.start + given.seeds):
-        with tempfile.TemporaryDirectory(dir=in_memory) as root:
+        with tempfile.TemporaryDirectory(dir=parent) as root:
             try:
                 seen += search(seed, Path(root))
             except Exception as error:
