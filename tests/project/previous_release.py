@@ -17,16 +17,20 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-RELEASE = "dc93a16"  # 0.5.0
+RELEASE = "b4d48b5"  # 0.6.0
 # Tests that run examples of the manual, in modules that also import private names.
 MANUAL = [
+    "tests/classes/corrections/test_commands.py::test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object",
+    "tests/classes/evolution/test_losses.py::"
+    "test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_takes_effect",
+    "tests/classes/evolution/test_losses.py::test_the_rename_in_the_manual_keeps_every_balance",
     "tests/client/test_bulk.py::test_the_example_of_the_page",
     "tests/node/test_plugins.py::test_the_command_of_the_documentation_works",
     "tests/node/test_plugins.py::test_the_plugin_of_the_documentation_works",
     "tests/node/test_services.py::test_the_service_of_the_documentation_works",
     "tests/project/test_lease_lock.py",
     "tests/system/test_deploy.py::test_the_steps_of_the_manual_restore_and_recover",
-    "tests/system/test_operators.py::test_the_commands_of_the_operations_page_can_be_pasted",
+    "tests/system/test_operators.py::test_the_commands_without_a_config_file_can_be_pasted",
     "tests/system/test_operators.py::test_the_first_commands_of_a_page_can_be_pasted",
     "tests/testing/test_transport_kit.py::test_the_transport_of_the_documentation_keeps_its_contract",
 ]
@@ -40,21 +44,17 @@ EXCLUDED = {
         "tests/project/test_packaging.py",
         "tests/proof/",
     ],
-    "expects a wrong result: a span named TransitionFailed where the caller got its own exception": [
-        "tests/client/test_tracing.py::test_a_failure_has_its_type_but_not_its_text",
-    ],
-    "expects a refusal of something that works now": [
-        "tests/client/test_greenlets.py::test_a_process_that_was_patched_too_late_is_told_the_order",
-    ],
 }
-# By file of the release's tests: private names that it uses, and what they are called now.
+# By file of the release's tests: private names, version numbers and wording that it relies on, and what they are now.
 RENAMED = {
-    "plugins/raftplug-queue/tests/test_queue_machine_limits.py": {"queue._WORK": "queue._MAX_WORK"},
-    "tests/system/test_operators.py": {"Founding": "StartupChecks"},
-    "tests/support/carts.py": {
-        "machine.reshape": "machine.apply_schema",
-        "machine.lacks_shape": "machine.lacks_schema",
-        "machine.own_shape": "machine.own_schema",
+    "plugins/raftplug-grpc/tests/test_etcd_tools.py": {'["machine_version"] == 3': '["machine_version"] == 4'},
+    "plugins/raftplug-primitives/tests/test_interrupted_primitives.py": {
+        "import os\n": "from raftplug_primitives.callers import process_identity\n",
+        "_pid = cluster.client, os.getpid()": "_process = cluster.client, process_identity()",
+    },
+    "tests/classes/evolution/test_versions.py": {
+        "and the class has comments instead": ".* has gained comments",
+        "and the class has memo instead": ".* has gained memo",
     },
 }
 
@@ -110,7 +110,7 @@ def run(root: Path, arguments: list[str]) -> int:
     follow_renames(root)
     private = private_modules(root)
     excluded = tuple(prefix for prefixes in EXCLUDED.values() for prefix in prefixes)
-    files = [*sorted(root.glob("plugins/*/tests/test_*.py")), *sorted(root.glob("tests/*/test_*.py"))]
+    files = [*sorted(root.glob("plugins/*/tests/test_*.py")), *sorted(root.glob("tests/**/test_*.py"))]
     public = [name for file in files for name in public_tests(root, file, private)]
     selected = [name for name in public + MANUAL if not name.startswith(excluded)]
     options = ["-q", "-m", "", "--continue-on-collection-errors", *(f"--deselect={prefix}" for prefix in excluded)]
