@@ -216,7 +216,9 @@ def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> No
     assert extras[extra] == {"fakeredis", "rich"}
     assert "lua" not in str(project["optional-dependencies"][extra])  # lupa may need a compiler.
     assert "fakeredis[lua]" in str(project["optional-dependencies"]["embedded"])
-    assert extras["test"] >= {"raftplug", "pytest", "pytest-timeout", "hypothesis", "ruff", "mypy", "cython-lint"}
+    assert extras["test"] >= {"raftplug", "pytest", "pytest-timeout", "hypothesis"}
+    assert extras["lint"] == {"ruff", "mypy", "pyright", "cython-lint"}
+    assert not extras["lint"] & extras["test"]
     assert "raftplug[embedded]" in project["optional-dependencies"]["test"]
 
 

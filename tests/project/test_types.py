@@ -140,7 +140,7 @@ WRONG = [number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.e
 @pytest.mark.process
 @pytest.mark.slow
 def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, pytestconfig):
-    pytest.importorskip("mypy")
+    pytest.importorskip("mypy", reason="mypy is not installed; the extra `lint` has it")
     root = pytestconfig.rootpath
     sources = ":".join(map(str, [root / "src", *root.glob("plugins/*/src")]))
     (tmp_path / "mypy.ini").write_text(f"[mypy]\nstrict = True\nfollow_imports = silent\nmypy_path = {sources}\n")
@@ -152,7 +152,7 @@ def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, py
 @pytest.mark.process
 @pytest.mark.slow
 def test_pyright_finds_the_same_and_nothing_in_the_examples(tmp_path, pytestconfig, monkeypatch):
-    pytest.importorskip("pyright")
+    pytest.importorskip("pyright", reason="pyright is not installed; the extra `lint` has it")
     root = pytestconfig.rootpath
     sources = [root / "src", *root.glob("plugins/*/src"), root / "examples/shop/v1"]
     (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": list(map(str, sources))}))
