@@ -57,7 +57,12 @@ from raftplug.transport.redis import streams as redis_streams
 
 IDS = ("n1", "n2", "n3")
 ROLES = ("leader", "followers", "client")
-INTERVALS = ((disk, "_LOOK_S"), (redis_streams, "_OWED_S"), (redis_streams, "TEND_S"), (connections, "TEND_S"))
+INTERVALS = (
+    (disk, "_CHECK_INTERVAL_S"),
+    (redis_streams, "_OWED_S"),
+    (redis_streams, "TEND_S"),
+    (connections, "TEND_S"),
+)
 WARM_UP_US = 500_000
 KV_OPERATIONS = {"op": "put", "key": b"key", "value": 100 * b"v"}, {"op": "range", "key": b"key"}
 SHIM = """

@@ -58,8 +58,8 @@ class Tail:
         stamp: Any,
         checksum: int,
         digest: Any,
-        mark: Any,
-        may_split: bool,
+        state_hash: Any,
+        needs_next_pair: bool,
         reserve: int,
     ) -> None: ...
     def encode(self, write: Write) -> tuple[Any, ...] | None: ...

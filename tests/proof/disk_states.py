@@ -23,7 +23,7 @@ from zlib import crc32
 
 from raftplug import errors
 from raftplug._base.constants import CONFIGURATION, TRANSITION
-from raftplug.storage import journal, segment
+from raftplug.storage import cleaner, journal, pairs, segment
 from raftplug.storage.interface import Discarded, Incoming, PeerIncarnation, Piece, Repair, StoredSnapshot, Write
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
@@ -34,16 +34,22 @@ from raftplug.testing.simulation.storage import changes_in
 
 GROUPS = ("g", "h", "i")
 _HEADER = Struct("<QQBII")
-SMALL = {"_LEAST_BYTES": 40 << 10, "_MOST_BYTES": 80 << 10, "_RECORDS": 1, "_RESERVE": BLOCK, "_MOVED_BYTES": 2000}
-SMALL["_FILLED"], SMALL["_SHED"] = 8 << 10, 0
+SMALL = (
+    (pairs, "_MIN_FILE_BYTES", 40 << 10),
+    (pairs, "_RECORDS_PER_FILE", 1),
+    (pairs, "_VOTE_BYTES", BLOCK),
+    (pairs, "_UNFILLED_RECORD_BYTES", 8 << 10),
+    (cleaner, "_MOVED_BYTES", 2000),
+    (journal, "_EARLY_REMOVAL_BYTES", 0),
+)
 KINDS_OF_WRITES = ("vote", *["append"] * 4, "truncate", "snapshot", "fetch", "install", "repair", "recover")
 State = tuple[Any, ...]
 
 
 def small_files() -> None:
     """Make the files of a journal so small that a short trace fills many."""
-    for name, value in SMALL.items():
-        setattr(journal, name, value)
+    for module, name, value in SMALL:
+        setattr(module, name, value)
 
 
 def state_of(rows: Transactional) -> State:

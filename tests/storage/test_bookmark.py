@@ -54,7 +54,9 @@ def opened(path, is_quick):
         files.close()
     live, large, small = found.index.plain()
     rows = sorted(each for each in large if each[2]), sorted(small), live, found.index.digest
-    state = {name: getattr(found, name) for name in ("last", "pair", "begins", "ends", "headers", "held", "lost")}
+    state = {
+        name: getattr(found, name) for name in ("last", "pair", "first_sequence", "ends", "headers", "held", "lost")
+    }
     return (rows, state), sum(name.endswith((".a", ".b")) for name in names)
 
 
@@ -70,7 +72,7 @@ def test_a_bookmark_gives_what_all_files_do(tmp_path, seed):
 @pytest.mark.parametrize("damaged", ["oldest", "newest", "bookmark", "empty bookmark"])
 def test_all_files_are_checked_after_a_write_to_any(tmp_path, damaged):
     run(tmp_path, random.Random(0))
-    begins = opened(tmp_path, True)[0][1]["begins"]
+    begins = opened(tmp_path, True)[0][1]["first_sequence"]
     file = tmp_path / {"oldest": name_of(min(begins), 0), "newest": name_of(max(begins), 0)}.get(damaged, BOOKMARK)
     before, data = file.stat(), file.read_bytes()
     file.write_bytes(b"" if damaged == "empty bookmark" else data[:-1] + bytes([data[-1] ^ 1]))

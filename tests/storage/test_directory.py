@@ -326,7 +326,7 @@ each_damage = pytest.mark.parametrize(
 @pytest.fixture
 def looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every commit looks at the files, not only the first one in a while."""
-    monkeypatch.setattr("raftplug.storage.disk._LOOK_S", 0)
+    monkeypatch.setattr("raftplug.storage.disk._CHECK_INTERVAL_S", 0)
 
 
 @pytest.mark.usefixtures("looks")

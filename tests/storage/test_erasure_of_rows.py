@@ -7,7 +7,8 @@ from raftplug import core
 from raftplug._base.constants import TRANSITION
 from raftplug.storage.interface import Piece, StoredSnapshot, Write
 from raftplug.storage.journal import Journal
-from raftplug.storage.records import RecordStorage, entries_in
+from raftplug.storage.log_blocks import entries_in
+from raftplug.storage.records import RecordStorage
 from raftplug.testing.simulation.files import RecordedFiles
 
 SECRET = b"alice@example.com"

@@ -17,7 +17,7 @@ import pytest
 import disk_states
 from raftplug import core, errors
 from raftplug._base.constants import TRANSITION
-from raftplug.storage import journal
+from raftplug.storage import row_reader
 from raftplug.storage.files import Files
 from raftplug.storage.interface import Write
 from raftplug.storage.journal import Journal
@@ -30,8 +30,8 @@ from support.small_disks import PLENTY, SmallDisks
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files that a short trace fills."""
-    for name, value in disk_states.SMALL.items():
-        monkeypatch.setattr(journal, name, value)
+    for module, name, value in disk_states.SMALL:
+        monkeypatch.setattr(module, name, value)
 
 
 @pytest.mark.sim
@@ -395,7 +395,7 @@ def test_what_found_no_room_is_not_there_after_a_restart(kept: int) -> None:
 
 @pytest.mark.parametrize("lost", [None, 2, 3, 6, 20])
 def test_a_large_log_is_loaded_in_few_blocks_up_to_a_missing_row(monkeypatch, lost):
-    monkeypatch.setattr(journal, "_JOINED_BYTES", 500)
+    monkeypatch.setattr(row_reader, "_JOINED_BYTES", 500)
     rows, log = made(RecordedFiles()), core.Log()
     storage = RecordStorage(rows, "n1", bootstrap=True)
     storage.create("g", b"configuration")

@@ -28,7 +28,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from raftplug import errors
 from raftplug.core.log import Log
-from raftplug.storage import records
+from raftplug.storage import records, write_plan
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.files import Files
 from raftplug.storage.interface import (
@@ -492,7 +492,7 @@ class Compared(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.directory = Path(tempfile.mkdtemp(prefix="raftplug-test-"))
-        self.row_bytes, records._ROW_BYTES = records._ROW_BYTES, 150  # type: ignore[misc]
+        self.row_bytes, write_plan._ROW_BYTES = write_plan._ROW_BYTES, 150  # type: ignore[misc]
         self.disks = [Disk("memory", self.directory), Disk("directory", self.directory)]
         self.term, self.vote = 0, None
         self.snapshot: StoredSnapshot | None = None
@@ -506,7 +506,7 @@ class Compared(RuleBasedStateMachine):
             disk.found()
 
     def teardown(self) -> None:
-        records._ROW_BYTES = self.row_bytes  # type: ignore[misc]
+        write_plan._ROW_BYTES = self.row_bytes  # type: ignore[misc]
         for disk in self.disks:
             disk.close()
         shutil.rmtree(self.directory)

@@ -89,13 +89,14 @@ MOVED: Final = {
     "redis_streams": {"transport.redis.streams": "RedisStreams", "transport.redis.stream_ids": "START Cursor"},
     "replica": {"replica.little_raft": "Replica"},
     "storage": {
-        "storage.directory": "os_errors sync",
         "storage.disk": "SQLiteStorage=DirectoryStorage",
+        "storage.filesystem": "os_errors sync",
         "storage.interface": (
             "Discarded Heard=PeerIncarnation Identity Incoming Piece Storage Stored=StoredGroup StoredSnapshot Write"
         ),
         "storage.opening": "FILE_NAME",
-        "storage.records": "MemoryStorage RecordStorage pieces_named_by",
+        "storage.records": "MemoryStorage RecordStorage",
+        "storage.row_format": "pieces_named_by",
         "storage.rows": "Delete MemoryRows Put Transactional",
     },
 }

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from raftplug.errors import Corrupt, StorageFailed
-from raftplug.storage.directory import exists
+from raftplug.storage.filesystem import exists
 from raftplug.storage.rows import REPLACE, Delete, Put, Transactional
 
 _APPLICATION_ID: Final = 0x52414654  # "RAFT"

@@ -18,8 +18,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftplug.errors import Corrupt
-from raftplug.storage.directory import Directory, room
+from raftplug.storage.directory import Directory
 from raftplug.storage.files import Files
+from raftplug.storage.filesystem import room
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.owner import refuse_planted

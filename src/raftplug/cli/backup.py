@@ -117,7 +117,7 @@ def command(
 def _record_file(cluster: ManyGroups, file: str) -> None:
     """Verify an existing backup, and have the groups in it record it."""
     from raftplug.client.backup import verified
-    from raftplug.storage.directory import os_errors
+    from raftplug.storage.filesystem import os_errors
 
     with os_errors(file, "read"), click.open_file(file, "rb") as stream:
         groups = [backup.group for backup in verified(cast(BinaryIO, stream), file)]

@@ -21,7 +21,7 @@ from raftplug.cli import node, options, output
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.plugins import default, without_secrets
-from raftplug.storage.directory import missing, os_errors, path_of
+from raftplug.storage.filesystem import missing, os_errors, path_of
 from raftplug.storage.owner import refuse_planted
 from raftplug.transport.cluster import room_in_messages, transport_url
 from raftplug.transport.key_policy import unsigned

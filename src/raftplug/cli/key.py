@@ -11,7 +11,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, StorageError
-from raftplug.storage.directory import create, sync
+from raftplug.storage.filesystem import create, sync
 from raftplug.system import sync_all
 from raftplug.wire.cluster_key import ENCRYPT, INSTALL
 

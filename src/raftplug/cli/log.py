@@ -38,7 +38,7 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     from raftplug import core
     from raftplug.replica.apply.replay import tie_to_log
     from raftplug.storage.disk import DirectoryStorage
-    from raftplug.storage.records import entries_in
+    from raftplug.storage.log_blocks import entries_in
 
     with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
         stored = storage.load(group)

@@ -52,8 +52,8 @@ def command(data_dirs: tuple[Path, ...], group: str, entries: tuple[int, ...], f
     from raftplug import core
     from raftplug.replica.apply.replay import tie_to_log
     from raftplug.replica.skips import mark
-    from raftplug.storage.directory import os_errors
     from raftplug.storage.disk import DirectoryStorage
+    from raftplug.storage.filesystem import os_errors
 
     with contextlib.ExitStack() as stack:
         marked = []

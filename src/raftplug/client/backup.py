@@ -28,7 +28,7 @@ from raftplug._util.foreign import short
 from raftplug.client.new_file import NewFile
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.storage import snapshot_format
-from raftplug.storage.directory import os_errors, path_of, room
+from raftplug.storage.filesystem import os_errors, path_of, room
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import Reader
 from raftplug.wire.description import description_of

@@ -26,7 +26,7 @@ from raftplug.client.backup import Archive, Backup, File, Progress, ignore, name
 from raftplug.client.client import Client
 from raftplug.client.restore import chosen_groups, seekable
 from raftplug.errors import InvalidArgument, QueryFailed, Unavailable
-from raftplug.storage.directory import os_errors
+from raftplug.storage.filesystem import os_errors
 from raftplug.storage.interface import PLAIN
 
 _FIND_S: Final = 10.0

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import BinaryIO
 
 from raftplug.storage import owner
-from raftplug.storage.directory import create, sync
+from raftplug.storage.filesystem import create, sync
 from raftplug.system import sync_all
 
 

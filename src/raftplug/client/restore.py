@@ -26,8 +26,9 @@ from raftplug.client.backup import Backup, File, Progress, ignore, name_of, veri
 from raftplug.errors import InvalidArgument
 from raftplug.identity.lineage import restored_mark
 from raftplug.storage import owner, snapshot_format
-from raftplug.storage.directory import Directory, missing, os_errors, path_of, remove_empty, room, sync
+from raftplug.storage.directory import Directory
 from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.filesystem import missing, os_errors, path_of, remove_empty, room, sync
 from raftplug.storage.interface import Piece, StoredSnapshot, Write
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage

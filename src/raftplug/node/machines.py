@@ -24,7 +24,8 @@ from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
 from raftplug.plugins import Plugins
 from raftplug.storage import owner
-from raftplug.storage.directory import Directory, missing, os_errors, remove_empty, sync
+from raftplug.storage.directory import Directory
+from raftplug.storage.filesystem import missing, os_errors, remove_empty, sync
 
 _logger = logging.getLogger("raftplug")
 

@@ -53,7 +53,7 @@ from raftplug.problems import Problem
 from raftplug.replica.apply import results
 from raftplug.replica.apply.applier import Query
 from raftplug.replica.driver import Driver
-from raftplug.storage.directory import path_of
+from raftplug.storage.filesystem import path_of
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned

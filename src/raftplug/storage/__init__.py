@@ -1,11 +1,20 @@
-"""Durable storage of a node's state, checked when it is read.
+"""A node's durable state: terms, votes, logs and snapshots, checked when they are written and when they are read.
 
-`interface` defines `Storage`, which a node calls.  `records` stores term, vote, log and snapshots as rows with
-checksums.  `rows` defines a transactional store of rows, `journal` implements it in files.  `directory` locks the data
-directory and detects changes by other processes.  `disk` combines them.  `place` tells a restart from a copy.
-`bookmark` shortens the start after a clean stop.  `owner` keeps the files' owner when root writes.
-`outcomes` records what came of applied entries, in an `outcome_file`.
-`snapshot_format` defines the bytes of a snapshot, and `snapshot_transfer` how another process fetches them.
+From the top down:
+
+    interface   `Storage`, which a node calls.
+    disk        `DirectoryStorage`, the production one.  It joins the next three.
+    records     `RecordStorage` keeps the state in rows, with `row_format`, `log_blocks`, `write_plan`, `identity_row`.
+    journal     stores rows in files, as `rows` defines it.  Its description lists its parts.
+    directory   locks the data directory.  `watch` detects changes by other processes.
+
+Beside them:
+
+    snapshot_format, snapshot_transfer   the bytes of a snapshot, and how another process fetches them.
+    outcomes, outcome_file               what came of the applied entries.
+    scrub                                searches for damage.
+    place, residence, bookmark           hints for the next start.
+    filesystem, owner                    helpers for paths and errors, and for root's work in a user's directory.
 """
 
 from raftplug._compat.aliases import moved

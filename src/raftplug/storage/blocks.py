@@ -1,6 +1,13 @@
-"""The bytes of a journal's records, and the checksums of a file's blocks.  `_core.pyx` has the same functions compiled.
+"""Encodes the journal's records for the Python core.  `commit_record.pxi` does the same compiled, with the same bytes.
 
-`raftplug.storage.segment` explains and reads the format.
+The journal writes each transaction as one *record*, whose body lists the *changes* of rows.  An *identifier* follows in
+the next 4 KB block of the file, so that damage to one block cannot destroy both:
+
+    record       header (magic, length, `segment.Stamp`, checksum), body, zeros up to the next block
+    identifier   magic, the record's offset, a copy of its header, sums, checksum, parity
+
+The *sums* are the checksums of the body's part in each block, and show which block is lost.  The *parity* is the XOR of
+those parts, and restores it.  `segment` reads the format, and docs/internals/formats.md has every field.
 """
 
 from __future__ import annotations
@@ -19,13 +26,13 @@ IDENTIFIER: Final = Struct("<4sI")  # Magic, offset of the record; then the reco
 IDENTIFIER_MAGIC: Final = b"\x93Idf"
 CHECKSUM: Final = Struct("<I")
 CHANGE: Final = Struct("<BBHQI")  # Kind, table, length of the name, number, length of the value.
-HIGH: Final = Struct("<Q")
+HIGH: Final = Struct("<Q")  # The value of a Delete: the last number that it removes.
 PUT: Final = 1
 DELETE: Final = 2
 
 Change = tuple[bool, int, bytes, int, int, int, int]
-"""A change in a record: whether it is a Put, its table, name and number, and the offsets at which it begins, its value
-begins, and both end."""
+"""Locates a change in a record's bytes: whether it is a Put; its table, name and number; and three offsets, which are
+the change's beginning, its value's beginning, and the end of both."""
 
 
 def encode_changes(
@@ -41,7 +48,8 @@ def encode_changes(
     places: list[Change] = []
     begin = 0
     for table, name, number, value in changes:
-        is_put, encoded = isinstance(value, bytes), name.encode()
+        is_put = isinstance(value, bytes)
+        encoded = name.encode()
         data = value if isinstance(value, bytes) else HIGH.pack(value)
         parts += CHANGE.pack(PUT if is_put else DELETE, tables[table], len(encoded), number, len(data)), encoded, data
         start = begin + CHANGE.size + len(encoded)
@@ -62,15 +70,19 @@ def encode_record(body: bytes, seed: int, start: int, stamp: tuple[int, int, int
 
     Returns: the bytes, and the record's checksum.
     """
-    at = start + RECORD.size + CHECKSUM.size
-    sums = block_sums(body, at)
+    body_at = start + RECORD.size + CHECKSUM.size
+    sums = block_sums(body, body_at)
     header = RECORD.pack(RECORD_MAGIC, len(body), *stamp)
+    # The checksum depends on the file and the offset, so that a record in another place is invalid.
     checksum = crc32(sums, crc32(header, seed ^ start))
     header += CHECKSUM.pack(checksum)
-    proof = IDENTIFIER.pack(IDENTIFIER_MAGIC, start) + header + sums
-    parity = block_parity(body, at) if len(sums) > CHECKSUM.size else body
-    padding = bytes(-(at + len(body)) % BLOCK_BYTES)
-    return b"".join((header, body, padding, proof, CHECKSUM.pack(crc32(proof, seed)), parity)), checksum
+    padding = bytes(-(body_at + len(body)) % BLOCK_BYTES)
+
+    identifier = IDENTIFIER.pack(IDENTIFIER_MAGIC, start) + header + sums
+    identifier += CHECKSUM.pack(crc32(identifier, seed))
+    spans_blocks = len(sums) > CHECKSUM.size
+    parity = block_parity(body, body_at) if spans_blocks else body
+    return b"".join((header, body, padding, identifier, parity)), checksum
 
 
 def bulk_crc32(data: bytes | memoryview, checksum: int = 0) -> int:
@@ -94,16 +106,19 @@ def block_parity(data: bytes | memoryview, at: int) -> bytes:
 
     Arguments as of `block_sums`.
     """
-    view, parity = memoryview(data), 0
+    view = memoryview(data)
+    parity = 0
     for low, high, shift in _parts(view.nbytes, at):
         parity ^= int.from_bytes(view[low:high], "little") << 8 * shift
     return parity.to_bytes(BLOCK_BYTES, "little")
 
 
 def _parts(size: int, at: int) -> Iterator[tuple[int, int, int]]:
-    """Yield start and end of each part, and its place in its block."""
-    low, shift = 0, refusals.whole("at", at) % BLOCK_BYTES
+    """Cut `size` bytes at offset `at` of a file into blocks; yield each part's start, end, and offset in its block."""
+    low = 0
+    shift = refusals.whole("at", at) % BLOCK_BYTES
     while low < size:
         high = min(size, low + BLOCK_BYTES - shift)
         yield low, high, shift
-        low, shift = high, 0
+        low = high
+        shift = 0

@@ -1,7 +1,10 @@
-"""The bookmark: the index of a large journal as of its clean end, so that the next start need not read old files.
+"""The bookmark: a file that saves the index of a large journal at a clean stop, so that the next start is quick.
 
-It holds only while no file has been written to, replaced or copied.  The start then believes what the previous process
-did, and each row of the log or of a snapshot is still checked when it is read.
+Without it, a start reads and checks every file of the journal to build the index.  With it, it reads only the newest.
+
+A bookmark holds only while no file has been written to, replaced or copied, so it also saves each file's inode, size
+and times.  Damage that changes none of those is found later, since each row of the log or of a snapshot is still
+checked when it is read.
 """
 
 from __future__ import annotations
@@ -20,16 +23,17 @@ BOOKMARK: Final = "raftplug.journal.bookmark1"
 
 
 def write_bookmark(files: Files, segments: Iterable[str], state: list[Any]) -> None:
-    """Keep plain data about these files, as they are now.  Raises OSError."""
+    """Save `state`, which is plain data, with the present identity of the files `segments`.  Raises OSError."""
     data = msgpack.packb([{name: files.identity(name) for name in segments}, state])
     files.create(BOOKMARK, CHECKSUM.size + len(data), {0: CHECKSUM.pack(crc32(data)) + data})
 
 
 def read_bookmark(files: Files) -> list[Any] | None:
-    """Return that data; None if there is none, it is damaged, or one of the files has changed."""
+    """Return the saved state; None if there is no bookmark, it is damaged, or one of the files has changed."""
     try:
         found = files.read(BOOKMARK)
-        if not found.startswith(CHECKSUM.pack(crc32(data := found[CHECKSUM.size :]))):
+        data = found[CHECKSUM.size :]
+        if not found.startswith(CHECKSUM.pack(crc32(data))):
             return None
         segments, state = msgpack.unpackb(data)
         return state if all(files.identity(name) == known for name, known in segments.items()) else None

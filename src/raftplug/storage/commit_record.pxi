@@ -1,110 +1,41 @@
-"""The bytes of a journal: a part of `_core.pyx`.
+"""Encodes the journal's records for the compiled core.  `blocks.py` does the same in Python, with the same bytes.
 
-`blocks.py` has the docstrings of the functions, and the same functions for the Python core.
+The journal writes each transaction as one *record*, whose body lists the *changes* of rows.  An *identifier* follows in
+the next 4 KB block of the file, so that damage to one block cannot destroy both:
+
+    record       header (magic, length, `Stamp`, checksum), body, zeros up to the next block
+    identifier   magic, the record's offset, a copy of its header, sums, checksum, parity
+
+The *sums* are the checksums of the body's part in each block, and show which block is lost.  The *parity* is the XOR of
+those parts, and restores it.  `segment.py` reads the format, and docs/internals/formats.md has every field.
+
+This file is included in `_core.pyx`, which provides the helpers for bytes, and `whole`, which checks an integer.
 """
 
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 
 
-def block_sums(data, at):
-    """Return the CRC-32 of each part of `data` that lies in one block of the file, 4 bytes each."""
-    cdef size_t shift = <size_t>whole("at", at) % BLOCK_BYTES
-    cdef size_t size, part
-    cdef const u8 *p
-    cdef u8 *sums
-    cdef Py_buffer buffer
-    PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
-    try:
-        size = <size_t>buffer.len
-        p = <const u8 *>buffer.buf
-        result = PyBytes_FromStringAndSize(NULL, 4 * ((shift + size + BLOCK_BYTES - 1) // BLOCK_BYTES if size else 0))
-        sums = <u8 *>PyBytes_AS_STRING(result)
-        while size:
-            part = min(size, BLOCK_BYTES - shift)
-            store32(sums, crc_end(p, part, <u32>0xFFFFFFFF))
-            sums += 4
-            p += part
-            size -= part
-            shift = 0
-    finally:
-        PyBuffer_Release(&buffer)
-    return result
-
-
-def block_parity(data, at):
-    """Return the XOR of the file's blocks; bytes outside `data` count as zero."""
-    cdef size_t shift = <size_t>whole("at", at) % BLOCK_BYTES
-    cdef size_t size, part, i
-    cdef const u8 *p
-    cdef u8[BLOCK_BYTES] parity
-    cdef u8 *into
-    cdef Py_buffer buffer
-    PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
-    size = <size_t>buffer.len
-    p = <const u8 *>buffer.buf
-    memset(parity, 0, BLOCK_BYTES)
-    while size:
-        part = min(size, BLOCK_BYTES - shift)
-        into = &parity[shift]
-        for i in range(part // 8):  # With -O1 no compiler vectorizes a loop over bytes.
-            store64(into + 8 * i, load64(into + 8 * i) ^ load64(p + 8 * i))
-        for i in range(part - part % 8, part):
-            into[i] ^= p[i]
-        p += part
-        size -= part
-        shift = 0
-    PyBuffer_Release(&buffer)
-    return PyBytes_FromStringAndSize(<const char *>parity, BLOCK_BYTES)
-
-
 cdef enum:
-    RECORD_BYTES = 48
-    IDENTIFIER_BYTES = 8
-    CHANGE_BYTES = 16
+    CHECKSUM_BYTES = 4
+    RECORD_BYTES = 48  # A record's header, which ends with its checksum.
+    IDENTIFIER_BYTES = 8  # The beginning of an identifier: its magic, and the record's offset.
+    CHANGE_BYTES = 16  # A change without its name and value.
+
+cdef enum:  # The kinds of changes.
+    CHANGE_PUT = 1
+    CHANGE_DELETE = 2
 
 
-cdef inline u8 *write_change(u8 *p, u8 kind, u8 table, bytes name, u64 number, const u8 *value, size_t size) noexcept:
-    """Write a change; return the end."""
-    p[0], p[1] = kind, table
-    p[2], p[3] = <u8>PyBytes_GET_SIZE(name), <u8>(PyBytes_GET_SIZE(name) >> 8)
-    store64(p + 4, number)
-    store32(p + 12, <u32>size)
-    p += CHANGE_BYTES
-    memcpy(p, PyBytes_AS_STRING(name), PyBytes_GET_SIZE(name))
-    p += PyBytes_GET_SIZE(name)
-    memcpy(p, value, size)
-    return p + size
+cdef struct Stamp:  # The fields of `segment.Stamp`, which explains them.
+    u64 sequence, begins, digest
+    u32 previous, oldest, newest
 
 
-def encode_changes(changes, dict tables not None):
-    """Return the body of a record, and the place of each change in it."""
-    cdef list places = [], names = [], values = []
-    cdef Py_ssize_t begin = 0, start, end, i
-    cdef bytes body, name, value
-    cdef u8 *p
-    for table, text, number, last in changes:
-        name = (<str>text).encode()
-        value = last if type(last) is bytes else (<object>last).to_bytes(8, "little")
-        start = begin + CHANGE_BYTES + PyBytes_GET_SIZE(name)
-        end = start + PyBytes_GET_SIZE(value)
-        places.append((type(last) is bytes, tables[table], name, number, begin, start, end))
-        names.append(name)
-        values.append(value)
-        begin = end
-    body = PyBytes_FromStringAndSize(NULL, begin)
-    p = <u8 *>PyBytes_AS_STRING(body)
-    for i in range(len(places)):
-        is_put, table, _, number, _, _, _ = <tuple>places[i]
-        name, value = names[i], values[i]
-        p = write_change(
-            p, 1 if is_put else 2, <u8><int>table, name, <u64>whole("number", number),
-            <const u8 *>PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value),
-        )
-    return body, places
+# ----------------------------------------------------------------------------------------------------------- checksums
 
 
 cdef inline u32 crc(const u8 *p, size_t size, u32 checksum) noexcept nogil:
-    """zlib's crc32."""
+    """Continue `checksum` over `size` bytes, as `zlib.crc32` does."""
     return crc_end(p, size, ~checksum)
 
 
@@ -118,31 +49,134 @@ def bulk_crc32(data, checksum=0):
     return result
 
 
+def block_sums(data, at):
+    """Return the CRC-32 of each part of `data` that lies in one block of the file, if `data` begins at offset `at`."""
+    cdef size_t shift = <size_t>whole("at", at) % BLOCK_BYTES  # Where the next part begins in its block.
+    cdef size_t size, part, count
+    cdef const u8 *p
+    cdef u8 *sums
+    cdef Py_buffer buffer
+    PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
+    try:
+        size = <size_t>buffer.len
+        p = <const u8 *>buffer.buf
+        count = (shift + size + BLOCK_BYTES - 1) // BLOCK_BYTES if size else 0
+        result = PyBytes_FromStringAndSize(NULL, CHECKSUM_BYTES * count)
+        sums = <u8 *>PyBytes_AS_STRING(result)
+        while size:
+            part = min(size, BLOCK_BYTES - shift)
+            store32(sums, crc(p, part, 0))
+            sums += CHECKSUM_BYTES
+            p += part
+            size -= part
+            shift = 0
+    finally:
+        PyBuffer_Release(&buffer)
+    return result
+
+
+def block_parity(data, at):
+    """Return the XOR of the file's blocks, if `data` begins at offset `at`; bytes outside `data` count as zero."""
+    cdef size_t shift = <size_t>whole("at", at) % BLOCK_BYTES
+    cdef size_t size, part, i
+    cdef const u8 *p
+    cdef u8[BLOCK_BYTES] parity
+    cdef u8 *into
+    cdef Py_buffer buffer
+    PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
+    size = <size_t>buffer.len
+    p = <const u8 *>buffer.buf
+    memset(parity, 0, BLOCK_BYTES)
+    while size:
+        part = min(size, BLOCK_BYTES - shift)
+        into = &parity[shift]
+        for i in range(part // 8):  # By words, since a loop over bytes is not vectorized at -O1.
+            store64(into + 8 * i, load64(into + 8 * i) ^ load64(p + 8 * i))
+        for i in range(part - part % 8, part):
+            into[i] ^= p[i]
+        p += part
+        size -= part
+        shift = 0
+    PyBuffer_Release(&buffer)
+    return PyBytes_FromStringAndSize(<const char *>parity, BLOCK_BYTES)
+
+
+# ------------------------------------------------------------------------------------------------------------- changes
+
+
+cdef inline u8 *write_change(u8 *p, u8 kind, u8 table, bytes name, u64 number, const u8 *value, size_t size) noexcept:
+    """Write a change at `p`, as `blocks.CHANGE` followed by the name and the value; return its end."""
+    p[0] = kind
+    p[1] = table
+    p[2] = <u8>PyBytes_GET_SIZE(name)
+    p[3] = <u8>(PyBytes_GET_SIZE(name) >> 8)
+    store64(p + 4, number)
+    store32(p + 12, <u32>size)
+    p += CHANGE_BYTES
+    memcpy(p, PyBytes_AS_STRING(name), PyBytes_GET_SIZE(name))
+    p += PyBytes_GET_SIZE(name)
+    memcpy(p, value, size)
+    return p + size
+
+
+def encode_changes(changes, dict tables not None):
+    """Return the body of a record for some `Put` and `Delete` tuples, and a `blocks.Change` that locates each in it."""
+    cdef list places = []
+    cdef list names = []
+    cdef list values = []
+    cdef Py_ssize_t begin = 0
+    cdef Py_ssize_t start, end, i
+    cdef bytes body, name, value
+    cdef u8 *p
+    # The first pass finds the size, so that the body is allocated once.
+    for table, text, number, argument in changes:  # The argument is a Put's value, or a Delete's last number.
+        name = (<str>text).encode()
+        value = argument if type(argument) is bytes else (<object>argument).to_bytes(8, "little")
+        start = begin + CHANGE_BYTES + PyBytes_GET_SIZE(name)
+        end = start + PyBytes_GET_SIZE(value)
+        places.append((type(argument) is bytes, tables[table], name, number, begin, start, end))
+        names.append(name)
+        values.append(value)
+        begin = end
+    body = PyBytes_FromStringAndSize(NULL, begin)
+    p = <u8 *>PyBytes_AS_STRING(body)
+    for i in range(len(places)):
+        is_put, table, _, number, _, _, _ = <tuple>places[i]
+        name = names[i]
+        value = values[i]
+        p = write_change(
+            p, CHANGE_PUT if is_put else CHANGE_DELETE, <u8><int>table, name, <u64>whole("number", number),
+            <const u8 *>PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value),
+        )
+    return body, places
+
+
+# ------------------------------------------------------------------------------------------------------------- records
+
+
 def encode_record(bytes body not None, seed, start, stamp):
-    """Return what to write at offset `start` of a file: a record, and in the next block its identifier."""
+    """Return the bytes of a record and its identifier, to write at offset `start`, and the record's checksum."""
     cdef Stamp fields
     cdef u32 checksum = 0
     fields.sequence, fields.previous, fields.oldest, fields.newest, fields.begins, fields.digest = stamp
     return record_of(body, <u32>whole("seed", seed), <u64>whole("start", start), &fields, &checksum), checksum
 
 
-cdef struct Stamp:  # The fields of `segment.Stamp`.
-    u64 sequence, begins, digest
-    u32 previous, oldest, newest
-
-
 cdef bytes record_of(bytes body, u32 seed, u64 start, Stamp *stamp, u32 *checksum):
-    """The bytes of a record at offset `start`, with its identifier; `checksum` gets the record's."""
+    """Do the work of `encode_record`, which `Tail` needs too.  The record's checksum is stored in `checksum`."""
     cdef bytes sums = block_sums(body, start + RECORD_BYTES)
-    cdef bytes parity = block_parity(body, start + RECORD_BYTES) if PyBytes_GET_SIZE(sums) > 4 else body
+    cdef bint spans_blocks = PyBytes_GET_SIZE(sums) > CHECKSUM_BYTES
+    cdef bytes parity = block_parity(body, start + RECORD_BYTES) if spans_blocks else body
     cdef size_t length = PyBytes_GET_SIZE(body)
     cdef size_t padding = (BLOCK_BYTES - (start + RECORD_BYTES + length) % BLOCK_BYTES) % BLOCK_BYTES
-    cdef size_t proof = IDENTIFIER_BYTES + RECORD_BYTES + PyBytes_GET_SIZE(sums)
+    cdef size_t identifier_size = IDENTIFIER_BYTES + RECORD_BYTES + PyBytes_GET_SIZE(sums)  # Up to its checksum.
     cdef bytes data = PyBytes_FromStringAndSize(
-        NULL, RECORD_BYTES + length + padding + proof + 4 + PyBytes_GET_SIZE(parity)
+        NULL, RECORD_BYTES + length + padding + identifier_size + CHECKSUM_BYTES + PyBytes_GET_SIZE(parity)
     )
     cdef u8 *header = <u8 *>PyBytes_AS_STRING(data)
     cdef u8 *p = header + RECORD_BYTES
+
+    # The header, as `blocks.RECORD`.  Its checksum depends on the file and the offset, so a misplaced block is invalid.
     memcpy(header, b"\x93Rec", 4)
     store32(header + 4, <u32>length)
     store64(header + 8, stamp.sequence)
@@ -151,17 +185,21 @@ cdef bytes record_of(bytes body, u32 seed, u64 start, Stamp *stamp, u32 *checksu
     store32(header + 24, stamp.newest)
     store64(header + 28, stamp.begins)
     store64(header + 36, stamp.digest)
-    checksum[0] = crc(header, RECORD_BYTES - 4, seed ^ <u32>start)
+    checksum[0] = crc(header, RECORD_BYTES - CHECKSUM_BYTES, seed ^ <u32>start)
     checksum[0] = crc(<u8 *>PyBytes_AS_STRING(sums), PyBytes_GET_SIZE(sums), checksum[0])
-    store32(header + RECORD_BYTES - 4, checksum[0])
+    store32(header + RECORD_BYTES - CHECKSUM_BYTES, checksum[0])
+
+    # The body, and zeros up to the next block.
     memcpy(p, PyBytes_AS_STRING(body), length)
     p += length
     memset(p, 0, padding)
     p += padding
+
+    # The identifier.
     memcpy(p, b"\x93Idf", 4)
     store32(p + 4, <u32>start)
     memcpy(p + IDENTIFIER_BYTES, header, RECORD_BYTES)
     memcpy(p + IDENTIFIER_BYTES + RECORD_BYTES, PyBytes_AS_STRING(sums), PyBytes_GET_SIZE(sums))
-    store32(p + proof, crc(p, proof, seed))
-    memcpy(p + proof + 4, PyBytes_AS_STRING(parity), PyBytes_GET_SIZE(parity))
+    store32(p + identifier_size, crc(p, identifier_size, seed))
+    memcpy(p + identifier_size + CHECKSUM_BYTES, PyBytes_AS_STRING(parity), PyBytes_GET_SIZE(parity))
     return data

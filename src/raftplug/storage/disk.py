@@ -1,4 +1,13 @@
-"""Storage of a production node: the rows of `records` in a journal, in a data directory locked by one process."""
+"""`DirectoryStorage`, the storage of a production node: a `RecordStorage` whose rows are in a journal on the disk.
+
+It adds three things to its base class:
+
+- A start in two steps.  The constructor locks the directory and reads it, and only collects what is to be written.
+  `begin` writes that.  So a start that is refused in between leaves the directory as it was.
+- Checks that no other process has changed the files: see `watch`.
+- The repair of a damaged journal while the node runs.  The journal moves what it can still read into new files.  What
+  it cannot read is listed in `lost_entries` and `lost_slots`, and `node/journal_repair.py` replaces that from memory.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +22,21 @@ from typing import Any, Final
 from raftplug._compat.migration import Migration, holds_format_2
 from raftplug._util.forks import follow
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
-from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
+from raftplug.storage.directory import PID_NAME, Directory, parts
 from raftplug.storage.files import Files
+from raftplug.storage.filesystem import exists, os_errors, path_of, room
+from raftplug.storage.identity_row import new_directory
 from raftplug.storage.interface import LostEntries
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
-from raftplug.storage.records import RecordStorage, new_directory, slot_of
+from raftplug.storage.records import RecordStorage
+from raftplug.storage.row_format import slot_of
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
 from raftplug.storage.segment import Header
+from raftplug.storage.watch import Watch
 
-_LOOK_S: Final = 0.05
+_CHECK_INTERVAL_S: Final = 0.05
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""
 
 
@@ -94,19 +107,21 @@ class DirectoryStorage(RecordStorage):
         is_quick: bool = False,
     ) -> None:
         self._directory = Directory(path_of(data_dir), FILE_NAME)
+        self._watch = Watch(self._directory)
         self._outcomes = DirectoryOutcomeFile(self._directory)
         self._journal: Journal | None = None
         self._migration = Migration(self._directory)
-        self._look_at = 0.0  # When a commit looks at the files again.
-        self._noted: tuple[str, ...] = ()  # The files whose state `_directory` knows.
+        self._check_at = 0.0  # When a commit checks the files again, by `time.monotonic`.
+        self._noted: tuple[str, ...] = ()  # The files that `_watch` knows.
         self.lost_entries: Sequence[LostEntries] = ()
         """Damaged entries that `mend` needs, as of its last step."""
         self.lost_slots: Sequence[tuple[str, int]] = ()
         """Group and slot of the snapshots with damaged pieces, as of that step."""
-        self._restored: deque[Mapping[LostEntries, tuple[int, bytes]]] = deque(maxlen=1)  # For the next step.
+        # The last argument of `mend`, until a commit takes it.  A deque hands it between threads without a lock.
+        self._restored: deque[Mapping[LostEntries, tuple[int, bytes]]] = deque(maxlen=1)
         try:
             with os_errors(self._directory.path, "opened"):
-                rows = self._found(bootstrap, progress, is_quick)
+                rows = self._open_rows(bootstrap, progress, is_quick)
             super().__init__(Planned(rows), node, cluster=cluster, bootstrap=bootstrap, groups=groups)
             follow(self)
             if begin:
@@ -117,29 +132,6 @@ class DirectoryStorage(RecordStorage):
                 self._journal.close()
             self._directory.release()
             raise
-
-    def _found(self, bootstrap: bool, progress: Progress, is_quick: bool) -> Transactional:
-        """Lock the directory and open the journal in it, if there is one; write nothing."""
-        directory, path = self._directory, self._directory.file
-        if directory.lock():
-            names = os.listdir(directory.path)
-            if (earlier := self._migration.open()) is not None:
-                return earlier
-            found = directory.parts()
-            if FILE_NAME in found:
-                directory.hold()
-                self._journal = Journal(
-                    Files(directory.descriptor), directory.path, progress=progress, is_quick=is_quick
-                )
-                return self._journal
-            if found and not _is_unfinished(directory.path, names):
-                there = ", ".join(sorted(found))
-                raise Corrupt(f"{path} is missing, though {there} is there: put it back, or {REPLACE}")
-        if not bootstrap:
-            raise new_directory(directory.path)
-        rows = MemoryRows()
-        rows.where = path
-        return rows
 
     @property
     def path(self) -> str:
@@ -154,6 +146,33 @@ class DirectoryStorage(RecordStorage):
     def outcome_file(self) -> OutcomeFile:
         return self._outcomes
 
+    # ------------------------------------------------------------------- start
+
+    def _open_rows(self, bootstrap: bool, progress: Progress, is_quick: bool) -> Transactional:
+        """Lock the directory, and return its rows: empty ones for a bootstrap.  Write nothing."""
+        directory = self._directory
+        path = directory.file
+        if directory.lock():
+            names = os.listdir(directory.path)
+            if (earlier := self._migration.open()) is not None:
+                return earlier
+            found = directory.parts()
+            if FILE_NAME in found:
+                directory.hold()
+                self._journal = Journal(
+                    Files(directory.descriptor), directory.path, progress=progress, is_quick=is_quick
+                )
+                return self._journal
+            # Treating a directory that has lost this file as new would forget its votes.
+            if found and not _is_unfinished(directory.path, names):
+                there = ", ".join(sorted(found))
+                raise Corrupt(f"{path} is missing, though {there} is there: put it back, or {REPLACE}")
+        if not bootstrap:
+            raise new_directory(directory.path)
+        rows = MemoryRows()
+        rows.where = path
+        return rows
+
     def begin(self) -> None:
         with self._lock:
             planned = self._rows
@@ -161,25 +180,26 @@ class DirectoryStorage(RecordStorage):
                 return
             if self._failed is not None:
                 raise StorageFailed(self._failed)
-            self._failed = "its start failed"
+            # This stays if anything below raises.
+            self._failed = f"{self._directory.path}: its start failed, so it takes no writes: open it again"
             with os_errors(self._directory.path, "written"):
                 if self._journal is None:
-                    self._journal = self._migration.run(planned.changes) or self._make(planned.changes)
+                    self._journal = self._migration.run(planned.changes) or self._create_journal(planned.changes)
                 else:
-                    self._migration.finish()
+                    self._migration.finish()  # A crash may have interrupted the last steps of one.
                     with room(self._directory.path, self._journal.held_bytes, "a copy of the newest files"):
                         self._journal.begin()
                     self._journal.apply(planned.changes)
                 self._rows = self._journal
-                self._directory.note(self._journal.written)
-                self._directory.tighten()
-                self._directory.tell_pid()
+                self._watch.note(self._journal.written)
+                self._directory.mark_in_use()
             self._failed = None
 
-    def _make(self, changes: Sequence[Put | Delete]) -> Journal:
+    def _create_journal(self, changes: Sequence[Put | Delete]) -> Journal:
+        """Create the directory and a journal with these first changes.  A failure leaves nothing behind."""
         directory = self._directory
         directory.make()
-        if FILE_NAME in directory.parts():
+        if FILE_NAME in directory.parts():  # A directory that did not exist could not be locked until now.
             raise WrongDirectory(f"{directory.path} was founded by another process meanwhile: start again")
         files = Files(directory.descriptor)
         try:
@@ -194,30 +214,33 @@ class DirectoryStorage(RecordStorage):
             raise
         return journal
 
+    # ----------------------------------------------- changes by other processes
+
     def _apply(self, changes: Any, apply: Callable[[Any], None] | None = None) -> None:
+        """As in `RecordStorage`.  Every `_CHECK_INTERVAL_S`, also check the files before and after the write."""
         if self._failed is not None or self._rows is not self._journal:
             super()._apply(changes, apply)
             return
-        looks = time.monotonic() >= self._look_at
-        if looks:
-            self._look(self._directory.verify)
+        is_check_due = time.monotonic() >= self._check_at
+        if is_check_due:
+            self._run_check(self._watch.verify)
         super()._apply(changes, apply)
-        if looks or self._journal.written is not self._noted:
-            self._note()
+        if is_check_due or self._journal.written is not self._noted:
+            self._note_files()
         else:
-            self._directory.knows_times = False
+            self._watch.knows_times = False
 
-    def _note(self) -> None:
-        """Have the directory know the state of the files after a commit."""
+    def _note_files(self) -> None:
+        """Have the watch note the state of the files that the journal writes to, after a commit."""
         assert self._journal is not None
         self._noted = self._journal.written
-        self._look(self._directory.note, self._noted)
-        self._look_at = time.monotonic() + _LOOK_S
+        self._run_check(self._watch.note, self._noted)
+        self._check_at = time.monotonic() + _CHECK_INTERVAL_S
 
-    def _look(self, look: Callable[..., None], *arguments: Any) -> None:
+    def _run_check(self, check: Callable[..., None], *arguments: Any) -> None:
         """Run a check of the files; after one fails, every commit fails with the same error."""
         try:
-            look(*arguments)
+            check(*arguments)
         except StorageError as error:
             self._failed = str(error)
             raise
@@ -227,12 +250,14 @@ class DirectoryStorage(RecordStorage):
             return  # A commit is in progress.
         try:
             if self._failed is None and self._journal is not None and self._rows is self._journal:
-                self._look(self._directory.verify)
-                self._look(self._journal.verify)
+                self._run_check(self._watch.verify)
+                self._run_check(self._journal.verify)
             if self._failed is not None:
                 raise StorageFailed(self._failed)
         finally:
             self._lock.release()
+
+    # ------------------------------------------------------------------ repair
 
     @property
     def damage(self) -> str:
@@ -245,9 +270,9 @@ class DirectoryStorage(RecordStorage):
 
     def survive_truncation(self) -> None:
         """From now on, take a truncated segment file for `damage`.  The caller must see to its repair with `mend`."""
-        self._directory.accepts_cut = self._accept_cut
+        self._watch.accepts_truncation = self._accept_truncation
 
-    def _accept_cut(self, name: str) -> bool:
+    def _accept_truncation(self, name: str) -> bool:
         self.repair_file(name, f"{name} was cut off")
         self.mend({})  # The next commit leaves that file.
         return True
@@ -263,6 +288,7 @@ class DirectoryStorage(RecordStorage):
         self.is_reclaiming = True
 
     def _mend(self) -> None:
+        """Replace the lost rows of the log by the entries that `mend` was given, and advance the journal's repair."""
         journal = self._journal
         if journal is None or not self._restored:
             return
@@ -273,18 +299,19 @@ class DirectoryStorage(RecordStorage):
             if lost not in restored:
                 continue
             first, block = restored[lost]
-            if first > lost.first:
+            if first > lost.first:  # The earlier entries are no longer in memory, since a snapshot covers them.
                 if first - 1 > self._states[lost.group].base:
-                    continue  # The snapshot that covers the others is not durable yet.
+                    continue  # That snapshot is not durable yet.
                 changes.append(Delete("log", lost.group, 0, first - 1))
             if block:
                 changes.append(Put("log", lost.group, first, block))
         with contextlib.suppress(DiskFull):  # A later step tries again.
             self._apply(changes, journal.mend)
-        self._note()
+        self._note_files()
         self._list_losses(journal)
 
     def _list_losses(self, journal: Journal) -> None:
+        """Set `lost_entries` and `lost_slots` from the journal's lost rows."""
         entries = []
         slots = []
         for table, group, number, following in journal.lost_rows():
@@ -295,11 +322,14 @@ class DirectoryStorage(RecordStorage):
         self.lost_entries = entries
         self.lost_slots = slots
 
+    # --------------------------------------------------------------------- end
+
     def forked(self) -> None:
         """Close the directory and change no file: called in a forked child, by its only thread."""
         self._lock = threading.RLock()  # A thread of the parent may have held the old one.
         self._failed = f"{self._directory.path} belongs to the process that was forked: open it there"
-        self._rows, self._tail = MemoryRows(), None
+        self._rows = MemoryRows()
+        self._tail = None
         self._outcomes.close()
         if self._journal is not None:
             self._journal.forked()
@@ -308,7 +338,7 @@ class DirectoryStorage(RecordStorage):
         with self._lock:
             try:
                 if self._failed is None and self._journal is not None and self._rows is self._journal:
-                    self._look(self._directory.verify)
+                    self._run_check(self._watch.verify)
                     with os_errors(self._directory.path, "closed"):
                         self._journal.finish()
             except DiskFull:

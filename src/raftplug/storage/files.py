@@ -1,6 +1,9 @@
-"""File operations of the journal: all its calls to the operating system.
+"""The journal's calls to the operating system, in one class that tests and the simulator can replace.
 
-Tests record these calls and construct from them the states that a crash may leave on the disk.
+They record these calls, and construct from them the states that a crash may leave on the disk.  So no method hides what
+is durable: a file's content needs `sync`, and a name that was created, renamed or removed needs `sync_names`.
+
+All names are relative to a descriptor of the directory, and symbolic links are not followed.
 """
 
 from __future__ import annotations
@@ -17,12 +20,12 @@ from typing import Final
 
 from raftplug._util import threads
 from raftplug.errors import Unavailable
-from raftplug.storage.directory import create
+from raftplug.storage.filesystem import create
 from raftplug.system import sync_all, sync_data
 
-_READ: Final = 64  # Descriptors kept open for `read_at`.
-_FILLED_AT_ONCE: Final = 1 << 20
-_WRITTEN: Final = 4  # Descriptors kept open for `write`.
+_MAX_READERS: Final = 64  # Descriptors kept open for `read_at`.
+_MAX_WRITERS: Final = 4  # Descriptors kept open for `write`.
+_FILLED_AT_ONCE: Final = 1 << 20  # Bytes of zeros in one write.
 
 
 class Files:
@@ -37,10 +40,10 @@ class Files:
 
     def __init__(self, directory: int) -> None:
         self._directory = os.dup(directory)
-        self._read: dict[str, int] = {}
-        self._written: dict[str, int] = {}
+        self._readers: dict[str, int] = {}  # Open descriptors by name, the oldest first.
+        self._writers: dict[str, int] = {}
         self._threads: list[threading.Thread] = []
-        self._removed: Future[None] | None = None
+        self._removed: Future[None] | None = None  # The last job of `remove_beside`.
 
     def names(self) -> list[str]:
         """Return all names, in no particular order."""
@@ -49,7 +52,7 @@ class Files:
     def free(self) -> int:
         """Return the free bytes of the file system.  A quota may allow fewer."""
         found = os.statvfs(self._directory)
-        return found.f_bavail * found.f_frsize if found.f_blocks else sys.maxsize  # Some have no size.
+        return found.f_bavail * found.f_frsize if found.f_blocks else sys.maxsize  # Some report no size.
 
     def identity(self, name: str) -> list[int]:
         """Return numbers that change whenever a file is written to or replaced."""
@@ -60,17 +63,18 @@ class Files:
         """Return the content of a file."""
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._directory)
         with open(descriptor, "rb", 0) as file:
-            size, parts = os.fstat(descriptor).st_size, []
-            while part := file.read(max(1, size)):
+            left = os.fstat(descriptor).st_size
+            parts = []
+            while part := file.read(max(1, left)):
                 parts.append(part)
-                size -= len(part)
-        if size > 0:
-            raise OSError(f"it ends {size} bytes too early")
+                left -= len(part)
+        if left > 0:
+            raise OSError(f"it ends {left} bytes too early")
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def read_at(self, name: str, at: int, size: int) -> bytes:
         """Return `size` bytes of a file, from offset `at`."""
-        descriptor = self._kept(name, self._read, os.O_RDONLY, _READ)
+        descriptor = self._descriptor(name, self._readers, os.O_RDONLY, _MAX_READERS)
         data = os.pread(descriptor, size, at)
         while len(data) < size:
             part = os.pread(descriptor, size - len(data), at + len(data))
@@ -90,7 +94,7 @@ class Files:
         self.remove(name)
         descriptor = create(name, self._directory)
         try:
-            if is_filled or not _allocated(descriptor, size):
+            if is_filled or not _try_allocate(descriptor, size):
                 _fill(descriptor, size)
             for at, data in parts.items():
                 _write(descriptor, data, at)
@@ -100,15 +104,15 @@ class Files:
 
     def write(self, name: str, data: bytes, at: int) -> None:
         """Write into an existing file; durable after the next `sync`."""
-        _write(self._kept(name, self._written, os.O_RDWR, _WRITTEN), data, at)
+        _write(self._descriptor(name, self._writers, os.O_RDWR, _MAX_WRITERS), data, at)
 
     def truncate(self, name: str, size: int) -> None:
         """Cut a file to `size` bytes.  Like a write, that needs a `sync`."""
-        os.ftruncate(self._kept(name, self._written, os.O_RDWR, _WRITTEN), size)
+        os.ftruncate(self._descriptor(name, self._writers, os.O_RDWR, _MAX_WRITERS), size)
 
     def sync(self, name: str) -> None:
         """Wait until the data written into a file is on the disk."""
-        sync_data(self._written[name])
+        sync_data(self._writers[name])
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing an existing one."""
@@ -153,25 +157,28 @@ class Files:
         """Close all descriptors.  May be called again; no other method may follow."""
         for thread in self._threads:
             thread.join()  # It uses the directory's descriptor.  In a forked child it counts as ended.
-        for name in [*self._read, *self._written]:
+        for name in [*self._readers, *self._writers]:
             self._forget(name)
-        directory, self._directory = self._directory, -1
+        directory = self._directory
+        self._directory = -1
         if directory >= 0:
             os.close(directory)
 
-    def _kept(self, name: str, kept: dict[str, int], flags: int, most: int) -> int:
-        found = kept.get(name)
-        if found is None:
-            if len(kept) >= most:
-                os.close(kept.pop(next(iter(kept))))
-            found = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._directory)
-            kept[name] = found
-        return found
+    def _descriptor(self, name: str, cache: dict[str, int], flags: int, limit: int) -> int:
+        """Return a file's descriptor from `cache`, or open one.  A full cache closes its oldest."""
+        descriptor = cache.get(name)
+        if descriptor is None:
+            if len(cache) >= limit:
+                os.close(cache.pop(next(iter(cache))))
+            descriptor = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._directory)
+            cache[name] = descriptor
+        return descriptor
 
     def _forget(self, name: str) -> None:
-        for kept in (self._read, self._written):
-            if name in kept:
-                os.close(kept.pop(name))
+        """Close the cached descriptors of a name, which is about to refer to another file or to none."""
+        for cache in (self._readers, self._writers):
+            if name in cache:
+                os.close(cache.pop(name))
 
 
 def run(job: Callable[[], None], done: Future[None]) -> None:
@@ -190,7 +197,7 @@ def _remove(names: Sequence[str], directory: int) -> None:
             os.unlink(name, dir_fd=directory)
 
 
-def _allocated(descriptor: int, size: int) -> bool:
+def _try_allocate(descriptor: int, size: int) -> bool:
     """Allocate a new file's bytes; return False if the system or the file system cannot."""
     if not hasattr(os, "posix_fallocate"):
         return False
@@ -220,6 +227,7 @@ def _fill(descriptor: int, size: int) -> None:
 
 
 def _write(descriptor: int, data: bytes, at: int) -> None:
+    """Write all of `data`, also if the system takes it in parts."""
     written = os.pwrite(descriptor, data, at)
     while written < len(data):
         written += os.pwrite(descriptor, data[written:], at + written)

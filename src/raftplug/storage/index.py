@@ -1,8 +1,13 @@
-"""The journal's index in memory: the place of each row, 20 bytes for a row of the log.
+"""The journal's index in memory: for each live row, where its newest value is.
 
-Rows of the log and of snapshots are many or large, so only their places are kept.  The values of all other rows, the
-*small rows*, are kept in memory: one for each group and table.  Every record contains their digest, which tells a
-reader whether a missing record held the newest value of a small row.
+A row has the key (table, name, number).  Its *place* is one integer for the value's pair of files, its lane (which of
+the two files) and its offset.  A start builds the index by applying all records in order.
+
+The *large* rows, of the log and of snapshots, are many or long, so only their places are kept.  All other rows are
+*small*, such as a group's term and vote, and their values are kept too.
+
+Every record contains a digest of the small rows before it.  If a start cannot read some record, it compares that digest
+with its own.  If they are equal, the lost record held no current term or vote, and the node may go on.
 """
 
 from __future__ import annotations
@@ -18,19 +23,26 @@ from raftplug.storage.blocks import Change
 from raftplug.storage.rows import Put
 from raftplug.storage.segment import TABLES, Record, changes, high_of
 
-_LARGE: Final = frozenset((TABLES.index("piece"), TABLES.index("log")))
+LARGE_TABLES: Final = ("piece", "log")
+"""The tables whose values stay on the disk."""
+_LARGE: Final = frozenset(map(TABLES.index, LARGE_TABLES))
 _ROW_BYTES: Final = 64  # Approximate size of a row in a record, without its value.
-_PAIR: Final = 33  # Bits of a place below the pair's number: 1 for the lane, 32 for the offset.
+_HASH_BYTES: Final = 8
+
+# A place has the offset in its lowest bits, then one bit for the lane, and then the pair.
+_LANE_SHIFT: Final = 32
+_PAIR_SHIFT: Final = 33
+_OFFSET_MASK: Final = (1 << _LANE_SHIFT) - 1
 
 
 def place_of(pair: int, lane: int, offset: int) -> int:
-    """Encode the start of a value as one number; it increases with the pair."""
-    return pair << _PAIR | lane << 32 | offset
+    """Return the place of an offset in one of the journal's files.  Places increase with the pair."""
+    return pair << _PAIR_SHIFT | lane << _LANE_SHIFT | offset
 
 
 def split_place(place: int) -> tuple[int, int, int]:
     """Return the pair, lane and offset of a place."""
-    return place >> _PAIR, place >> 32 & 1, place & 0xFFFFFFFF
+    return place >> _PAIR_SHIFT, place >> _LANE_SHIFT & 1, place & _OFFSET_MASK
 
 
 class _Small(NamedTuple):
@@ -38,14 +50,14 @@ class _Small(NamedTuple):
 
     value: bytes
     place: int
-    mark: int
+    hash: int
 
 
 _small = partial(tuple.__new__, _Small)  # Quicker than `_Small(...)`: each transaction needs one.
 
 
 class Column:
-    """The rows of one name in a table, in ascending order: numbers, places and lengths."""
+    """The large rows of one table and name, sorted by number.  Three parallel arrays take only 20 bytes for a row."""
 
     __slots__ = ("lengths", "numbers", "places")
 
@@ -64,7 +76,9 @@ class Column:
             return length + _ROW_BYTES
         at = bisect_left(numbers, number)
         if numbers[at] == number:
-            before, self.places[at], self.lengths[at] = self.lengths[at], place, length
+            before = self.lengths[at]
+            self.places[at] = place
+            self.lengths[at] = length
             return length - before
         numbers.insert(at, number)
         self.places.insert(at, place)
@@ -73,7 +87,8 @@ class Column:
 
     def delete(self, low: int, high: int) -> int:
         """Remove the rows in [low, high]; return the change of the total size."""
-        first, last = bisect_left(self.numbers, low), bisect_right(self.numbers, high)
+        first = bisect_left(self.numbers, low)
+        last = bisect_right(self.numbers, high)
         if first == last:
             return 0
         freed = sum(self.lengths[first:last]) + _ROW_BYTES * (last - first)
@@ -85,85 +100,88 @@ class Column:
         """Return the position of the row with the greatest number up to `number`; -1 if there is none."""
         return bisect_right(self.numbers, number) - 1
 
+    def position_of(self, number: int) -> int | None:
+        """Return the position of the row with exactly this number; None if there is none."""
+        at = self.find(number)
+        return at if at >= 0 and self.numbers[at] == number else None
+
 
 class Index:
-    """The rows of the records that were read or written so far.
+    """The live rows after the records that were read or written so far.
+
+    Tables are given by their numbers, and names as UTF-8, which is how records have them.
 
     Attributes:
         live: approximate size of all rows in bytes.
-        digest: of all small rows, after `mark_all` was called.
+        digest: the XOR of the hashes of all small rows.
     """
 
     def __init__(self) -> None:
         self.live = 0
         self.digest = 0
-        self._columns: dict[tuple[int, bytes], Column] = {}
-        self._small: dict[tuple[int, bytes], dict[int, _Small]] = {}
-        self._marks = False
-
-    def mark_all(self) -> None:
-        """Compute the digest, and update it from now on."""
-        self._marks = True
-        for rows in self._small.values():
-            for row in rows.values():
-                self.digest ^= row.mark
+        self._columns: dict[tuple[int, bytes], Column] = {}  # By table and name.
+        self._small: dict[tuple[int, bytes], dict[int, _Small]] = {}  # By table and name, and then by number.
 
     def plain(self) -> list[Any]:
-        """Return all rows as plain data, for this host."""
+        """Return all rows as plain data, for a `bookmark`.  The arrays have this host's byte order."""
         large = [[*key, *map(bytes, (each.numbers, each.places, each.lengths))] for key, each in self._columns.items()]
-        return [self.live, large, [[*key, [*rows.items()]] for key, rows in self._small.items()]]
+        small = [[*key, [*rows.items()]] for key, rows in self._small.items()]
+        return [self.live, large, small]
 
     def load(self, data: list[Any]) -> None:
-        """Take over what `plain` returned, as the first rows."""
+        """Fill an empty index with what `plain` returned."""
         self.live, large, small = data
-        for table, name, *arrays in large:
-            column = self._columns[table, name] = Column()
-            column.numbers, column.places, column.lengths = map(array, "QQI", arrays)
-        self._small = {(table, name): {number: _small(row) for number, row in rows} for table, name, rows in small}
-        self.mark_all()
+        for table, name, numbers, places, lengths in large:
+            column = Column()
+            column.numbers.frombytes(numbers)
+            column.places.frombytes(places)
+            column.lengths.frombytes(lengths)
+            self._columns[table, name] = column
+        for table, name, rows in small:
+            self._small[table, name] = {number: _small(row) for number, row in rows}
+            for row in self._small[table, name].values():
+                self.digest ^= row.hash
 
-    def take(self, data: bytes, record: Record, pair: int, lane: int) -> None:
+    # ----------------------------------------------------------------- changes
+
+    def apply_record(self, data: bytes, record: Record, pair: int, lane: int) -> None:
         """Apply the changes of a record in `data`, the content of a file."""
         self.apply(changes(data, record), data, place_of(pair, lane, 0))
 
     def apply(self, changes: Iterable[Change], data: bytes, base: int) -> None:
         """Apply changes whose offsets are those in `data`, which begins at the place `base`."""
         for is_put, table, name, number, begin, start, end in changes:
-            if table not in _LARGE:
+            if table in _LARGE:
                 if is_put:
-                    self.put_small(table, name, number, data[start:end], base + start, data[begin:end])
+                    self.put(table, name, number, base + start, end - start)
                 else:
-                    self._delete_small(table, name, number, high_of(data, start))
-                continue
-            if is_put:
-                self.put(table, name, number, base + start, end - start)
+                    self.live += self.column(table, name).delete(number, high_of(data, start))
+            elif is_put:
+                self.put_small(table, name, number, data[start:end], base + start, data[begin:end])
             else:
-                self.live += self.column(table, name).delete(number, high_of(data, start))
+                self._delete_small(table, name, number, high_of(data, start))
 
     def put(self, table: int, name: bytes, number: int, place: int, length: int) -> None:
-        """Set a row of which only the place is kept."""
+        """Set a large row."""
         column = self._columns.get((table, name))
         if column is None:
-            column = self._columns[table, name] = Column()
+            column = Column()
+            self._columns[table, name] = column
         self.live += column.put(number, place, length)
 
-    def mark(self, table: int, name: bytes) -> int:
-        """Return the hash of the change that wrote the small row with number 0."""
-        return self._small[table, name][0].mark
-
     def put_small(self, table: int, name: bytes, number: int, value: bytes, place: int, change: bytes) -> None:
-        """Set a small row; `change` is the Put that wrote it."""
+        """Set a small row; `change` has the bytes of the Put that wrote it."""
         rows = self._small.get((table, name))
         if rows is None:
-            rows = self._small[table, name] = {}
+            rows = {}
+            self._small[table, name] = rows
         before = rows.get(number)
         if before is not None:
             self._forget(before)
-        mark = int.from_bytes(blake2b(change, digest_size=8).digest(), "little")
-        rows[number] = _small((value, place, mark))
+        row_hash = int.from_bytes(blake2b(change, digest_size=_HASH_BYTES).digest(), "little")
+        rows[number] = _small((value, place, row_hash))
         self.live += len(value) + _ROW_BYTES
-        if self._marks:
-            self.digest ^= mark
+        self.digest ^= row_hash
 
     def _delete_small(self, table: int, name: bytes, low: int, high: int) -> None:
         rows = self._small.get((table, name), {})
@@ -172,8 +190,7 @@ class Index:
 
     def _forget(self, row: _Small) -> None:
         self.live -= len(row.value) + _ROW_BYTES
-        if self._marks:
-            self.digest ^= row.mark
+        self.digest ^= row.hash
 
     # ------------------------------------------------------------------- reads
 
@@ -191,29 +208,29 @@ class Index:
         """Return all rows of a name in a table of large rows."""
         return self._columns.get((table, name)) or Column()
 
-    @staticmethod
-    def is_large(table: int) -> bool:
-        """Return whether the index keeps only the places of a table's rows."""
-        return table in _LARGE
+    def hash_of(self, table: int, name: bytes) -> int:
+        """Return what the small row with number 0 contributes to `digest`."""
+        return self._small[table, name][0].hash
 
-    def is_live(self, change: Change, place: int) -> bool:
-        """Return whether the value of a Put, at `place`, is the current value of its row."""
-        _, table, name, number, _, _, _ = change
+    # --------------------------------------------- where the rows are, by pair
+
+    def is_live(self, table: int, name: bytes, number: int, place: int) -> bool:
+        """Return whether the value at `place` is the current value of its row."""
         if table not in _LARGE:
             row = self._small.get((table, name), {}).get(number)
             return row is not None and row.place == place
         column = self.column(table, name)
-        at = column.find(number)
-        return at >= 0 and column.numbers[at] == number and column.places[at] == place
+        at = column.position_of(number)
+        return at is not None and column.places[at] == place
 
     def lowest_pair(self) -> int | None:
         """Return the oldest pair of files that contains a live row; None if there is no row."""
-        return min((place >> _PAIR for place in self._lowest_places()), default=None)
+        return min((place >> _PAIR_SHIFT for place in self._lowest_places()), default=None)
 
     def bytes_in(self, pair: int) -> int:
         """Return the size of the live large rows in a pair of files."""
         rows = (row for each in self._columns.values() for row in zip(each.places, each.lengths, strict=True))
-        return sum(length + _ROW_BYTES for place, length in rows if place >> _PAIR == pair)
+        return sum(length + _ROW_BYTES for place, length in rows if place >> _PAIR_SHIFT == pair)
 
     def rows_in(self, pair: int) -> list[tuple[int, bytes, int, int]]:
         """Return table, name, number and place of each live row in a pair of files."""
@@ -221,19 +238,25 @@ class Index:
             (*key, number, row.place)
             for key, rows in self._small.items()
             for number, row in rows.items()
-            if row.place >> _PAIR == pair
+            if row.place >> _PAIR_SHIFT == pair
         ]
         for key, column in self._columns.items():
             places = zip(column.numbers, column.places, strict=True)
-            found += [(*key, number, place) for number, place in places if place >> _PAIR == pair]
+            found += [(*key, number, place) for number, place in places if place >> _PAIR_SHIFT == pair]
         return found
 
     def small_below(self, pair: int) -> tuple[int, list[Put]]:
         """Return the oldest pair that contains a large row, at most `pair`, and the small rows in older ones."""
-        pair = min([pair, *(min(each.places) >> _PAIR for each in self._columns.values() if each.places)])
-        rows = ((key, number, row) for key, rows in self._small.items() for number, row in rows.items())
-        old = (each for each in rows if each[2].place >> _PAIR < pair)
-        return pair, [Put(TABLES[table], name.decode(), number, row.value) for (table, name), number, row in old]
+        for column in self._columns.values():
+            if column.places:
+                pair = min(pair, min(column.places) >> _PAIR_SHIFT)
+        older = [
+            Put(TABLES[table], name.decode(), number, row.value)
+            for (table, name), rows in self._small.items()
+            for number, row in rows.items()
+            if row.place >> _PAIR_SHIFT < pair
+        ]
+        return pair, older
 
     def _lowest_places(self) -> Iterator[int]:
         for column in self._columns.values():

@@ -1,7 +1,12 @@
 """The interface `Storage` between a node and its disk, and the values that cross it.
 
 The consensus rules read no file: they say which state must be durable, a driver turns that into a `Write`, and one
-`commit` makes the writes of all groups durable at once.
+`commit` makes the writes of all groups durable at once.  At a start, `load` returns each group as a `StoredGroup`.
+
+A snapshot may be larger than memory, so it is written in *pieces*, over many commits.  The pieces of one snapshot share
+a *slot*, so the old snapshot stays intact while a new one is made or fetched.
+
+`records.RecordStorage` is raftplug's own implementation.
 """
 
 from __future__ import annotations
@@ -113,8 +118,10 @@ class Write(NamedTuple):
     room: int = 0
 
 
-NO_OTHERS: Final = Write("", 0, None)[5:]
-"""The fields of a write after `block`, if it only adds entries."""
+OTHERS: Final = slice(Write._fields.index("block") + 1, None)
+"""Selects the fields of a write after `block`."""
+NO_OTHERS: Final = tuple(Write("", 0, None))[OTHERS]
+"""Those fields in a write that only adds entries."""
 
 
 class Repair(NamedTuple):

@@ -1,7 +1,17 @@
-"""Reads a journal: finds its valid records, its end, and missing records.
+"""Reads a journal at a start: finds its records, builds the index, and decides whether the result can be trusted.
 
-Each write begins after the sync of the previous one, so a missing record was acknowledged if a later one exists.  Only
-the newest record may be torn by a crash; its identifier helps to detect that: see `segment`.
+Each transaction is a record with a sequence number.  Records alternate between the two files, or *lanes*, of a *pair*,
+and the newest record says which pairs the journal consists of.
+
+Each write begins after the sync of the previous one.  So only the newest record can have been torn by a crash, and any
+missing record before a later one was acknowledged.  That gives three cases:
+
+- The newest record is incomplete.  Its *identifier* restores it if it lacks only one block: see `segment`.  Otherwise
+  it counts as never acknowledged, and is dropped.
+- Older records are missing, but held only obsolete rows, entries or pieces of snapshots.  They are listed in `lost`,
+  since other nodes can send those again.
+- A missing record held a current *small row*, such as a term or a vote.  Nobody else knows those, so the journal is
+  refused.  The digest of the small rows in the newest record reveals this case: see `index`.
 """
 
 from __future__ import annotations
@@ -10,13 +20,14 @@ import errno
 import os
 import re
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
 from raftplug import core
 from raftplug.errors import Corrupt
 from raftplug.storage.bookmark import read_bookmark
-from raftplug.storage.directory import os_errors
 from raftplug.storage.files import Files
+from raftplug.storage.filesystem import os_errors
 from raftplug.storage.index import Index
 from raftplug.storage.rows import REPLACE
 from raftplug.storage.segment import (
@@ -68,18 +79,26 @@ def pairs_of(names: list[str]) -> dict[str, int]:
     return found
 
 
-class _Pair(NamedTuple):
-    """Two segment files and their content; `headers` lacks a file that is missing or has an invalid header."""
+@dataclass(slots=True)
+class _Pair:
+    """What was read from the two files of a pair.
 
-    headers: dict[int, Header]
-    data: dict[int, bytes]
-    records: list[tuple[int, int, Record]]  # Sequence number, lane and record, in ascending order.
-    newest: int  # The greatest sequence number in an identifier.
-    mended: set[int]  # Lanes with a record that was restored from its identifier.
+    Attributes:
+        headers, data: by lane.  They lack a file that is missing or has an invalid header.
+        records: sequence number, lane and record, for both files, in ascending order.
+        highest_identified: the greatest sequence number in an identifier.
+        restored_lanes: those in which a record was restored from its identifier, so that `data` differs from the disk.
+    """
+
+    headers: dict[int, Header] = field(default_factory=dict)
+    data: dict[int, bytes] = field(default_factory=dict)
+    records: list[tuple[int, int, Record]] = field(default_factory=list)
+    highest_identified: int = 0
+    restored_lanes: set[int] = field(default_factory=set)
 
 
 class Opened:
-    """The state of a journal after reading it.
+    """The state of a journal.  The constructor reads it from the files, and writes nothing.
 
     Args:
         files: of its directory.
@@ -91,10 +110,11 @@ class Opened:
         index: all rows.
         last: the newest record.
         pair: the pair that contains it.
-        begins: first sequence number of each pair that has records; the oldest pair is always included.
+        first_sequence: the first sequence number in each pair that has records; the oldest pair is always included.
         ends: end of the last record in each of the two files of `pair`.
         headers: of all segment files, by pair and lane.
-        held: content of the files of `pair`, and of files with a restored record; it may differ from the disk.
+        held: the corrected content of the files that `Journal.begin` must write again, by pair and lane: those of
+            `pair`, and any with a restored record or a new header.
         lost: sequence numbers of damaged records; the newest values of all small rows are known nevertheless.
         damaged: name of the file that contained the records in `lost`.
         broken: files that are unusable as a whole, but cannot have held the newest record.
@@ -109,121 +129,215 @@ class Opened:
         self, files: Files, path: str, progress: Progress = lambda done, total: None, is_quick: bool = False
     ) -> None:
         self.index = Index()
-        self.last = Record(0, Stamp(0, 0, 1, 1, 1, 0), 0, BLOCK, BLOCK)
+        empty = Stamp(sequence=0, previous=0, oldest=1, newest=1, begins=1, digest=0)
+        self.last = Record(sequence=0, stamp=empty, checksum=0, start=BLOCK, end=BLOCK)
         self.pair = 1
-        self.begins = {1: 1}
+        self.first_sequence = {1: 1}
         self.ends = [BLOCK, BLOCK]
         self.headers: dict[tuple[int, int], Header] = {}
         self.held: dict[tuple[int, int], bytes] = {}
         self.lost: list[int] = []
         self.damaged = FILE_NAME
-        self._newest: dict[int, Record] = {}  # In each lane of `pair`.
         self.broken: list[str] = []
-        self._may_break_below = 0  # The files of older pairs than this may be `broken`.
         self._files = files
         self._path = path
-        found = self._read(FILE_NAME, may_break=is_quick)
+        self._last_in_lane: dict[int, Record] = {}  # Of `pair`.
+        self._may_break_below = 0  # The files of older pairs than this may be `broken`.
+        self._unindexed: tuple[bytes, Record, int, int] | None = None  # `last`, until its changes are in `index`.
+        self._check_format(accepts_broken=is_quick)
+        self._pair_of = pairs_of(files.names())
+        if not (is_quick and self._resume_from_bookmark()):
+            self._read_all(progress, accepts_broken=is_quick)
+
+    def _check_format(self, accepts_broken: bool) -> None:
+        """Check the file that names the directory's format."""
+        found = self._read(FILE_NAME, may_break=accepts_broken)
         named = re.match(rb"raftplug data directory, format (\d{1,9})\n", found)
         if named and int(named[1]) > VERSION:
-            raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
+            text = f"{self._path} has format {int(named[1])}, this raftplug reads up to {VERSION}"
+            raise Corrupt(f"{text}: upgrade raftplug")
         if found != FORMAT:
-            if not is_quick:
+            if not accepts_broken:
                 raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
             self.broken.append(FILE_NAME)  # The header of each segment file has the version too.
-        if not (is_quick and self._resume()):
-            self._read_all(progress, is_quick)
 
-    def _resume(self) -> bool:
-        """Take the state from the bookmark, if there is one, and it is of the newest record.  Reads only one pair."""
+    def _resume_from_bookmark(self) -> bool:
+        """Take the state from the bookmark, and return whether that was possible.  This reads only the newest pair."""
         if (state := read_bookmark(self._files)) is None:
             return False
-        checksum, begins, headers, index = state
-        names, pair = pairs_of(self._files.names()), max(begins)[0]
-        found = self._read_pair(pair, names)
-        if len(found.data) < 2 or found.mended or not found.records or found.records[-1][2].checksum != checksum:
+        checksum, first_sequence, headers, index = state
+        pair, first = max(first_sequence)
+        found = self._read_pair(pair)
+        if len(found.data) < 2 or found.restored_lanes or not found.records:
             return False
-        if len(found.records) != found.records[-1][0] + 1 - max(begins)[1]:  # One is damaged, or left by a crash.
+        _, _, last = found.records[-1]
+        if last.checksum != checksum:  # The bookmark is of another moment.
             return False
-        self.begins, self.headers = dict(begins), {(each[0], each[1]): Header(*each) for each in headers}
+        if len(found.records) != last.sequence + 1 - first:  # A record is damaged, or was left by a crash.
+            return False
+        self.first_sequence = dict(first_sequence)
+        self.headers = {(header.number, header.lane): header for header in map(Header._make, headers)}
         self.index.load(index)
         for _, lane, record in found.records:
-            self._reached(pair, lane, record)
+            self._advance_to(pair, lane, record)
         self.held = {(pair, lane): self._with_clean_end(lane, data) for lane, data in found.data.items()}
         return True
 
+    # ------------------------------------------------------------- all records
+
     def _read_all(self, progress: Progress, accepts_broken: bool) -> None:
-        names = pairs_of(self._files.names())
-        read: dict[int, _Pair] = {}
+        """Read each pair that the newest record lists, oldest first, and build the index."""
         stamp = self.last.stamp
-        for pair in sorted(set(names.values()), reverse=True):
-            read = {pair: self._read_pair(pair, names)}
-            if read[pair].records:
-                stamp = read[pair].records[-1][2].stamp
+        already_read: dict[int, _Pair] = {}
+        for pair in sorted(set(self._pair_of.values()), reverse=True):  # Find the newest record.
+            already_read = {pair: self._read_pair(pair)}
+            if already_read[pair].records:
+                _, _, newest = already_read[pair].records[-1]
+                stamp = newest.stamp
                 self._may_break_below = pair if accepts_broken else 0
                 break
-        self.begins = {stamp.oldest: stamp.begins}
-        waiting: tuple[bytes, Record, int, int] | None = None  # A record's digest is of the rows before it.
-        current: dict[int, bytes] = {}
-        done = 0
-        proven, expected, before = 0, stamp.begins, -1
-        for pair in range(stamp.oldest, stamp.newest + 1):
-            found = read.pop(pair, None) or self._read_pair(pair, names)
-            if 0 < self._may_break_below < pair and len(found.headers) == 1:
-                self._renew_spare(pair, found, names)
-            for lane in (0, 1):
-                if lane not in found.headers:
-                    name = name_of(pair, lane)
-                    raise self._corrupt(name, f"damaged or cut off: {_LOST_VOTE}" if name in names else "missing")
-                self.headers[pair, lane] = found.headers[lane]
-            proven = max(proven, found.newest)
-            for sequence, lane, record in found.records:
-                if sequence < expected:
-                    continue  # Left by an attempt that a crash ended; another record has its number.
-                if sequence > expected:
-                    self.lost += range(expected, sequence)
-                    self.damaged = name_of(pair, 1 - lane)
-                elif before >= 0 and record.stamp.previous != before:
-                    raise self._corrupt(
-                        name_of(pair, lane), f"damaged: record {sequence} does not follow the one before it"
-                    )
-                if waiting is not None:
-                    self.index.take(*waiting)
-                waiting = found.data[lane], record, pair, lane
-                expected, before = sequence + 1, record.checksum
-                self._reached(pair, lane, record)
-            for lane in found.mended:
+        self.first_sequence = {stamp.oldest: stamp.begins}
+
+        pairs = range(stamp.oldest, stamp.newest + 1)
+        current_data: dict[int, bytes] = {}  # Of `self.pair`.
+        highest_identified = 0
+        read_bytes = 0
+        for count, pair in enumerate(pairs, 1):
+            found = already_read.pop(pair, None) or self._read_pair(pair)
+            self._take_headers(pair, found)
+            for _, lane, record in found.records:
+                self._take_record(found.data[lane], record, pair, lane, first=stamp.begins)
+            for lane in found.restored_lanes:
                 self.held[pair, lane] = found.data[lane]
-            if pair == self.pair or not current:
-                current = found.data
-            done += sum(map(len, found.data.values()))
-            progress(done, done // (pair - stamp.oldest + 1) * (stamp.newest - stamp.oldest + 1))
-        for lane, data in current.items():
+            if pair == self.pair or not current_data:
+                current_data = found.data
+            highest_identified = max(highest_identified, found.highest_identified)
+            read_bytes += sum(map(len, found.data.values()))
+            progress(read_bytes, read_bytes // count * len(pairs))
+        for lane, data in current_data.items():
             self.held[self.pair, lane] = self._with_clean_end(lane, data)
-        if proven > self.last.sequence + 1:
-            raise self._corrupt(
-                name_of(self.pair, 0), f"damaged: it ends with record {self.last.sequence}, not {proven}"
-            )
-        self.index.mark_all()
-        if waiting is not None:
+        self._check_end(highest_identified)
+
+    def _take_headers(self, pair: int, found: _Pair) -> None:
+        """Note the headers of a pair that the newest record lists.  Both files must have one."""
+        if 0 < self._may_break_below < pair and len(found.headers) == 1:
+            self._renew_unused_file(pair, found)
+        for lane in (0, 1):
+            if lane not in found.headers:
+                name = name_of(pair, lane)
+                raise self._corrupt(name, f"damaged or cut off: {_LOST_VOTE}" if name in self._pair_of else "missing")
+            self.headers[pair, lane] = found.headers[lane]
+
+    def _renew_unused_file(self, pair: int, found: _Pair) -> None:
+        """Replace the damaged file of a pair after the newest record, if it cannot have had the next record."""
+        (sibling,) = found.headers.values()
+        lane = 1 - sibling.lane
+        name = name_of(pair, lane)
+        if name not in self._pair_of:
+            return
+        data = self._read(name, may_break=False)
+        # After the header's block, a record and its identifier would show in the next two.
+        is_blank = len(data) >= 3 * BLOCK and not data[BLOCK:].strip(b"\0")
+        is_next_in_sibling = lane == self.last.sequence & 1
+        if is_blank or is_next_in_sibling:
+            start, found.headers[lane] = encode_header(pair, lane, sibling.size, sibling.nonce)
+            self.held[pair, lane] = start.ljust(sibling.size, b"\0")
+            self.broken.append(name)
+
+    def _take_record(self, data: bytes, record: Record, pair: int, lane: int, first: int) -> None:
+        """Check that a record in `data` continues the journal, whose first sequence number is `first`, and take it."""
+        is_first = self._unindexed is None
+        expected = first if is_first else self.last.sequence + 1
+        if record.sequence < expected:
+            return  # Left by an attempt that a crash ended; another record has its number.
+        if record.sequence > expected:
+            self.lost += range(expected, record.sequence)
+            self.damaged = name_of(pair, 1 - lane)
+        elif not is_first and record.stamp.previous != self.last.checksum:
+            what = f"damaged: record {record.sequence} does not follow the one before it"
+            raise self._corrupt(name_of(pair, lane), what)
+        # The index stays one record behind, since the digest that `_check_end` compares is of the rows before the last.
+        if self._unindexed is not None:
+            self.index.apply_record(*self._unindexed)
+        self._unindexed = data, record, pair, lane
+        self._advance_to(pair, lane, record)
+
+    def _advance_to(self, pair: int, lane: int, record: Record) -> None:
+        """Make a record the last one."""
+        if pair != self.pair or pair not in self.first_sequence:
+            self.first_sequence.setdefault(pair, record.sequence)
+            self.pair = pair
+            self.ends = [BLOCK, BLOCK]
+            self._last_in_lane = {}
+        self.ends[lane] = record.end
+        self._last_in_lane[lane] = record
+        self.last = record
+
+    def _check_end(self, highest_identified: int) -> None:
+        """Refuse a journal that has lost its end, or the newest value of a small row.  Then index the last record."""
+        # The record after the last may have been torn.  The write of any later one proves that it was acknowledged.
+        if highest_identified > self.last.sequence + 1:
+            what = f"damaged: it ends with record {self.last.sequence}, not {highest_identified}"
+            raise self._corrupt(name_of(self.pair, 0), what)
+        if self._unindexed is not None:
             if self.index.digest != self.last.stamp.digest:
                 raise self._corrupt(self.damaged, f"damaged: {_LOST_VOTE}")
-            self.index.take(*waiting)
-
-    def _reached(self, pair: int, lane: int, record: Record) -> None:
-        if pair != self.pair or pair not in self.begins:
-            self.begins.setdefault(pair, record.sequence)
-            self.pair, self.ends, self._newest = pair, [BLOCK, BLOCK], {}
-        self.ends[lane] = record.end
-        self._newest[lane] = self.last = record
+            self.index.apply_record(*self._unindexed)
+            self._unindexed = None
 
     def _with_clean_end(self, lane: int, data: bytes) -> bytes:
         """Return a file's content without remains of a failed write after its end, but with a valid identifier."""
-        record = self._newest.get(lane)
+        record = self._last_in_lane.get(lane)
         if record is None:
             return data[:BLOCK].ljust(len(data), b"\0")
-        body, seed = data[record.start + RECORD_BYTES : record.end], self.headers[self.pair, lane].seed
-        written, _ = core.encode_record(body, seed, record.start, record.stamp)
+        body = data[record.start + RECORD_BYTES : record.end]
+        written, _ = core.encode_record(body, self.headers[self.pair, lane].seed, record.start, record.stamp)
         return (data[: record.start] + written).ljust(len(data), b"\0")
+
+    # ------------------------------------------------------------------- files
+
+    def _read_pair(self, pair: int) -> _Pair:
+        """Read both files of a pair, as far as they exist, and find their valid records."""
+        found = _Pair()
+        for lane in (0, 1):
+            name = name_of(pair, lane)
+            if name not in self._pair_of:
+                continue
+            may_break = pair < self._may_break_below
+            data = self._read(name, may_break)
+            header = decode_header(data, len(data))
+            if header is not None and (header.number, header.lane) == (pair, lane):
+                self._find_records(header, data, found)
+            elif may_break:  # Its records count as lost, and the digest tells whether they are dispensable.
+                self.broken.append(name)
+                found.headers[lane] = Header(pair, lane, size=len(data), nonce=b"", seed=0)
+        found.records.sort()
+        return found
+
+    def _find_records(self, header: Header, data: bytes, found: _Pair) -> None:
+        """Add one file to `found`, with its valid records, and any after them that an identifier can restore."""
+        lane = header.lane
+        valid = list(records(data, header.seed))
+        end = valid[-1].end if valid else BLOCK
+        for identifier in identifiers(data, header.seed, end):
+            found.highest_identified = max(found.highest_identified, identifier.sequence)
+            if identifier.start < end:  # Its record is valid, or a later one has taken its place.
+                continue
+            try:
+                whole = restored(data, identifier)
+            except ValueError as error:
+                raise self._corrupt(name_of(header.number, lane), f"damaged: {error}") from None
+            if whole is not None:
+                repaired = data[: identifier.start] + whole + data[identifier.start + len(whole) :]
+                record = decode_record(repaired, identifier.start, header.seed)
+                if record is not None:
+                    valid.append(record)
+                    end = record.end
+                    data = repaired
+                    found.restored_lanes.add(lane)
+        found.headers[lane] = header
+        found.data[lane] = data
+        found.records += [(record.sequence, lane, record) for record in valid]
 
     def _read(self, name: str, may_break: bool) -> bytes:
         """Return a file's content; nothing if the disk cannot read it, and it may be `broken`."""
@@ -234,55 +348,6 @@ class Opened:
                 if may_break and error.errno == errno.EIO:
                     return b""
                 raise
-
-    def _renew_spare(self, pair: int, found: _Pair, names: dict[str, int]) -> None:
-        """Replace the damaged file of a pair after the newest record, if it cannot have had the next record."""
-        (sibling,) = found.headers.values()
-        lane = 1 - sibling.lane
-        name = name_of(pair, lane)
-        if name not in names:
-            return
-        data = self._read(name, may_break=False)
-        is_blank = len(data) >= 3 * BLOCK and not data[BLOCK:].strip(b"\0")  # A record and its identifier would show.
-        if is_blank or lane == self.last.sequence & 1:
-            start, found.headers[lane] = encode_header(pair, lane, sibling.size, sibling.nonce)
-            self.held[pair, lane] = start.ljust(sibling.size, b"\0")
-            self.broken.append(name)
-
-    def _read_pair(self, pair: int, names: dict[str, int]) -> _Pair:
-        found = _Pair({}, {}, [], 0, set())
-        newest = 0
-        for lane in (0, 1):
-            name = name_of(pair, lane)
-            may_break = name in names and pair < self._may_break_below
-            data = self._read(name, may_break) if name in names else b""
-            header = decode_header(data, len(data))
-            if header is None or (header.number, header.lane) != (pair, lane):
-                if may_break:  # Its records count as lost, and the digest tells whether they are dispensable.
-                    self.broken.append(name)
-                    found.headers[lane] = Header(pair, lane, len(data), b"", 0)
-                continue
-            found.headers[lane] = header
-            good = list(records(data, header.seed))
-            for each in identifiers(data, header.seed, good[-1].end if good else BLOCK):
-                newest = max(newest, each.sequence)
-                if each.start < (good[-1].end if good else BLOCK):
-                    continue
-                try:
-                    whole = restored(data, each)
-                except ValueError as error:
-                    raise self._corrupt(name, f"damaged: {error}") from None
-                if whole is not None:
-                    mended = data[: each.start] + whole + data[each.start + len(whole) :]
-                    record = decode_record(mended, each.start, header.seed)
-                    if record is not None:
-                        good.append(record)
-                        found.mended.add(lane)
-                        data = mended
-            found.data[lane] = data
-            found.records.extend((record.sequence, lane, record) for record in good)
-        found.records.sort()
-        return found._replace(newest=newest)
 
     def _corrupt(self, name: str, what: str) -> Corrupt:
         remedy = f"put it back, or {REPLACE}" if what == "missing" else REPLACE

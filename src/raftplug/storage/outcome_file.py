@@ -1,4 +1,11 @@
-"""The file that holds the record of outcomes: appended to without a sync, and replaced as a whole."""
+"""The file operations behind the record of outcomes, which says what this node has applied: see `outcomes`.
+
+The file is appended to without a sync, and now and then replaced as a whole.  `OutcomeFile` is the interface, and keeps
+the content in memory.  `DirectoryOutcomeFile` is the real file.
+
+Appends that were not synced survive the end of the process, but not a restart of the host.  `boot_of_host` lets the
+next process tell which of the two has happened.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +15,8 @@ import os
 import sys
 from typing import Final
 
-from raftplug.storage.directory import OUTCOMES_NAME, Directory, create
+from raftplug.storage.directory import OUTCOMES_NAME, Directory
+from raftplug.storage.filesystem import create
 from raftplug.system import sync_all
 
 _NEW_NAME: Final = OUTCOMES_NAME + ".new"
@@ -57,7 +65,7 @@ class DirectoryOutcomeFile(OutcomeFile):
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._descriptor = -1
-        self.close()
+        self.close()  # So that `append` fails until `replace` has opened the file.
 
     def boot_of_host(self) -> bytes:
         return boot_of_host()
@@ -68,32 +76,33 @@ class DirectoryOutcomeFile(OutcomeFile):
             return file.read()
 
     def replace(self, data: bytes, durably: bool) -> None:
-        place = self._directory.descriptor
+        directory = self._directory.descriptor
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(_NEW_NAME, dir_fd=place)
-        descriptor = create(_NEW_NAME, place)
+            os.unlink(_NEW_NAME, dir_fd=directory)
+        descriptor = create(_NEW_NAME, directory)
         try:
             with open(descriptor, "wb", closefd=False) as file:
                 file.write(data)
             if durably:
                 sync_all(descriptor)
-            os.rename(_NEW_NAME, OUTCOMES_NAME, src_dir_fd=place, dst_dir_fd=place)
+            os.rename(_NEW_NAME, OUTCOMES_NAME, src_dir_fd=directory, dst_dir_fd=directory)
         except BaseException:
             os.close(descriptor)
             with contextlib.suppress(OSError):
-                os.unlink(_NEW_NAME, dir_fd=place)
+                os.unlink(_NEW_NAME, dir_fd=directory)
             raise
         self.close()
         self._descriptor = descriptor
         self.append = functools.partial(os.write, descriptor)  # type: ignore[method-assign]
         if durably:
-            sync_all(place)
+            sync_all(directory)
 
     def overwrite(self, at: int, data: bytes) -> None:
         os.pwrite(self._descriptor, data, at)
 
     def close(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         self.append = functools.partial(os.write, -1)  # type: ignore[method-assign]
         if descriptor >= 0:
             os.close(descriptor)

@@ -1,11 +1,20 @@
-"""The record of outcomes: which entries this node has applied, and a checksum of the outcome of each.
+"""The record of outcomes: which entries this node has applied, and a checksum of the *outcome* of each.
 
-It is written before the replies, and without a sync, so it survives the end of the process but not always that of the
-host.  A group's record is *complete* if no applied entry can be missing from it.  That holds if the previous process on
-this directory wrote the file, the file is not torn, and either that process closed it or the host has not restarted.
+An outcome is what applying an entry returned or raised.  A restarted node applies its log again, perhaps with other
+code, and compares the new outcomes with this record: see `replica/apply/replay.py`.  `GroupOutcomes` is the record of
+one group, and `Outcomes` keeps all of a node's in one file.  Each change appends a *row* to that file, which is
+rewritten from memory when it has grown.  docs/internals/formats.md has the layout.
 
-No failure to read or write the record is an error, but only a complete one can release a grant.  The layout is in
-docs/internals/formats.md.
+A row is written before the replies that it covers, but without a sync.  So it survives the end of the process, but not
+always that of the host.  A group's record is *complete* if no applied entry can be missing from it.  That holds if the
+previous process on this directory wrote the file, no row is damaged, and either that process closed the file or the
+host has not restarted.
+
+A failure to read or write the file is no error, and only makes the record incomplete.  That matters when entries are
+reserved to code that no longer runs: the leader releases them only if every member's record is complete
+(docs/internals/agreement.md).
+
+This file is compiled into `_core.pyx`, since `GroupOutcomes.append` is on the path of every commit.
 """
 
 import contextlib
@@ -27,10 +36,21 @@ if not cython.compiled:
 
 _logger = logging.getLogger("raftplug")
 _OUTCOMES_MAGIC: Final = b"raftplug outcomes 1\n"
-_INTACT, _LAGGING = b"+", b"-"  # The byte after `_OUTCOMES_MAGIC`: whether every write has succeeded.
+# The byte after the magic says whether every write has succeeded.  It is changed in place, even on a full disk.
+_INTACT: Final = b"+"
+_LAGGING: Final = b"-"
 _ROW_CRC: Final = Struct("=I")
 _ROW_HEAD: Final = Struct("=BIQQI")  # Kind, size of the body, group, index, the log's checksum there.
-_ROW_WRITER, _ROW_RUN, _ROW_NOTES, _ROW_CLOSED, _ROW_CLAIM, _ROW_DIVERGED, _ROW_RETRACTED = range(1, 8)
+
+# The kinds of rows.
+_ROW_WRITER: Final = 1  # The process that writes the file: its nonce as the index, and the host's boot id as the body.
+_ROW_RUN: Final = 2  # The entries up to the index were applied; the body has the checksums of the last ones.
+_ROW_NOTES: Final = 3  # The attributes that `GroupOutcomes.save` writes.
+_ROW_CLOSED: Final = 4  # The file was synced, and nothing was applied afterwards.
+_ROW_CLAIM: Final = 5  # A run whose body begins with a `CLAIM`.
+_ROW_DIVERGED: Final = 6  # The index is `GroupOutcomes.diverged`.
+_ROW_RETRACTED: Final = 7  # The index is `GroupOutcomes.retracted`.
+
 _SLACK_BYTES: Final = 1 << 20  # The file is rewritten once it has twice the size that it began with, and this.
 _RETRY_WRITES: Final = 256  # After a failed write, so many are left out before the file is rewritten.
 MOST_NOTED: Final = 1_024
@@ -51,16 +71,18 @@ class StoppedAt(NamedTuple):
 @cython.final
 @cython.cclass
 class GroupOutcomes:
-    """The record of one group.  After a change of the last four attributes, call `save`.
+    """The record of one group: its content in memory, and the methods that write each change to the shared file.
+
+    Callers set `is_complete`, `stop`, `marks` and `skipped` directly, and then call `save`.
 
     Attributes:
         last: index of the last applied entry; 0 if none is known.
         chain: the log's checksum there, which ties the record to this log.
         checksums: of the outcomes of the entries that end with `last`.
-        claim: see `CLAIM`; of the state after `last`.  Empty before the group's first SEAL entry.
+        claim: the sums of the state after `last`, packed as `CLAIM`.  Empty before the group's first SEAL entry.
         diverged: the index of a state that is known to be wrong, and is on a machine's own disk; or 0.
         retracted: the last entry that was applied to a damaged state, until that is repaired; or 0.
-        is_failing: whether the file lacks rows, and does not say so.
+        is_failing: whether a write has failed, and the file could not even be marked as incomplete.
         is_complete: whether no later entry was ever applied here.
         stop: where the replica stopped, until it has applied those entries.
         marks: the log's checksum at each entry that an operator wants skipped, by index.
@@ -82,9 +104,14 @@ class GroupOutcomes:
     _number: Any
 
     def __init__(self, record: "Outcomes", number: int) -> None:
-        self.last = self.chain = self.diverged = self.retracted = 0
-        self.checksums, self.claim = array("I"), b""
-        self.is_complete = self.is_failing = False
+        self.last = 0
+        self.chain = 0
+        self.checksums = array("I")
+        self.claim = b""
+        self.diverged = 0
+        self.retracted = 0
+        self.is_failing = False
+        self.is_complete = False
         self.stop = None
         self.marks = {}
         self.skipped = []
@@ -95,9 +122,12 @@ class GroupOutcomes:
         """Record that the entries from `first` to `last` were applied; `checksums` is empty or has one for each."""
         if first == self.last + 1 and checksums:
             self.checksums += checksums
-        else:
+        else:  # The kept checksums must end with `last` and have no gap, so the earlier ones go.
             self.checksums = checksums[:]
-        self.last, self.chain, self.claim = last, chain, claim
+        self.last = last
+        self.chain = chain
+        self.claim = claim
+        # This is `_row`, inlined: it runs after every job of the state machine.
         body = claim + checksums.tobytes()
         body = _ROW_HEAD.pack(_ROW_CLAIM if claim else _ROW_RUN, len(body), self._number, last, chain) + body
         self._record.write(_ROW_CRC.pack(crc32(body)) + body)
@@ -111,12 +141,17 @@ class GroupOutcomes:
         del self.checksums[: max(0, index + 1 - self.first())]
 
     def clear(self) -> None:
-        """Forget all applied entries; the file follows likewise."""
-        self.last = self.chain = self.retracted = 0
-        self.checksums, self.skipped, self.is_complete, self.claim = array("I"), [], False, b""
+        """Forget all applied entries; the file follows when it is rewritten."""
+        self.last = 0
+        self.chain = 0
+        self.checksums = array("I")
+        self.claim = b""
+        self.retracted = 0
+        self.is_complete = False
+        self.skipped = []
 
     def save(self) -> None:
-        """Write the attributes that `append` does not."""
+        """Write `is_complete`, `stop`, `marks` and `skipped` to the file."""
         self._record.write(self._notes())
 
     def set_diverged(self, index: int) -> None:
@@ -137,17 +172,21 @@ class GroupOutcomes:
 
     def encoded(self) -> bytes:
         """Return the rows that describe this record."""
-        kind, body = _ROW_CLAIM if self.claim else _ROW_RUN, self.claim + self.checksums.tobytes()
-        verdict = _row(_ROW_DIVERGED, b"", self._number, self.diverged) if self.diverged else b""
-        retraction = _row(_ROW_RETRACTED, b"", self._number, self.retracted) if self.retracted else b""
-        return _row(kind, body, self._number, self.last, self.chain) + self._notes() + verdict + retraction
+        kind = _ROW_CLAIM if self.claim else _ROW_RUN
+        rows = _row(kind, self.claim + self.checksums.tobytes(), self._number, self.last, self.chain)
+        rows += self._notes()
+        if self.diverged:
+            rows += _row(_ROW_DIVERGED, b"", self._number, self.diverged)
+        if self.retracted:
+            rows += _row(_ROW_RETRACTED, b"", self._number, self.retracted)
+        return rows
 
     def _notes(self) -> bytes:
         notes = [self.is_complete, self.stop, list(self.marks.items()), self.skipped]
         return _row(_ROW_NOTES, msgpack.packb(notes), self._number)
 
     def take(self, kind: int, index: int, chain: int, body: bytes) -> None:
-        """Take over a row of the file."""
+        """Update this record from one of its rows, while the file is read at a start."""
         if kind == _ROW_DIVERGED:
             self.diverged = index
         elif kind == _ROW_RETRACTED:
@@ -156,19 +195,24 @@ class GroupOutcomes:
             self.claim = body[: CLAIM.size] if kind == _ROW_CLAIM else b""
             checksums = array("I", body[len(self.claim) :])
             if not checksums or index - len(checksums) != self.last:
-                del self.checksums[:]
+                del self.checksums[:]  # The run does not continue the earlier checksums.
             self.checksums += checksums
-            self.last, self.chain = index, chain
+            self.last = index
+            self.chain = chain
         elif kind == _ROW_NOTES:
             is_complete, stop, marks, skipped = msgpack.unpackb(body)
-            self.is_complete, self.stop = is_complete is True, StoppedAt(*map(int, stop)) if stop else None
-            self.marks, self.skipped = {int(at): int(value) for at, value in marks}, list(map(int, skipped))
+            self.stop = StoppedAt(*map(int, stop)) if stop else None
+            self.is_complete = is_complete is True
+            self.marks = {int(at): int(value) for at, value in marks}
+            self.skipped = list(map(int, skipped))
 
 
 @cython.final
 @cython.cclass
 class Outcomes:
-    """The records of all groups of a node.  One thread at a time calls it; nothing is written before `begin`.
+    """The records of all groups of a node, in one file.
+
+    The constructor reads the file.  Nothing is written before `begin`.  One thread at a time calls the methods.
 
     Args:
         file: holds them.
@@ -192,8 +236,8 @@ class Outcomes:
         self._groups = {}
         self._nonce = None  # Of the writer, between `begin` and `close`.
         self._room = 0  # Bytes that may be appended before the file is rewritten.
-        self._retry_in = 0
-        self._has_failed = False
+        self._retry_in = 0  # Writes to leave out before the next attempt, after a failure.
+        self._has_failed = False  # Since the last rewrite; only the first failure is logged.
         try:
             is_complete = self._load(file.read(), previous)
         except (OSError, ValueError, TypeError, OverflowError):
@@ -202,19 +246,24 @@ class Outcomes:
             each.is_complete = each.is_complete and is_complete
 
     def _load(self, data: bytes, previous: int | None) -> bool:
-        """Take over the rows; returns whether none can be missing.  Raises ValueError at a damaged one."""
+        """Read the file's rows, and return whether none can be missing.  Raises ValueError at a damaged one."""
         if not data.startswith(_OUTCOMES_MAGIC):
             return False
-        writer: Any = None, b""
-        for kind, number, index, chain, body in _rows(data, len(_OUTCOMES_MAGIC) + 1):
+        writer_nonce = None
+        writer_boot = b""
+        for kind, number, index, chain, body in _rows(data, len(_OUTCOMES_MAGIC) + len(_INTACT)):
             self.was_closed = kind == _ROW_CLOSED
             if kind == _ROW_WRITER:
-                writer = index, body
+                writer_nonce = index
+                writer_boot = body
             elif kind != _ROW_CLOSED:
                 self._numbered(number).take(kind, index, chain, body)
-        if writer[0] != previous or not data.startswith(_INTACT, len(_OUTCOMES_MAGIC)):
+        if writer_nonce != previous:  # A later process may have applied entries without writing the file.
             return False
-        return self.was_closed or bool(writer[1] and writer[1] == self._file.boot_of_host())
+        if not data.startswith(_INTACT, len(_OUTCOMES_MAGIC)):
+            return False
+        # Rows that were not synced are in the kernel's cache, which lasts until the host restarts.
+        return self.was_closed or bool(writer_boot and writer_boot == self._file.boot_of_host())
 
     def of(self, group: str) -> GroupOutcomes:
         """Return the record of a group."""
@@ -231,7 +280,7 @@ class Outcomes:
         self.rewrite()
 
     def write(self, row: bytes) -> None:
-        """Append a row, whose content the group's record has already."""
+        """Append a row.  The group's record has its content already, so a rewrite of the file can take its place."""
         self._room -= len(row)
         if self._room >= 0:
             try:
@@ -249,12 +298,16 @@ class Outcomes:
         if self._nonce is None:
             return
         data = self._encoded(self._nonce)
+        # An operator's marks, and the knowledge that a state is wrong, must survive a power loss.
+        durably = any(each.marks or each.diverged for each in self._groups.values())
         try:
-            self._file.replace(data, any(each.marks or each.diverged for each in self._groups.values()))
+            self._file.replace(data, durably)
         except OSError as error:
             self._fail(error)
         else:
-            self._room, self._retry_in, self._has_failed = len(data) + _SLACK_BYTES, 0, False
+            self._room = len(data) + _SLACK_BYTES
+            self._retry_in = 0
+            self._has_failed = False
             self._set_failing(False)
 
     def _encoded(self, nonce: int) -> bytes:
@@ -262,9 +315,16 @@ class Outcomes:
         return b"".join([_OUTCOMES_MAGIC, _INTACT, writer, *(each.encoded() for each in self._groups.values())])
 
     def _fail(self, error: OSError) -> None:
+        """Stop appending for a while, and mark the file, so that the next start does not take it for complete."""
         if not self._has_failed:
-            _logger.warning("the record of outcomes cannot be written, and is tried again later: %s", error)
-        self._room, self._retry_in, self._has_failed = -1, _RETRY_WRITES, True
+            _logger.warning(
+                "the record of outcomes cannot be written (%s): the node goes on, and tries again later; "
+                "check the disk of its data directory",
+                error,
+            )
+        self._room = -1
+        self._retry_in = _RETRY_WRITES
+        self._has_failed = True
         try:
             self._file.overwrite(len(_OUTCOMES_MAGIC), _LAGGING)
         except OSError:
@@ -284,13 +344,16 @@ class Outcomes:
 
     def close(self) -> None:
         """Make the file durable and mark it as closed, if `begin` was called.  Nothing is written afterwards."""
-        nonce, self._nonce, self._room = self._nonce, None, -1
+        nonce = self._nonce
+        self._nonce = None
+        self._room = -1
         if nonce is not None:
             with contextlib.suppress(OSError):
                 self.store(nonce)
 
 
 def _row(kind: int, body: bytes, number: int = 0, index: int = 0, chain: int = 0) -> bytes:
+    """Return the bytes of a row; `number` is the group's, and `chain` the log's checksum at `index`."""
     data = _ROW_HEAD.pack(kind, len(body), number, index, chain) + body
     return _ROW_CRC.pack(crc32(data)) + data
 
@@ -298,7 +361,8 @@ def _row(kind: int, body: bytes, number: int = 0, index: int = 0, chain: int = 0
 def _rows(data: bytes, at: int) -> Iterator[tuple[int, int, int, int, bytes]]:
     """Yield kind, group, index, the log's checksum and body of each row; raise ValueError at a damaged one."""
     while at < len(data):
-        head, body = at + _ROW_CRC.size, at + _ROW_CRC.size + _ROW_HEAD.size
+        head = at + _ROW_CRC.size
+        body = head + _ROW_HEAD.size
         if body > len(data):
             raise ValueError
         kind, size, number, index, chain = _ROW_HEAD.unpack_from(data, head)

@@ -1,7 +1,12 @@
-"""Root's work in a directory of another user: new files get that user as owner, and that user's links are not trusted.
+"""Makes it safe for root to write in a data directory that belongs to another user.
 
-Nothing here has an effect in a process of any other user.  An owner is changed only through a descriptor that was
-opened without following a link, so a race with the directory's owner cannot make root give away another file.
+An operator may run a command such as `raftplug restore` as root, while the node runs as a service user.  That has two
+dangers.  Files that root creates would be unreadable for the node, so they get that user as their owner.  And that user
+could plant a symbolic link that leads root to somebody else's files, so such links are refused.
+
+An owner is changed only through a descriptor that was opened without following a link, so a race with the directory's
+owner cannot make root give away another file.  A process of any other user than root changes no owner, and refuses no
+link.
 """
 
 from __future__ import annotations
@@ -19,7 +24,8 @@ from raftplug.errors import StorageFailed
 from raftplug.system import IS_POSIX, is_root
 
 _DATABASES: Final = ("raftplug.journal", "raftplug.sqlite3")  # Of formats 3 and 2.
-_MOST_LINKS: Final = 40
+_MOST_LINKS: Final = 40  # In one path; Linux follows no more.
+# Opens what a name itself stands for: it follows no link, and does not wait for the writer of a pipe.
 _ENTRY: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK if IS_POSIX else os.O_RDONLY
 
 
@@ -30,6 +36,7 @@ def inherit(descriptor: int, directory: int) -> None:
 
 
 def _owner(directory: int) -> os.stat_result:
+    """Return the status of the directory or database whose owner new files in `directory` should get."""
     own = os.fstat(directory)
     if own.st_uid == 0 and not own.st_mode & stat.S_ISVTX:  # Anybody may put a file into /tmp.
         for name in _DATABASES:
@@ -52,7 +59,12 @@ def give(descriptor: int, model: os.stat_result) -> None:
 
 @cache
 def _warn(user: int, reason: str | None) -> None:
-    logging.getLogger("raftplug").warning("new files belong to root, and not to user %d: chown: %s", user, reason)
+    """Log a failed change of owner, once for each user and reason."""
+    logging.getLogger("raftplug").warning(
+        "new files belong to root, and not to user %d: chown: %s; give them to that user before the node runs as it",
+        user,
+        reason,
+    )
 
 
 def make_directory(path: str, model: os.stat_result | None = None) -> None:
@@ -79,7 +91,9 @@ def inherit_below(path: str) -> None:
         return
     with contextlib.suppress(OSError), opened(os.path.dirname(path)) as parent:
         model = _owner(parent)
-        for _, _, names, directory in os.fwalk(os.path.basename(path), dir_fd=parent) if model.st_uid else ():
+        if model.st_uid == 0:
+            return
+        for _, _, names, directory in os.fwalk(os.path.basename(path), dir_fd=parent):
             give(directory, model)
             for name in names:
                 with contextlib.suppress(OSError), opened(name, _ENTRY, directory) as file:
@@ -100,18 +114,25 @@ def refuse_planted(path: str, *, below: bool = False) -> None:
         return
     for link, user in _links(path):
         target = Path(os.path.realpath(path))
-        if user != 0 and user != next(filter(os.path.exists, (target, *target.parents))).stat().st_uid:
+        if user != 0 and user != _nearest_existing(target).stat().st_uid:
             raise StorageFailed(
                 f"{link} is a symbolic link of user {user}, and leads to {target}, which is not that user's, so root "
                 "does not follow it: remove it, or accept it with `chown -h root`"
             )
-    for directory, inner, names in os.walk(path) if below else ():
-        for name in filter(os.path.islink, (os.path.join(directory, each) for each in (*inner, *names))):
-            refuse_planted(name)
+    if below:
+        for directory, subdirectories, files in os.walk(path):
+            for name in (*subdirectories, *files):
+                if os.path.islink(inner := os.path.join(directory, name)):
+                    refuse_planted(inner)
+
+
+def _nearest_existing(path: Path) -> Path:
+    """Return the path if it exists, and otherwise the innermost directory above it that does."""
+    return next(filter(os.path.exists, (path, *path.parents)))
 
 
 def _links(path: str) -> Iterator[tuple[str, int]]:
-    """Each symbolic link that the system follows for a path, with its owner."""
+    """Yield each symbolic link that the system follows for a path, with its owner."""
     left = Path(path)
     for _ in range(_MOST_LINKS):
         link = next(filter(os.path.islink, (*reversed(left.parents), left)), None)
@@ -123,7 +144,7 @@ def _links(path: str) -> Iterator[tuple[str, int]]:
 
 @contextlib.contextmanager
 def opened(path: str, flags: int | None = None, directory: int | None = None) -> Iterator[int]:
-    """A descriptor for a block; by default of a directory.  `path` is relative to `directory`, if that is given."""
+    """Keep a descriptor open during a block; by default of a directory.  `path` may be relative to `directory`."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY if flags is None else flags, dir_fd=directory)
     try:
         yield descriptor

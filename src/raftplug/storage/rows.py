@@ -1,6 +1,8 @@
-"""Rows of bytes that change in atomic transactions, and an implementation in a dict.
+"""The lower layer of the storage: rows of bytes that change in atomic transactions.
 
-`records` requires nothing else of a disk.
+A row has the key (table, name, number), where the name is usually a group's.  `Transactional` is all that
+`RecordStorage` requires of a disk.  `journal.Journal` implements it in files, and `MemoryRows` in a dict.  `Planned`
+holds back changes while a node starts.
 """
 
 from __future__ import annotations
@@ -9,20 +11,20 @@ import threading
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftplug.storage.outcome_file import OutcomeFile
 
-_Result = TypeVar("_Result")
 REPLACE: Final = (
     "if other nodes have a quorum, replace this node's data: start it with the same id on an empty directory; "
     "if it is the only node, restore a backup; "
     "keep this directory until the data is safe elsewhere"
 )
+"""The remedy at the end of each error about damaged data."""
 
 
 def without_remedy(error: Exception | str) -> str:
-    """Return the text of an error for damage that the node repairs by itself."""
+    """Return an error's text without `REPLACE`, for damage that the node repairs by itself."""
     return str(error).removesuffix(f": {REPLACE}")
 
 
@@ -92,6 +94,12 @@ class Transactional(ABC):
             StorageFailed: any other failure.
         """
 
+    @abstractmethod
+    def close(self) -> None:
+        """Release all resources.  May be called again."""
+
+    # The remaining methods matter only for files.  Their defaults suit any other store.
+
     def require_room(self, size: int) -> None:  # noqa: B027  (Memory has no such limit.)
         """Before an `apply` with pieces: raise DiskFull unless `size` bytes fit, and leave room for the log."""
 
@@ -114,19 +122,15 @@ class Transactional(ABC):
         return False
 
     def begin_tail(self, group: str, *state: Any) -> Any:
-        """Begin a shorter way for the usual transactions: see `Journal.begin_tail`.  None: there is none."""
+        """Enter a fast path for appends to a group's log, and return its encoder, or None: see `Journal.begin_tail`."""
         return None
 
     def write_tail(self, encoded: Any) -> None:
-        """Apply a transaction that what `begin_tail` returned has encoded.  Raises as `apply`."""
+        """Apply a transaction that this encoder has encoded.  Raises as `apply`."""
         raise NotImplementedError
 
     def end_tail(self) -> None:  # noqa: B027  (Nothing was begun.)
-        """End the shorter way.  Call it before `apply`."""
-
-    @abstractmethod
-    def close(self) -> None:
-        """Release all resources.  May be called again."""
+        """Leave the fast path.  Call it before `apply`."""
 
 
 class MemoryRows(Transactional):
@@ -136,7 +140,7 @@ class MemoryRows(Transactional):
         self.where = "memory"
         self.outcome_file = OutcomeFile()
         self._values: dict[tuple[str, str], dict[int, bytes]] = {}
-        self._numbers: dict[tuple[str, str], list[int]] = {}
+        self._numbers: dict[tuple[str, str], list[int]] = {}  # The keys of each dict in `_values`, sorted.
         self._lock = threading.Lock()
 
     def names(self, table: str) -> list[str]:
@@ -168,7 +172,8 @@ class MemoryRows(Transactional):
                         insort(numbers, change.number)
                     rows[change.number] = change.value
                 else:
-                    low, high = bisect_left(numbers, change.low), bisect_right(numbers, change.high)
+                    low = bisect_left(numbers, change.low)
+                    high = bisect_right(numbers, change.high)
                     for number in numbers[low:high]:
                         del rows[number]
                     del numbers[low:high]
@@ -178,14 +183,17 @@ class MemoryRows(Transactional):
 
 
 class Planned(Transactional):
-    """Planned changes over stored rows, so that a refused start writes nothing.
+    """Collects changes in `changes` instead of applying them, so that a start can still be refused without a write.
+
+    Only `names` and `get` show the changes.  That is enough for a start, which only puts identity and new groups.
 
     Args:
         base: the stored rows; closed with this object.
     """
 
     def __init__(self, base: Transactional) -> None:
-        self.where, self.lost = base.where, base.lost
+        self.where = base.where
+        self.lost = base.lost
         self.changes: list[Put | Delete] = []
         self._base = base
         self._new = MemoryRows()  # Only names that `base` lacks, except for the node's own row.

@@ -1,4 +1,6 @@
-"""Checks of stored data in small steps, for a running node's scrubber and for `raftplug verify`.
+"""Checks of stored data in small steps, for `raftplug verify` and for a running node's scrubber.
+
+A *scrub* reads data that nothing else needs at present, so that decay of the disk is found while it can be repaired.
 
 A check is an iterator.  Each step is short and yields the bytes that it has read, so the caller sets the pace.
 
@@ -9,7 +11,6 @@ that were durable when it began, and ignores whatever follows them.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
@@ -17,15 +18,15 @@ from typing import Final
 
 from raftplug.errors import Corrupt
 from raftplug.storage import snapshot_format
-from raftplug.storage.directory import SCRUBBED_NAME, create, read_hint
+from raftplug.storage.directory import SCRUBBED_NAME
 from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.filesystem import SHORTAGES, create, read_hint
 from raftplug.storage.interface import Storage, StoredSnapshot
 from raftplug.storage.opening import FILE_NAME, FORMAT, name_of
 from raftplug.storage.owner import opened
 from raftplug.storage.segment import Header, decode_header, records
 from raftplug.system import read_uncached
 
-_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # These errors say nothing about the file.
 _TIME_DIGITS: Final = 15  # Always, so that rewriting the time needs no free space.
 
 
@@ -60,12 +61,14 @@ def check_journal(storage: DirectoryStorage, report: Callable[[str, str], None])
 
 
 def _check_format(path: str) -> Iterator[int]:
+    """Check the file that names the directory's format."""
     data = yield from _read(path, len(FORMAT))
     if data != FORMAT:
         raise Corrupt(f"{path} is damaged: it does not record {FORMAT.decode().strip()!r}")
 
 
 def _check_segment(path: str, header: Header, sequences: range) -> Iterator[int]:
+    """Check that a file of the journal has this header, and a valid record for each of the sequence numbers."""
     data = yield from _read(path, header.size)
     if decode_header(data, len(data)) != header:
         raise Corrupt(f"{path} is damaged or cut off")
@@ -77,7 +80,7 @@ def _check_segment(path: str, header: Header, sequences: range) -> Iterator[int]
 
 
 def _read(path: str, size: int) -> Generator[int, None, bytes]:
-    """Return the content of a file that should have `size` bytes."""
+    """Return the content of a file that should have `size` bytes.  The kernel's cache could hide the disk's damage."""
     parts = []
     left = size
     try:
@@ -88,7 +91,7 @@ def _read(path: str, size: int) -> Generator[int, None, bytes]:
             parts.append(part)
             yield len(part)
     except OSError as error:
-        if error.errno in _SHORTAGES:
+        if error.errno in SHORTAGES:
             raise
         raise Corrupt(f"{path} could not be read ({error.strerror or error})") from None
     return b"".join(parts)

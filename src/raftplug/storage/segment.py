@@ -1,10 +1,16 @@
-"""The format of a segment file: its header, its records, and the identifier that proves the newest record.
+"""Reads the format of a *segment file*, which is one of the journal's files.  `blocks` encodes its records.
 
-docs/internals/formats.md describes every byte.  A record holds one transaction.  Its identifier is in the next 4 KB
-block, so that one write and one sync cover both, and damage to one block leaves one of them intact (Alagappan et al.,
-"Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, §3.3).  The identifier also holds a copy of the
-record's header, and the XOR of its body's blocks, which restores one missing block, whether a crash or later damage
-caused the loss.
+    header | record | record | ... | newest record | identifier | zeros
+
+The header fills the first block of 4 KB.  Each *record* holds one transaction.  Files come in *pairs*, and consecutive
+records alternate between the two files, or *lanes*, of a pair.  docs/internals/formats.md describes every byte.
+
+A checksum alone cannot tell a record that a crash has torn, which may be dropped, from an acknowledged one that was
+damaged later.  For an older record, a later one answers that.  For the newest, its *identifier* does.  It lies in the
+next block, so that one write and one sync cover both, and damage to one block leaves one of them intact (Alagappan et
+al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, §3.3).  It holds a copy of the record's header,
+and the XOR of its body's blocks, which restores one missing block, whatever caused the loss.  The file's next record
+overwrites it.
 """
 
 from __future__ import annotations
@@ -33,11 +39,14 @@ BLOCK: Final = BLOCK_BYTES
 VERSION: Final = 3
 TABLES: Final = ("node", "configuration", "state", "snapshot", "piece", "log")
 NONCE_BYTES: Final = 16
+TABLE: Final = {table: number for number, table in enumerate(TABLES)}
+"""The number by which a record names each table."""
+RECORD_BYTES: Final = RECORD.size + CHECKSUM.size
+"""The size of a record without its body."""
 
 _FILE_MAGIC: Final = b"raftplug"
 _FILE: Final = Struct("<8sIIIQ16s")  # Magic, version, number, lane, size, nonce; then a checksum.
-RECORD_BYTES: Final = RECORD.size + CHECKSUM.size
-TABLE: Final = {table: number for number, table in enumerate(TABLES)}
+_MISPLACED: Final = "blocks are at the wrong offset"
 
 
 class Header(NamedTuple):
@@ -103,7 +112,7 @@ class Identifier(NamedTuple):
         header: the record's header.
         sums: checksum of the body's part in each block.
         at: offset of the identifier.
-        parity: offset of the XOR of these parts; of the body itself, if it is one part.
+        parity: offset of the XOR of the body's parts; of the body itself, if it is one part.
     """
 
     sequence: int
@@ -146,14 +155,16 @@ def decode_header(data: bytes, file_bytes: int) -> Header | None:
 
 def written_bytes(start: int, length: int) -> int:
     """Return the maximum size of what `core.encode_record` returns for a body of `length` bytes."""
-    proof = IDENTIFIER.size + RECORD_BYTES + CHECKSUM.size * (length // BLOCK + 3)
-    return rounded(start + RECORD_BYTES + length) - start + proof + min(length, BLOCK)
+    # A body touches at most two blocks more than it fills.  Each has a checksum, and so has the identifier itself.
+    identifier = IDENTIFIER.size + RECORD_BYTES + CHECKSUM.size * (length // BLOCK + 3)
+    parity = min(length, BLOCK)
+    return rounded(start + RECORD_BYTES + length) - start + identifier + parity
 
 
 def decode_record(data: bytes, start: int, seed: int) -> Record | None:
     """Return the record at offset `start`; None if there is none, or it is damaged."""
     body = start + RECORD_BYTES
-    if data[start : start + 4] != RECORD_MAGIC or body > len(data):
+    if data[start : start + len(RECORD_MAGIC)] != RECORD_MAGIC or body > len(data):
         return None
     _, length, *stamp = RECORD.unpack_from(data, start)
     end = body + length
@@ -167,7 +178,7 @@ def decode_record(data: bytes, start: int, seed: int) -> Record | None:
 
 
 def records(data: bytes, seed: int) -> Iterator[Record]:
-    """Yield all valid records of a segment file in order; skip other bytes."""
+    """Yield all valid records of a segment file in order.  After a damaged one, search for the next."""
     at = BLOCK
     while at >= 0:
         record = decode_record(data, at, seed)
@@ -180,12 +191,13 @@ def records(data: bytes, seed: int) -> Iterator[Record]:
 
 def changes(data: bytes, record: Record) -> Iterator[Change]:
     """Yield the changes of a valid record."""
-    begin, unpack = record.start + RECORD_BYTES, CHANGE.unpack_from
+    begin = record.start + RECORD_BYTES
+    unpack = CHANGE.unpack_from
     while begin < record.end:
         kind, table, name_length, number, length = unpack(data, begin)
-        named = begin + CHANGE.size
-        start = named + name_length
-        yield kind == PUT, table, data[named:start], number, begin, start, start + length
+        name_start = begin + CHANGE.size
+        start = name_start + name_length
+        yield kind == PUT, table, data[name_start:start], number, begin, start, start + length
         begin = start + length
 
 
@@ -203,7 +215,7 @@ def identifiers(data: bytes, seed: int, at: int) -> Iterator[Identifier]:
         if not data.startswith(IDENTIFIER_MAGIC, begin):
             continue
         _, start = IDENTIFIER.unpack_from(data, begin)
-        copy = begin + IDENTIFIER.size
+        copy = begin + IDENTIFIER.size  # Of the record's header.
         _, length, sequence, *_ = RECORD.unpack_from(data, copy)
         body = start + RECORD_BYTES
         count = len(_parts(body, body + length))
@@ -211,7 +223,10 @@ def identifiers(data: bytes, seed: int, at: int) -> Iterator[Identifier]:
         if data[end : end + CHECKSUM.size] == CHECKSUM.pack(crc32(data[begin:end], seed)):
             header = data[copy : copy + RECORD_BYTES]
             sums = Struct(f"<{count}I").unpack_from(data, copy + RECORD_BYTES)
-            yield Identifier(sequence, start, body, body + length, header, sums, begin, end + CHECKSUM.size)
+            parity = end + CHECKSUM.size
+            yield Identifier(
+                sequence, start, body, end=body + length, header=header, sums=sums, at=begin, parity=parity
+            )
 
 
 def restored(data: bytes, found: Identifier) -> bytes | None:
@@ -221,34 +236,42 @@ def restored(data: bytes, found: Identifier) -> bytes | None:
         ValueError: blocks are in each other's place, which a crash does not cause.
     """
     if found.at != rounded(found.end):
-        raise ValueError("blocks are at the wrong offset")
+        raise ValueError(_MISPLACED)
     parts = _parts(found.body, found.end)
-    lacks = [each for each, wanted in zip(parts, found.sums, strict=True) if crc32(data[slice(*each)]) != wanted]
+    missing = [each for each, wanted in zip(parts, found.sums, strict=True) if crc32(data[slice(*each)]) != wanted]
     body = data[found.body : found.end]
-    if lacks:
-        low, high = lacks[0]
+    if missing:
+        low, high = missing[0]
         if len(parts) == 1:
             part = data[found.parity : found.parity + len(body)]
         else:
-            now = core.block_parity(body, found.body)
+            # The stored and the present parity differ by exactly the error in the one wrong part.
+            stored_parity = data[found.parity : found.parity + BLOCK]
+            present_parity = core.block_parity(body, found.body)
             columns = slice(low % BLOCK, low % BLOCK + high - low)
-            part = _xor(data[low:high], now[columns], data[found.parity : found.parity + BLOCK][columns])
-        if len(lacks) > 1 or crc32(part) != found.sums[parts.index(lacks[0])]:
-            _check_order(data, found, lacks)
+            part = _xor(data[low:high], present_parity[columns], stored_parity[columns])
+        if len(missing) > 1 or crc32(part) != found.sums[parts.index(missing[0])]:
+            _refuse_swapped_blocks(data, found, missing)
             return None
         body = data[found.body : low] + part + data[high : found.end]
     return found.header + body
 
 
-def _check_order(data: bytes, found: Identifier, lacks: Sequence[tuple[int, int]]) -> None:
-    """Search for the content of two missing blocks in each other's place, and after the identifier's first block."""
-    if len(lacks) > 2:
+def _refuse_swapped_blocks(data: bytes, found: Identifier, missing: Sequence[tuple[int, int]]) -> None:
+    """Raise ValueError if a missing part of a record turns up in another block.
+
+    Two swapped blocks would otherwise look like a write that a crash has torn, and the record would be dropped although
+    it was acknowledged.  The search covers the missing parts' blocks, and all after the identifier's first one.
+    """
+    if len(missing) > 2:
         return
-    places = [low // BLOCK * BLOCK for low, _ in lacks] + list(range(found.at + BLOCK, len(data), BLOCK))
-    for low, high in lacks:
+    blocks = [low // BLOCK * BLOCK for low, _ in missing] + list(range(found.at + BLOCK, len(data), BLOCK))
+    for low, high in missing:
         wanted = found.sums[low // BLOCK - found.body // BLOCK]
-        if any(crc32(data[place + low % BLOCK : place + low % BLOCK + high - low]) == wanted for place in places):
-            raise ValueError("blocks are at the wrong offset")
+        for block in blocks:
+            start = block + low % BLOCK
+            if crc32(data[start : start + high - low]) == wanted:
+                raise ValueError(_MISPLACED)
 
 
 def _parts(start: int, end: int) -> Sequence[tuple[int, int]]:

@@ -35,7 +35,9 @@ FORMAT_WITH_SEALS: Final = 4
 """The head has a fourth field: see `Verifier.plain`.  A fifth, True, says that no transition came before."""
 LARGEST_PIECE: Final = 1 << 20
 _DIGEST_BYTES: Final = 32
-_PLACE: Final = Struct("<QQI")
+_PLACE: Final = Struct("<QQI")  # Index, term and checksum of the last entry that a snapshot covers.
+_HEAD_FIELDS: Final = 3  # In every format.
+_SESSION_FIELDS: Final = 5  # Of the table of sessions in `FORMAT`.
 _MOST_PIECES: Final = 1 << 31
 _END: Final = object()
 
@@ -85,7 +87,7 @@ def contents(
         if is_empty:
             head.append(True)
     else:
-        has_protocol = len(sessions) > 5
+        has_protocol = len(sessions) > _SESSION_FIELDS
         head = [FORMAT_WITH_PROTOCOL if has_protocol else FORMAT, kind, configuration]
     yield codec.encode(head)
     yield from codec.encode_in_parts(sessions)
@@ -118,9 +120,9 @@ class Reader:
             raise MalformedMessage(f"snapshot layout {layout} is newer than this version reads: upgrade raftplug")
         has_agreement = layout == FORMAT_WITH_SEALS
         self.is_empty: bool = has_agreement and head[4:] == [True]
-        fields = 3 + int(has_agreement) + int(self.is_empty)
+        fields = _HEAD_FIELDS + int(has_agreement) + int(self.is_empty)
         if layout < FORMAT or len(head) != fields or head[1] not in (PLAIN, STREAM, WITNESS):
-            raise MalformedMessage("not a snapshot of this version")
+            raise MalformedMessage("not a snapshot of this version: its head has an unknown format")
         self.kind: int = head[1]
         self.configuration: list[Any] = head[2]
         self.agreement = head[3] if has_agreement else None

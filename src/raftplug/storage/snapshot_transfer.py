@@ -23,10 +23,11 @@ from raftplug.wire.window import Window
 if TYPE_CHECKING:
     from raftplug.core import Message
 
-_OFFER: Final = Struct("<QI32s")
-_REQUEST: Final = Struct("<32sI")
-_ANSWER: Final = Struct("<32sIBI")
+_OFFER: Final = Struct("<QI32s")  # The snapshot's size, its number of pieces, and its digest.
+_REQUEST: Final = Struct("<32sI")  # The snapshot's digest, and the piece's number.
+_ANSWER: Final = Struct("<32sIBI")  # The same, `_HERE` or `_GONE`, and the checksum of the data, which follows.
 END_NUMBER: Final = (1 << 32) - 1
+"""In place of a piece's number, it says that the download has ended."""
 NO_ROOM: Final = "there is no room for"
 """Begins the refusal of a snapshot that does not fit on the node's disk."""
 _HERE: Final = 1
@@ -46,7 +47,7 @@ def decode_offer(message: Message) -> StoredSnapshot:
         MalformedMessage: the offer has a wrong length, or impossible numbers.
     """
     if len(message.data) != _OFFER.size:
-        raise MalformedMessage("a snapshot offer with a wrong length")
+        raise MalformedMessage(f"a snapshot offer with a wrong length: {len(message.data)} bytes, not {_OFFER.size}")
     size, count, digest = _OFFER.unpack(message.data)
     return checked(StoredSnapshot(message.index, message.log_term, message.hint, size, count, digest))
 
@@ -85,7 +86,8 @@ def decode_request(body: bytes) -> tuple[bytes, int]:
         MalformedMessage: it has the wrong length.
     """
     if len(body) != _REQUEST.size:
-        raise MalformedMessage("a request for a piece of a snapshot with a wrong length")
+        text = "a request for a piece of a snapshot with a wrong length"
+        raise MalformedMessage(f"{text}: {len(body)} bytes, not {_REQUEST.size}")
     return _REQUEST.unpack(body)
 
 

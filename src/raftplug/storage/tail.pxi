@@ -1,175 +1,256 @@
-"""The compiled encoder of a journal's most frequent transaction: a part of `_core.pyx`.
+"""`Tail`, the fast path of a commit: it encodes a write that only appends entries to the tail of one group's log.
 
-It only encodes.  `RecordStorage.commit` chooses it, and `Journal` writes and syncs its bytes.
+Nearly all commits of a busy node are such *plain appends*.  The general path turns a `Write` into rows, the rows into
+changes, and those into a record, and then updates the journal's index.  A `Tail` produces the same bytes in one call.
+It keeps its own copy of the few numbers that change from one record to the next, and collects the places of the new
+rows until the index needs them.
+
+It does no I/O.  `RecordStorage.commit` offers it each write, and `Journal.write_tail` writes and syncs the result.  The
+first write that it declines ends it, and `Journal.end_tail` takes the numbers back.  The Python core has no fast path.
+
+This file is included in `_core.pyx`.  It uses the encoders of `commit_record.pxi`.
 """
 
 from hashlib import blake2b
 
 
-cdef struct Lane:
-    u64 end, size
-    u32 seed
+cdef enum:  # Positions in the tuple `interface.Write`.
+    WRITE_GROUP = 0
+    WRITE_TERM = 1
+    WRITE_VOTE = 2
+    WRITE_FIRST = 3
+    WRITE_BLOCK = 4
+    WRITE_OTHERS = 5
+
+cdef enum:
+    LOG_ROW_BYTES = 1 << 20  # As `write_plan._ROW_BYTES`: the general path splits a larger block into several rows.
+    MSGPACK_NUMBER_BYTES = 9  # At most.
+    MSGPACK_UINT8 = 0xCC
+    MSGPACK_UINT16 = 0xCD
+    MSGPACK_UINT32 = 0xCE
+    MSGPACK_UINT64 = 0xCF
+
+
+cdef struct Lane:  # One of the two files that the records alternate between.
+    u64 end  # Of its last record.
+    u64 size
+    u32 seed  # The initial value of its checksums.
 
 
 cdef inline u8 *pack_number(u8 *p, u64 number) noexcept nogil:
-    """Write a number as msgpack does; return the end."""
+    """Write an unsigned number as msgpack does, in the fewest bytes; return the end."""
     cdef int size, i
     if number < 128:
         p[0] = <u8>number
         return p + 1
-    size = 1 if number < 1 << 8 else 2 if number < 1 << 16 else 4 if number < 1ULL << 32 else 8
-    p[0] = 0xCC if size == 1 else 0xCD if size == 2 else 0xCE if size == 4 else 0xCF
-    for i in range(size):
+    if number < 1 << 8:
+        p[0] = MSGPACK_UINT8
+        size = 1
+    elif number < 1 << 16:
+        p[0] = MSGPACK_UINT16
+        size = 2
+    elif number < 1ULL << 32:
+        p[0] = MSGPACK_UINT32
+        size = 4
+    else:
+        p[0] = MSGPACK_UINT64
+        size = 8
+    for i in range(size):  # Big-endian.
         p[1 + i] = <u8>(number >> 8 * (size - 1 - i))
     return p + 1 + size
 
 
 @cython.final
 cdef class Tail:
-    """Encodes the usual transactions of a journal: entries that follow a group's log, and the group's state.
+    """Encodes consecutive plain appends of one group.  Each record puts two rows: the entries, and the group's state.
 
-    The bytes are those of `RecordStorage` and `Journal`, whose place it takes: see `Journal.begin_tail`.
+    Call `encode`, write and sync its bytes, and then call `written`.  Without that call nothing advances, so a write
+    that found the disk full can be encoded again.
 
     Args:
         group: its name.
         tables: the numbers of the tables "log" and "state".
-        state: term, vote, last index and its checksum.
-        row: the bytes of the state's row before the last two of them, those after them, and the initial value of its
-            checksum.
-        others: the other fields of a usual `Write`.
-        lanes: end, size and seed of each file.
-        stamp: of the last record.
-        checksum: of the last record.
-        digest: of the small rows after it, without this state's row.
-        mark: of the state's row.
-        may_split: whether the next pair is to be created once a file is half full.
-        reserve: bytes that stay free in a file.
+        state: the group's term, vote, last index, and the log's checksum at that index.
+        row: the constant parts of the state row: its bytes before the last index, its bytes after the log's checksum,
+            and the initial value of the row's own checksum.
+        others: the fields after `block` that the `Write` of a plain append has.
+        lanes: the fields of a `Lane`, for each of the two files.
+        stamp: the `segment.Stamp` of the journal's last record.
+        checksum: of that record.
+        digest: the XOR of the hashes of all small rows (see `index`) except this group's state row.
+        state_hash: the hash of that row.
+        needs_next_pair: whether the next pair of files has yet to be created.  The general path begins that when a
+            file becomes half full, so the record that crosses the middle is declined.
+        reserve: bytes that must stay free at the end of a file.
     """
 
+    # Constant.
     cdef readonly str group
-    cdef bytes name, before, after
+    cdef bytes name  # The group's, encoded.
+    cdef readonly long long term
     cdef object vote
     cdef tuple others
-    cdef readonly long long term, last
-    cdef readonly u32 chain, checksum
-    cdef u32 seal
-    cdef u8 log, table
+    cdef u8 log_table, state_table
+    cdef bytes state_prefix, state_suffix
+    cdef u32 seal_seed
+    cdef u64 others_digest
+    cdef bint needs_next_pair
+    cdef u64 reserve
+
+    # As of the last durable record.
+    cdef readonly long long last
+    cdef readonly u32 chain  # The log's checksum at `last`.
+    cdef readonly u32 checksum  # The record's own.
+    cdef Stamp stamp
+    cdef u64 start
+    cdef u64 state_hash
     cdef Lane[2] lanes
-    cdef Stamp stamp, next
-    cdef u64 others_digest, mark, next_mark
-    cdef u64 reserve, start, next_start, next_end
-    cdef bint may_split
-    cdef long long first, next_last
+
+    # Of the record that was encoded last; `written` adopts them.
+    cdef long long next_first, next_last
     cdef u32 next_chain, next_checksum
+    cdef Stamp next_stamp
+    cdef u64 next_start, next_end
+    cdef u64 next_state_hash
     cdef bytes body
-    cdef size_t state_at
+    cdef size_t state_at  # Where the change of the state row begins in `body`.
+
+    # For the journal's index: see `take`.
     cdef readonly list rows
     cdef readonly tuple state
 
     def __cinit__(
-        self, str group not None, tables, state, row, tuple others not None, lanes, stamp, checksum, digest, mark,
-        bint may_split, reserve,
+        self, str group not None, tables, state, row, tuple others not None, lanes, stamp, checksum, digest,
+        state_hash, bint needs_next_pair, reserve,
     ):
         cdef int i
-        self.group, self.name, self.others = group, group.encode(), others
-        self.log, self.table = tables
+        self.group = group
+        self.name = group.encode()
+        self.others = others
+        self.log_table, self.state_table = tables
         self.term, self.vote, self.last, self.chain = state
-        self.before, self.after, self.seal = row
+        self.state_prefix, self.state_suffix, self.seal_seed = row
         for i in range(2):
             self.lanes[i].end, self.lanes[i].size, self.lanes[i].seed = lanes[i]
         (
             self.stamp.sequence, self.stamp.previous, self.stamp.oldest, self.stamp.newest, self.stamp.begins,
             self.stamp.digest,
         ) = stamp
-        self.checksum, self.others_digest, self.mark = checksum, digest, mark
-        self.may_split, self.reserve = may_split, reserve
+        self.checksum = checksum
+        self.others_digest = digest
+        self.state_hash = state_hash
+        self.needs_next_pair = needs_next_pair
+        self.reserve = reserve
         self.rows = []
 
     def __reduce__(self):
         raise refusals.copied(self)
 
     def encode(self, write):
-        """The lane, the start and the end of the record for a `Write`, and its bytes; None if it is not a usual one."""
+        """Return the lane, the start and the end of the record for a `Write`, and the bytes to write at that start.
+
+        Return None if the write needs the general path, which also reports an invalid one.
+        """
         cdef tuple fields
         cdef bytes block, value
         cdef u8 *at
-        cdef Py_ssize_t size
-        cdef u64 start, needed, length
-        cdef Py_ssize_t i
+        cdef u8 *row
+        cdef Py_ssize_t block_size, head_size, i
+        cdef u64 value_size, body_size, start, needed
         cdef int lane
-        if not isinstance(write, tuple) or len(write) != 5 + len(self.others):
+
+        # Is it a plain append of this group, directly after the last one?
+        if not isinstance(write, tuple) or len(write) != WRITE_OTHERS + len(self.others):
             return None
-        fields = <tuple>write  # A subclass.
-        if fields[3] != self.last + 1 or fields[1] != self.term or fields[0] != self.group:
+        fields = <tuple>write  # Without the cast, Cython refuses a subclass of tuple.
+        if fields[WRITE_FIRST] != self.last + 1 or fields[WRITE_TERM] != self.term or fields[WRITE_GROUP] != self.group:
             return None
         for i in range(len(self.others)):
-            if fields[5 + i] is not self.others[i] and fields[5 + i] != self.others[i]:
+            if fields[WRITE_OTHERS + i] is not self.others[i] and fields[WRITE_OTHERS + i] != self.others[i]:
                 return None
-        block = fields[4]
-        size = PyBytes_GET_SIZE(block)
-        if not size or size > 1 << 20 or fields[2] != self.vote:
+        block = fields[WRITE_BLOCK]
+        block_size = PyBytes_GET_SIZE(block)
+        if not block_size or block_size > LOG_ROW_BYTES or fields[WRITE_VOTE] != self.vote:
             return None
         try:
-            self.next_last, self.next_chain, _ = end_of_block(block, fields[3], self.chain, 0, self.term)
+            self.next_last, self.next_chain, _ = end_of_block(block, fields[WRITE_FIRST], self.chain, 0, self.term)
         except MalformedMessage:
             return None
-        # The state's row.
-        value = PyBytes_FromStringAndSize(
-            NULL, 22 + PyBytes_GET_SIZE(self.before) + PyBytes_GET_SIZE(self.after)  # At most: see below.
-        )
-        at = <u8 *>PyBytes_AS_STRING(value) + 4
-        memcpy(at, PyBytes_AS_STRING(self.before), PyBytes_GET_SIZE(self.before))
-        at = pack_number(pack_number(at + PyBytes_GET_SIZE(self.before), <u64>self.next_last), self.next_chain)
-        memcpy(at, PyBytes_AS_STRING(self.after), PyBytes_GET_SIZE(self.after))
-        length = <u64>(at + PyBytes_GET_SIZE(self.after) - <u8 *>PyBytes_AS_STRING(value))
-        at = <u8 *>PyBytes_AS_STRING(value)
-        store32(at, crc(at + 4, length - 4, self.seal))
-        # The body, and its record.
-        self.state_at = CHANGE_BYTES + PyBytes_GET_SIZE(self.name) + size
-        self.body = PyBytes_FromStringAndSize(
-            NULL, self.state_at + CHANGE_BYTES + PyBytes_GET_SIZE(self.name) + <Py_ssize_t>length
-        )
-        at = <u8 *>PyBytes_AS_STRING(self.body)
+
+        # The state row: a seal, which is the checksum of the rest, and the state with the log's new end.
+        value_size = CHECKSUM_BYTES + PyBytes_GET_SIZE(self.state_prefix) + PyBytes_GET_SIZE(self.state_suffix)
+        value = PyBytes_FromStringAndSize(NULL, value_size + 2 * MSGPACK_NUMBER_BYTES)
+        row = <u8 *>PyBytes_AS_STRING(value)
+        at = row + CHECKSUM_BYTES
+        memcpy(at, PyBytes_AS_STRING(self.state_prefix), PyBytes_GET_SIZE(self.state_prefix))
+        at = pack_number(at + PyBytes_GET_SIZE(self.state_prefix), <u64>self.next_last)
+        at = pack_number(at, self.next_chain)
+        memcpy(at, PyBytes_AS_STRING(self.state_suffix), PyBytes_GET_SIZE(self.state_suffix))
+        value_size = <u64>(at + PyBytes_GET_SIZE(self.state_suffix) - row)
+        store32(row, crc(row + CHECKSUM_BYTES, value_size - CHECKSUM_BYTES, self.seal_seed))
+
+        # The record's body: a change for each of the two rows.
+        head_size = CHANGE_BYTES + PyBytes_GET_SIZE(self.name)
+        self.state_at = head_size + block_size
+        body_size = self.state_at + head_size + value_size
+        self.body = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>body_size)
         at = write_change(
-            at, 1, self.log, self.name, <u64>fields[3], <const u8 *>PyBytes_AS_STRING(block), size
+            <u8 *>PyBytes_AS_STRING(self.body), CHANGE_PUT, self.log_table, self.name, <u64>fields[WRITE_FIRST],
+            <const u8 *>PyBytes_AS_STRING(block), block_size,
         )
-        write_change(at, 1, self.table, self.name, 0, <const u8 *>PyBytes_AS_STRING(value), length)
+        write_change(at, CHANGE_PUT, self.state_table, self.name, 0, row, value_size)
+
+        # Does it fit into its file, with its identifier?  This is the sum of `segment.written_bytes`.
         lane = <int>((self.stamp.sequence + 1) & 1)
         start = self.lanes[lane].end
-        length = <u64>PyBytes_GET_SIZE(self.body)
-        needed = (start + RECORD_BYTES + length + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES
-        needed += IDENTIFIER_BYTES + RECORD_BYTES + 4 * (length // BLOCK_BYTES + 3) + min(length, BLOCK_BYTES)
-        needed += self.reserve
-        if needed > self.lanes[lane].size or (self.may_split and start <= self.lanes[lane].size // 2 < needed):
+        needed = (start + RECORD_BYTES + body_size + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES
+        needed += IDENTIFIER_BYTES + RECORD_BYTES + CHECKSUM_BYTES * (body_size // BLOCK_BYTES + 3)
+        needed += min(body_size, BLOCK_BYTES) + self.reserve
+        if needed > self.lanes[lane].size:
             return None
-        self.next = self.stamp
-        self.next.sequence += 1
-        self.next.previous = self.checksum
-        self.next.digest = self.others_digest ^ self.mark
-        mark = blake2b(self.body[self.state_at:], digest_size=8).digest()
-        self.next_mark = load64(<const u8 *>PyBytes_AS_STRING(<bytes>mark))
-        self.next_start, self.next_end = start, start + RECORD_BYTES + length
-        self.first = <long long>fields[3]
-        data = record_of(self.body, self.lanes[lane].seed, start, &self.next, &self.next_checksum)
+        if self.needs_next_pair and start <= self.lanes[lane].size // 2 < needed:
+            return None
+
+        # The record.  Its digest is of the small rows before it, so it has the hash of the previous state row.
+        self.next_stamp = self.stamp
+        self.next_stamp.sequence += 1
+        self.next_stamp.previous = self.checksum
+        self.next_stamp.digest = self.others_digest ^ self.state_hash
+        state_hash = blake2b(self.body[self.state_at:], digest_size=8).digest()
+        self.next_state_hash = load64(<const u8 *>PyBytes_AS_STRING(<bytes>state_hash))
+        self.next_start = start
+        self.next_end = start + RECORD_BYTES + body_size
+        self.next_first = <long long>fields[WRITE_FIRST]
+        data = record_of(self.body, self.lanes[lane].seed, start, &self.next_stamp, &self.next_checksum)
         return lane, start, self.next_end, data
 
     def written(self):
-        """The transaction that was encoded last is durable."""
-        cdef int lane = <int>(self.next.sequence & 1)
-        cdef Py_ssize_t head = CHANGE_BYTES + PyBytes_GET_SIZE(self.name)
-        self.rows.append((self.first, lane, self.next_start + RECORD_BYTES + head, self.state_at - head))
-        self.state = lane, self.next_start + RECORD_BYTES + self.state_at + head, self.body[self.state_at:], head
-        self.stamp, self.checksum, self.mark = self.next, self.next_checksum, self.next_mark
-        self.start, self.lanes[lane].end = self.next_start, self.next_end
-        self.last, self.chain = self.next_last, self.next_chain
+        """Advance past the record that was encoded last, which is durable now."""
+        cdef int lane = <int>(self.next_stamp.sequence & 1)
+        cdef Py_ssize_t head_size = CHANGE_BYTES + PyBytes_GET_SIZE(self.name)  # Of a change, before its value.
+        cdef u64 body_at = self.next_start + RECORD_BYTES
+        self.rows.append((self.next_first, lane, body_at + head_size, self.state_at - head_size))
+        self.state = lane, body_at + self.state_at + head_size, self.body[self.state_at:], head_size
+        self.stamp = self.next_stamp
+        self.checksum = self.next_checksum
+        self.state_hash = self.next_state_hash
+        self.start = self.next_start
+        self.lanes[lane].end = self.next_end
+        self.last = self.next_last
+        self.chain = self.next_chain
 
     def take(self):
-        """First index, lane, offset and length of each row of the log since the last call; and the state's row."""
-        rows, self.rows = self.rows, []
+        """Return what the journal's index lacks: the rows of the log since the last call, and the newest state row.
+
+        A row of the log is its first index, and the lane, offset and length of its value.  The state row is the lane
+        and offset of its value, the whole change that wrote it, and where in that change the value begins.
+        """
+        rows = self.rows
+        self.rows = []
         return rows, self.state
 
     def record(self):
-        """The last record: its stamp's fields, its checksum, and its start; and the end of each file's last one."""
+        """Return the last durable record's stamp, checksum and start, and the end of the last record in each file."""
         cdef Stamp stamp = self.stamp
         fields = stamp.sequence, stamp.previous, stamp.oldest, stamp.newest, stamp.begins, stamp.digest
         return fields, self.checksum, self.start, [self.lanes[0].end, self.lanes[1].end]

@@ -59,12 +59,26 @@ MUTANTS = (
         "block_sums(body, 0)",
         CALM,
     ),
-    _mutant("compiled: tail keeps the old digest", TAIL, "Tail.written", "self.next_mark", "self.mark", CALM),
+    _mutant(
+        "compiled: tail keeps the old digest", TAIL, "Tail.written", "self.next_state_hash", "self.state_hash", CALM
+    ),
     _mutant("compiled: tail overwrites its record", TAIL, "Tail.written", "self.next_end", "self.next_start", CALM),
     _mutant("compiled: tail keeps the old chain", TAIL, "Tail.written", "self.next_chain", "self.chain", CALM),
-    _mutant("compiled: tail indexes a short row", TAIL, "Tail.written", "self.state_at - head", "1", CALM),
+    _mutant("compiled: tail indexes a short row", TAIL, "Tail.written", "self.state_at - head_size", "1", CALM),
     _mutant(
-        "compiled: tail seals the state wrongly", TAIL, "Tail.encode", "self.seal", "0", ("stop", "node_burst", "drop")
+        "compiled: tail seals the state wrongly",
+        TAIL,
+        "Tail.encode",
+        "self.seal_seed",
+        "0",
+        ("stop", "node_burst", "drop"),
     ),
-    _mutant("compiled: tail drops snapshots", TAIL, "Tail.encode", "fields[5 + i] != self.others[i]", "False", CALM),
+    _mutant(
+        "compiled: tail drops snapshots",
+        TAIL,
+        "Tail.encode",
+        "fields[WRITE_OTHERS + i] != self.others[i]",
+        "False",
+        CALM,
+    ),
 )

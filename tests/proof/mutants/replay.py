@@ -35,7 +35,7 @@ MUTANTS = (
         "record believed after a power loss",
         "storage/outcomes.py",
         "Outcomes._load",
-        "writer[1] == self._file.boot_of_host()",
+        "writer_boot == self._file.boot_of_host()",
         "True",
         tests=(_REPLAY + "a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader",),
     ),

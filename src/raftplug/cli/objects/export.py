@@ -136,7 +136,7 @@ def _check_destination(path: str, backup: str | None, force: bool) -> None:
 def _complete_file(path: str) -> Iterator[BinaryIO]:
     """Yield a file that gets its name, durably, only if the block succeeds.  Otherwise nothing of it remains."""
     from raftplug.client.new_file import NewFile
-    from raftplug.storage.directory import os_errors
+    from raftplug.storage.filesystem import os_errors
 
     with _termination_as_interrupt(), os_errors(path, "written"):
         new = NewFile(path)

@@ -32,7 +32,7 @@ from raftplug.identity.observer import LATE_US, SKEW_MS
 from raftplug.identity.verdicts import Remedy
 from raftplug.node.registry.announcements import interval_us
 from raftplug.replica.driver import Driver
-from raftplug.storage.place import read_residence, unrecorded_ms, write_residence
+from raftplug.storage.residence import read_residence, unrecorded_ms, write_residence
 from raftplug.urls import each_of
 from raftplug.wire.directory_record import MOST_OUTAGES, NodeRecord, RunHistory, read_run_history
 

@@ -27,8 +27,8 @@ from raftplug.identity.lineage import restored_mark
 from raftplug.node.registry.stored_members import last_members
 from raftplug.replica.apply.replay import tie_to_log
 from raftplug.storage import snapshot_format
-from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
+from raftplug.storage.filesystem import path_of
 from raftplug.storage.interface import Identity, StoredGroup, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.storage.records import RecordStorage

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed
 from raftplug.storage.journal import Journal
 from raftplug.storage.outcome_file import OutcomeFile
-from raftplug.storage.records import pieces_named_by
+from raftplug.storage.row_format import pieces_named_by
 from raftplug.storage.rows import Delete, MemoryRows, Put
 from raftplug.testing.simulation.files import BLOCK, Image, ReadFiles, RecordedFiles
 from raftplug.testing.simulation.plan import GROUP

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from raftplug._base.ids import Id
 from raftplug.core import Requester
 from raftplug.node.loop import NodeLoop
-from raftplug.storage.records import pieces_named_by
+from raftplug.storage.row_format import pieces_named_by
 from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.process import NodeProcess

@@ -33,8 +33,9 @@ from raftplug.node.loop import NodeLoop
 from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.replica.apply.replay import tie_to_log
 from raftplug.replica.skips import mark
+from raftplug.storage.log_blocks import entries_in
 from raftplug.storage.outcome_file import OutcomeFile
-from raftplug.storage.records import RecordStorage, entries_in
+from raftplug.storage.records import RecordStorage
 from raftplug.testing.simulation.deployments.editions import EDITS, POISON, Kind
 from raftplug.testing.simulation.deployments.scenarios import Code, Setup
 from raftplug.testing.simulation.deployments.stage import Stage

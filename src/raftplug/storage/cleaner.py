@@ -1,0 +1,196 @@
+"""Frees the journal's oldest pair of files by copying its live rows forward, like a log-structured file system.
+
+The journal only appends, so a row that is replaced or deleted stays in its file as dead bytes.  Most pairs die
+entirely, when a snapshot lets the log be deleted.  But a few live rows, such as those of an idle group, would keep the
+oldest pair and so all later ones.  Therefore each transaction also rewrites some live rows of the oldest pair, until
+none is left there.  The work per transaction is bounded, so no commit waits long.
+
+Cleaning has two causes.  The files may be *wasteful*: more than twice as large as the live rows.  Or certain pairs are
+being *reclaimed*, since they hold erased data, damage, or the pieces of a snapshot that did not fit on the disk.
+
+The cleaner only chooses the rows.  `Journal` writes them, and `Pairs` removes the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from raftplug.errors import StorageFailed
+from raftplug.storage.damage import Damage
+from raftplug.storage.files import Files
+from raftplug.storage.filesystem import os_errors
+from raftplug.storage.index import Index, place_of
+from raftplug.storage.opening import FILE_NAME, name_of
+from raftplug.storage.pairs import LOG_ROOM_BYTES, Pairs
+from raftplug.storage.row_reader import RowReader
+from raftplug.storage.rows import Delete, Put
+from raftplug.storage.segment import TABLES, changes, records
+
+_WASTE_FACTOR: Final = 2  # The files may be so many times as large as the live rows.
+_URGENT_WASTE_FACTOR: Final = 4  # The same, while a snapshot is being deleted.
+_SPARE_PAIRS: Final = 3  # Allowed on top of that.
+_MOVED_BYTES: Final = 128 << 10  # Of live rows, copied with each transaction; more with a large one.
+_EXAMINED_ROWS: Final = 1000  # Of the oldest pair, live or dead, with each transaction.
+_COPY_PROBE: Final = FILE_NAME + ".copy"  # Not the name that `Pairs` probes with: another thread may be using that.
+
+
+class _Shortage(NamedTuple):
+    """The situation in which a copy of the oldest pair did not fit on the disk."""
+
+    room: int
+    live_bytes: int
+    oldest: int
+    newest: int
+
+
+def deletes_pieces(change: Put | Delete) -> bool:
+    """Return whether a change deletes pieces of a snapshot."""
+    return isinstance(change, Delete) and change.table == "piece"
+
+
+class Cleaner:
+    """Chooses the rows that each transaction copies out of the oldest pair.  Only the thread that commits calls it.
+
+    Attributes:
+        reclaim_through: all pairs up to this one are to be removed, as far as there is room for their rows; or 0.
+        copying: yields the rest of the oldest pair's rows, with None for each dead one.  It is None between copies.
+    """
+
+    def __init__(self, files: Files, pairs: Pairs, index: Index, reader: RowReader, damage: Damage) -> None:
+        self._files = files
+        self._pairs = pairs
+        self._index = index
+        self._reader = reader
+        self._damage = damage
+        self.reclaim_through = 0
+        self.copying: Iterator[Put | None] | None = None
+        self._shortage: _Shortage | None = None
+
+    def is_wasteful(self, factor: int = _WASTE_FACTOR) -> bool:
+        """Return whether the files exceed that multiple of the live rows.  Obsolete pairs do not count."""
+        pairs = self._pairs
+        size = pairs.total_bytes
+        for pair in range(pairs.oldest_on_disk, pairs.oldest):
+            size -= 2 * pairs.file_bytes(pair)
+        return size > factor * self._index.live + 2 * _SPARE_PAIRS * pairs.lanes[0].size
+
+    def rows_to_move(self, transaction: Sequence[Put | Delete], last_sequence: int) -> tuple[list[Put], int]:
+        """Return the rows to write along with a transaction, and the oldest pair that is needed once they are durable.
+
+        If they are not written, call `abandon_copy`.
+
+        Args:
+            transaction: its own changes.
+            last_sequence: the sequence number of the journal's last record.
+        """
+        pairs = self._pairs
+        if self.copying is None:
+            if not self._should_copy(transaction):
+                return [], pairs.oldest
+            self.copying = self._live_rows(pairs.oldest, last_sequence)
+        # The budget grows with the transaction, so that cleaning keeps up with any rate of writes.
+        budget = _MOVED_BYTES + 2 * sum(len(change.value) for change in transaction if isinstance(change, Put))
+        moved: list[Put] = []
+        for examined, row in enumerate(self.copying):
+            if row is not None:
+                moved.append(row)
+                budget -= len(row.value)
+            if budget <= 0 or examined >= _EXAMINED_ROWS:
+                return moved, pairs.oldest
+        self.copying = None
+        return moved, min(pair for pair in pairs.first_sequence if pair > pairs.oldest)
+
+    def abandon_copy(self) -> None:
+        """Forget how far the oldest pair was copied.  That loses nothing: the next copy finds what is still there."""
+        self.copying = None
+
+    def _should_copy(self, transaction: Sequence[Put | Delete]) -> bool:
+        """Return whether to begin copying the oldest pair.  On the way, skip dead pairs, and end a finished reclaim."""
+        pairs = self._pairs
+        # A reclaim goes pair by pair: the next step waits while files are created, or are still to be removed.
+        reclaims = self.reclaim_through > 0 and pairs.pending is None and pairs.oldest_on_disk == pairs.oldest
+        if reclaims and pairs.oldest > min(self.reclaim_through, pairs.current - 1):
+            self.reclaim_through = 0
+            reclaims = False
+        if not reclaims and not self.is_wasteful():
+            return False
+        # The oldest rows are about to die while a snapshot is being deleted, so copying them would be wasted.
+        if any(map(deletes_pieces, transaction)) and not self.is_wasteful(_URGENT_WASTE_FACTOR):
+            return False
+        if pairs.oldest == pairs.current or pairs.skip_dead():
+            return False
+        if self._has_room_for_copy():
+            return True
+        if reclaims:
+            self.reclaim_through = 0
+        return False
+
+    def _has_room_for_copy(self) -> bool:
+        """Return whether the oldest pair's live rows fit.  Half a copy frees nothing, and takes the log's room."""
+        pairs = self._pairs
+        unused = pairs.unused_bytes()
+        now = _Shortage(self._files.free() + unused, self._index.live, pairs.oldest, pairs.newest)
+        if self._is_no_better(now):
+            return False
+
+        def fits(live_bytes: int) -> bool:
+            needed = live_bytes + min(live_bytes, LOG_ROOM_BYTES) - unused
+            return needed <= 0 or pairs.disk_has_room(needed, _COPY_PROBE)
+
+        # Try an upper bound first, since the exact count takes time proportional to all rows.
+        upper_bound = min(2 * pairs.file_bytes(pairs.oldest), self._index.live)
+        if fits(upper_bound) or fits(self._index.bytes_in(pairs.oldest)):
+            return True
+        self._shortage = now
+        return False
+
+    def _is_no_better(self, now: _Shortage) -> bool:
+        """Return whether nothing has improved since a copy last did not fit, so that another probe would be wasted."""
+        before = self._shortage
+        if before is None or now.room > before.room or now.live_bytes < before.live_bytes:
+            return False
+        # A raised quota does not show in the free space, but only in that a new pair could be made.
+        return now.oldest == before.oldest and now.newest == before.newest
+
+    def _live_rows(self, pair: int, last_sequence: int) -> Iterator[Put | None]:
+        """Yield each change in a pair's records: as a Put if it is a row's current value, and otherwise as None."""
+        pairs = self._pairs
+        end = min((first for later, first in pairs.first_sequence.items() if later > pair), default=last_sequence + 1)
+        missing = set(range(pairs.first_sequence[pair], end))
+        copied: set[int] = set()
+        for lane in (0, 1):
+            try:
+                with pairs.lock, os_errors(pairs.where, "read"):
+                    data = self._files.read(name_of(pair, lane))
+            except StorageFailed:
+                continue  # Its records count as missing, so its rows are read one by one below.
+            for record in records(data, pairs.headers[pair, lane].seed):
+                missing.discard(record.sequence)
+                for is_put, table, name, number, _, value_start, value_end in changes(data, record):
+                    place = place_of(pair, lane, value_start)
+                    if is_put and self._index.is_live(table, name, number, place):
+                        copied.add(place)
+                        yield Put(TABLES[table], name.decode(), number, data[value_start:value_end])
+                    else:
+                        yield None
+        if missing:
+            text = f"{name_of(pair, min(missing) & 1)} is damaged: {len(missing)} transactions cannot be read"
+            with pairs.lock:
+                self._damage.note(pair, text)
+            yield from self._salvaged_rows(pair, copied)
+
+    def _salvaged_rows(self, pair: int, copied: set[int]) -> Iterator[Put]:
+        """Yield the live rows of a pair's damaged records: those whose places are not in `copied`.
+
+        A small row comes from memory.  A large row is copied as it is found, and reported as lost.  It may be intact,
+        and its own checksum still shows if it is not.
+        """
+        for table, name, number, place in self._index.rows_in(pair):
+            if place not in copied and self._index.is_live(table, name, number, place):
+                key = (TABLES[table], name.decode(), number)
+                with self._pairs.lock, os_errors(self._pairs.where, "read"):
+                    found = self._reader.floor(*key, is_strict=False)
+                    self._reader.report_row(*key)
+                assert found is not None
+                yield Put(*key, found[1])
