@@ -115,10 +115,7 @@ def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("has_fast_path", [True, False])
-def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path, monkeypatch, caplog, has_fast_path):
-    if not has_fast_path:
-        monkeypatch.setattr("uvicorn.__version__", "0.999.0")
+def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(WRITER)
     with served(tmp_path, more=f"?tokens={file}&requests=4&streams=1") as cluster, ExitStack() as stack:
@@ -147,7 +144,6 @@ def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path, monke
         with pytest.raises(IncompleteRead) as cut:
             events.read()
         assert b"events" not in cut.value.partial
-    assert has_fast_path or "slower with uvicorn 0.999.0" in caplog.text
 
 
 class Quoting(Machine):

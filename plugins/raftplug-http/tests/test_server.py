@@ -14,7 +14,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from raftplug_http.protocol import Protocol
+from raftplug_http.protocol import Connections, Protocol
 from served import ask, served, wait_until_ready
 
 from raftplug import Node
@@ -86,6 +86,7 @@ def test_a_service_refuses_what_is_beyond_its_limits(tmp_path: Path) -> None:
 
 
 def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("uvicorn.__version__", "0.999.0")  # The bounds hold with any version.
     with served(tmp_path, more="?streams=1&requests=4") as cluster, contextlib.ExitStack() as ending:
         (url,) = cluster.urls.values()
         address = urlsplit(url).hostname, urlsplit(url).port
@@ -120,6 +121,47 @@ def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monke
         idle.sendall(whole)
         assert answers(idle)
         assert ask(f"{url}/healthz")[0] == 200
+
+
+def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path, monkeypatch):
+    with served(tmp_path) as cluster, contextlib.ExitStack() as ending:
+        (url,) = cluster.urls.values()
+        monkeypatch.setattr(Protocol, "idle_s", 1.0)
+
+        def post(path, body):
+            client = ending.enter_context(
+                contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=60))
+            )
+            client.request("POST", path, body)
+            return client.sock, client.getresponse()
+
+        _, events = post("/v3/watch", b'{"create_request": {"key": "YQ=="}}')
+        assert b"created" in events.readline()
+        for path in ("/v3/kv/range", "/v3/maintenance/status"):  # Answered directly, and by uvicorn.
+            idle, answer = post(path, b'{"key": "YQ=="}')
+            assert answer.status == 200 and answer.read()
+            assert idle.recv(1) == b""
+        assert ask(f"{url}/v3/kv/put", {"key": "YQ=="})[0] == 200
+        assert b"events" in events.readline()
+
+
+def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path, monkeypatch):
+    forwarded, application = [], Connections.application
+
+    async def record(connections, scope, receive, send):
+        forwarded.append(scope["path"])
+        await application(connections, scope, receive, send)
+
+    monkeypatch.setattr(Connections, "application", record)
+    with served(tmp_path) as cluster:
+        (url,) = cluster.urls.values()
+        forwarded.clear()
+        with contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=60)) as client:
+            for path in ("/v3/kv/put", "/v3/maintenance/status", "/v3/kv/range"):
+                client.request("POST", path, b'{"key": "YQ=="}')
+                answer = client.getresponse()
+                assert answer.status == 200 and answer.read() and answer.headers["Date"].endswith(" GMT")
+    assert forwarded == ["/v3/maintenance/status"]
 
 
 def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path, monkeypatch):

@@ -2,7 +2,7 @@
 
 server.py       the server, and its settings
 hosting.py      the public names with which another package serves its own routes
-protocol.py     one connection; bounds for clients that send no complete request
+protocol.py     one connection, in front of uvicorn: direct answers, and bounds for incomplete requests
 heads.py        the requests that a connection answers by itself
 endpoints.py    all routes of a node
 routes.py       routes, each with the right that it requires

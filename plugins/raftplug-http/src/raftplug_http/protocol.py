@@ -1,175 +1,321 @@
-"""`Protocol`: uvicorn's, which answers small requests by itself, and has bounds for clients that send no complete one.
+"""An asyncio protocol that stands between each socket and uvicorn's protocol for it.  It has two jobs.
 
-Without the bounds such clients could take all memory, or all files that the process may open, which its node needs.
-Only this module uses uvicorn's internals; server.py imports it only for the versions that it was tested with.
+It bounds clients that send no complete request: the size of a header, the time that it may take, and the time for which
+a connection may be idle.  Such clients could otherwise take all memory, or all file descriptors, which the node needs.
+
+It answers the small requests that `Heads` recognizes *directly*, because uvicorn and ASGI need more time for one than
+the state machine does.  All other bytes are *forwarded* to uvicorn.  Responses must keep the order of the requests, so
+a request is answered directly only while uvicorn has none, and nothing is forwarded during a direct answer.
+
+uvicorn's protocol is wrapped, not subclassed, and is used only through the methods of `asyncio.Protocol`.  So nothing
+here depends on its attributes.  A second parser shows where the forwarded requests begin and end, and
+`Connections.application` when uvicorn has answered one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
+import time
+from collections.abc import Callable
+from email.utils import formatdate
+from functools import lru_cache
+from http import HTTPStatus
 from typing import Any, Final
 
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
+import httptools
 
-from raftplug_http.answers import Pieces, encoded_failure
+from raftplug_http.answers import Channel, Pieces, Scope, encoded_failure
 from raftplug_http.heads import Heads
 
-_HEADER_BYTES: Final = 64 << 10
+_MAX_HEADER_BYTES: Final = 64 << 10
 _UNSENT_BYTES: Final = 4 << 10  # Beyond the socket's buffer, before a stream waits.
 _READ_BYTES: Final = 64 << 10
-"""At once.  For the 256 KB that asyncio would ask for, malloc gets new pages each time, which costs 20 µs."""
+"""The size of one read.  For the 256 KB that asyncio would ask for, malloc gets new pages each time: 20 µs."""
+_LAST_CHUNK: Final = b"0\r\n\r\n"
 
 
-class Protocol(HttpToolsProtocol):
-    """One connection.
+class _Phase(enum.Enum):
+    """Where in a request the bytes that were forwarded end."""
+
+    BETWEEN_REQUESTS = enum.auto()
+    HEADER = enum.auto()
+    BODY = enum.auto()
+
+
+class Connections:
+    """The open connections of one server.  It gives uvicorn its protocol factory and its ASGI application.
 
     Args:
-        heads: find the requests that it answers by itself.
+        heads: recognizes the requests that are answered directly.
+        uvicorn_protocol: makes the protocol to which a connection forwards the other requests.
+
+    Attributes:
+        by_addresses: each connection, by its local address and that of its client.
+    """
+
+    def __init__(self, heads: Heads, uvicorn_protocol: Callable[..., asyncio.Protocol]) -> None:
+        self.heads = heads
+        self.by_addresses: dict[tuple[Any, Any], Protocol] = {}
+        self._uvicorn_protocol = uvicorn_protocol
+
+    def protocol(self, *arguments: Any, **options: Any) -> Protocol:
+        """Return the protocol for a new connection.  The arguments are uvicorn's, and are only passed on."""
+        return Protocol(self, self._uvicorn_protocol(*arguments, **options))
+
+    async def application(self, scope: Scope, receive: Channel, send: Channel) -> None:
+        """Answer a forwarded request, and then tell its connection."""
+        connection = self.by_addresses.get(_addresses(scope["server"], scope["client"]))
+        try:
+            await self.heads.access(scope, receive, send)
+        finally:
+            if connection is not None:
+                connection.forwarded_request_ended()
+
+    def close(self) -> None:
+        """Close each connection once uvicorn has answered the requests that it has from it."""
+        for connection in list(self.by_addresses.values()):
+            connection.close_when_answered()
+
+
+class Protocol(asyncio.Protocol):
+    """One connection.
 
     Attributes:
         patience_s: how long the header of a request may take, and that of the first one to arrive.
+        idle_s: after how long without a request the connection is closed.  It is long because etcd closes no idle
+            connection, so its clients send on one that they have not used for long.
     """
 
     patience_s = 30.0
+    idle_s = 3600.0
 
-    def __init__(self, heads: Heads, **more: Any) -> None:
-        super().__init__(**more)
-        self._heads = heads
-        self._is_between = True  # No request has begun to arrive since the last one.
-        self._is_answering = False  # By itself.
-        self._early = b""  # What arrived meanwhile.
-        self._partial = b""  # A head that it knows, and a part of the body.
-        self._used_at = 0.0
-        self._streaming: asyncio.Task[None] | None = None
+    def __init__(self, connections: Connections, uvicorn: asyncio.Protocol) -> None:
+        self._connections = connections
+        self._heads = connections.heads
+        self._access = connections.heads.access
+        self._uvicorn = uvicorn
+        self._loop = asyncio.get_running_loop()
+        self._writable = asyncio.Event()
+        self._writable.set()
+        self._request_timer: asyncio.TimerHandle | None = None
+        self._used_at = self._loop.time()
+        self._should_close = False
+
+        # Forwarded requests.
+        self._parser: Any = httptools.HttpRequestParser(self)
+        # As in uvicorn: bytes after a request with "Connection: close" must not cost that request its answer.
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        self._phase = _Phase.BETWEEN_REQUESTS
+        self._has_request_ended = False  # In the bytes that were parsed last.
+        self._header_bytes = 0  # Of a header that is not complete.
+        self._unanswered = 0  # Requests whose header is complete.  A client that pipelines has several.
+
+        # Direct answers.
+        self._is_answering = False
+        self._pipelined = b""  # What arrived during the answer.
+        self._incomplete = b""  # A request that waits for the rest of its body.
+        self._streaming: asyncio.Task[None] | None = None  # The event loop keeps only a weak reference.
+
+    # -- called by the transport -----------------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
         """Start the timeout of the first request."""
-        super().connection_made(transport)
+        self._transport = transport
         transport.max_size = _READ_BYTES
         transport.set_write_buffer_limits(_UNSENT_BYTES)
-        self._header_bytes = 0  # Of a header that is not complete.
-        self._is_in_header = True
-        self._has_ended = False
-        self._patience: asyncio.TimerHandle | None = None
-        self._connection = self._heads.access.listener.connection(self.server, self.client)
-        self._limit()
+        self._addresses = _addresses(transport.get_extra_info("sockname"), transport.get_extra_info("peername"))
+        self._connections.by_addresses[self._addresses] = self
+        self._socket = self._access.listener.connection(*self._addresses)
+        self._idle_timer = self._loop.call_later(self.idle_s, self._close_if_idle)
+        self._start_request_timer()
+        self._uvicorn.connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client is gone."""
-        self._relax()
-        self._unset_keepalive_if_required()
-        super().connection_lost(exc)
+        """Cancel the timers, and wake a direct answer that waits for the client."""
+        if self._connections.by_addresses.get(self._addresses) is self:
+            del self._connections.by_addresses[self._addresses]
+        self._cancel_request_timer()
+        self._idle_timer.cancel()
+        self._writable.set()
+        self._parser = None  # It refers to this object, which would then wait for the garbage collector.
+        # After an error uvicorn would leave its keep-alive timer running, and so keep its protocol in memory.
+        self._uvicorn.connection_lost(None)
+
+    def eof_received(self) -> bool | None:
+        """Let uvicorn decide whether the connection stays open."""
+        return self._uvicorn.eof_received()
+
+    def pause_writing(self) -> None:
+        """Make responses wait, since the client does not read them fast enough."""
+        self._writable.clear()
+        self._uvicorn.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Let responses go on."""
+        self._writable.set()
+        self._uvicorn.resume_writing()
 
     def data_received(self, data: bytes) -> None:
-        """Take a request, or a part of one."""
+        """Take a request, a part of one, or several."""
         if self._is_answering:
-            self._early += data
-            self.transport.pause_reading()
+            self._pipelined += data
+            self._transport.pause_reading()
             return
-        if self._is_between and (self.cycle is None or self.cycle.response_complete):
-            data, self._partial = self._partial + data, b""
-            if self._begin(data):
+        if self._phase is _Phase.BETWEEN_REQUESTS and not self._unanswered:
+            data = self._incomplete + data
+            self._incomplete = b""
+            if self._answer_directly(data):
                 return
-        self._has_ended = False
-        super().data_received(data)
-        if not self._is_in_header or self._has_ended:
-            self._header_bytes = 0
-            return
-        self._header_bytes += len(data)
-        if self._header_bytes > _HEADER_BYTES:
-            self.transport.abort()
-        elif self._patience is None:
-            self._limit()
+        self._forward(data)
 
-    def _begin(self, data: bytes) -> bool:
-        """Begin to answer a request, or wait for the rest of its body; False if it needs more than that."""
-        text, end, body = data.partition(b"\r\n\r\n")
-        head = self._heads.find(text) if end else None
-        if head is not None and len(body) < head.length <= _READ_BYTES:
-            self._partial = data  # Many clients send the body by itself.
-            if self._patience is None:
-                self._limit()
-            return True
-        if head is None or len(body) != head.length or self.flow.write_paused:
+    # -- forwarded requests ----------------------------------------------------------------------------------------
+
+    def _forward(self, data: bytes) -> None:
+        """Give bytes to uvicorn, and bound the header that they leave incomplete."""
+        self._used_at = self._loop.time()
+        self._has_request_ended = False
+        is_valid = self._parse(data)
+        self._uvicorn.data_received(data)
+        if not is_valid:
+            self._transport.close()  # uvicorn has answered with 400.  No later header could be bounded.
+        elif self._phase is _Phase.BODY or self._has_request_ended:
+            self._header_bytes = 0
+        else:
+            self._header_bytes += len(data)
+            if self._header_bytes > _MAX_HEADER_BYTES:
+                self._transport.abort()
+            else:
+                self._start_request_timer()
+
+    def _parse(self, data: bytes) -> bool:
+        """Run the parser, which calls the `on_` methods.  Return whether the bytes are valid HTTP."""
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserUpgrade:
+            pass  # uvicorn answers such a request as an ordinary one.
+        except httptools.HttpParserError:
             return False
-        if not self._heads.access.enter(self._connection):
-            return False
-        self._relax()
-        self._is_answering = True
-        head.begin(body, self._answer)
         return True
 
-    def _answer(self, status: int, body: bytes | Pieces) -> None:
-        if isinstance(body, bytes):
-            self._end(b"%bcontent-length: %d\r\n\r\n%b" % (self._head(status), len(body), body))
-        else:
-            self._streaming = self.loop.create_task(self._stream(body))
+    def on_message_begin(self) -> None:
+        """Note the first byte of a request."""
+        self._phase = _Phase.HEADER
 
-    def _head(self, status: int) -> bytes:
-        headers = b"".join([b"%b: %b\r\n" % header for header in self.server_state.default_headers])
-        return b"%b%bcontent-type: application/json\r\n" % (STATUS_LINE[status], headers)
+    def on_headers_complete(self) -> None:
+        """Note that uvicorn will run the application, which bounds the size and the time of the body."""
+        self._phase = _Phase.BODY
+        self._unanswered += 1
+        self._cancel_request_timer()
+
+    def on_message_complete(self) -> None:
+        """Note the last byte of a request."""
+        self._phase = _Phase.BETWEEN_REQUESTS
+        self._has_request_ended = True
+
+    def forwarded_request_ended(self) -> None:
+        """Note that the application has answered a request, or has given up."""
+        self._unanswered -= 1
+        self._used_at = self._loop.time()
+        if self._should_close:
+            self._loop.call_soon(self._transport.close)  # If the application raised, uvicorn first answers with 500.
+
+    # -- direct answers --------------------------------------------------------------------------------------------
+
+    def _answer_directly(self, data: bytes) -> bool:
+        """Begin to answer a request, or wait for the rest of its body.  Return False if uvicorn must take it."""
+        text, blank_line, body = data.partition(b"\r\n\r\n")
+        head = self._heads.find(text) if blank_line else None
+        if head is None:
+            return False
+        if len(body) < head.length <= _READ_BYTES:
+            self._incomplete = data  # Many clients send the body by itself.
+            self._start_request_timer()
+            return True
+        # uvicorn can split pipelined requests, wait for a slow reader, and refuse a request that exceeds the limit.
+        if len(body) != head.length or not self._writable.is_set() or not self._access.enter(self._socket):
+            return False
+        self._cancel_request_timer()
+        self._is_answering = True
+        head.begin(body, self._respond)
+        return True
+
+    def _respond(self, status: int, body: bytes | Pieces) -> None:
+        if isinstance(body, bytes):
+            head = _response_head(status, int(time.time()))
+            self._end_response(b"%bcontent-length: %d\r\n\r\n%b" % (head, len(body), body))
+        else:
+            self._streaming = self._loop.create_task(self._stream(body))
 
     async def _stream(self, pieces: Pieces) -> None:
         """Send a large answer as fast as the client reads it."""
-        head = self._head(200) + b"transfer-encoding: chunked\r\n\r\n"
+        # The head goes out with the first piece, so that an error before that piece gets a status of its own.
+        unsent_head = _response_head(HTTPStatus.OK, int(time.time())) + b"transfer-encoding: chunked\r\n\r\n"
         try:
             async for piece in pieces:
-                if self.transport.is_closing():
+                if self._transport.is_closing():
                     break
-                with self._heads.access.buffers.sending(self._connection, len(piece)):
-                    self.transport.write(b"%b%x\r\n%b\r\n" % (head, len(piece), piece))
-                    head = piece = b""
-                    await self.flow.drain()
+                with self._access.buffers.sending(self._socket, len(piece)):
+                    self._transport.write(b"%b%x\r\n%b\r\n" % (unsent_head, len(piece), piece))
+                    unsent_head = b""
+                    del piece  # The transport has a copy, and the budget counts only one.
+                    await self._writable.wait()
         except Exception as error:
-            if not head:  # Only the missing end can tell the client now.
-                self.transport.abort()
-            self._answer(*encoded_failure(error))
+            if not unsent_head:  # Only the missing last chunk can tell the client now.
+                self._transport.abort()
+            self._respond(*encoded_failure(error))
         else:
-            self._end(b"0\r\n\r\n")
+            self._end_response(_LAST_CHUNK)
 
-    def _end(self, data: bytes) -> None:
-        """Send the last bytes of an answer, and go on with what has arrived."""
-        self._heads.access.leave(self._connection)
+    def _end_response(self, data: bytes) -> None:
+        """Send the last bytes of an answer, and go on with what has arrived meanwhile."""
+        self._access.leave(self._socket)
         self._is_answering = False
-        if self.transport.is_closing():
+        if self._transport.is_closing():
             return
-        self.transport.write(data)
-        self._used_at = self.loop.time()
-        if self.timeout_keep_alive_task is None:
-            self.timeout_keep_alive_handler()
-        if self._early:
-            early, self._early = self._early, b""
-            self.transport.resume_reading()
-            self.data_received(early)
+        self._transport.write(data)
+        self._used_at = self._loop.time()
+        if self._pipelined:
+            pipelined = self._pipelined
+            self._pipelined = b""
+            self._transport.resume_reading()
+            self.data_received(pipelined)
 
-    def timeout_keep_alive_handler(self) -> None:
-        """Close the connection if it was not used for long."""
-        left_s = self._used_at + self.timeout_keep_alive - self.loop.time()
-        if left_s > 0 or self._is_answering:
-            self.timeout_keep_alive_task = self.loop.call_later(max(left_s, 1.0), self.timeout_keep_alive_handler)
+    # -- timeouts and closing --------------------------------------------------------------------------------------
+
+    def close_when_answered(self) -> None:
+        """Close the connection now, or after the forwarded request that is being answered."""
+        self._should_close = True
+        if not self._unanswered:
+            self._transport.close()
+
+    def _close_if_idle(self) -> None:
+        """Close the connection, or check again later.  That is cheaper than a new timer for each request."""
+        is_busy = self._is_answering or self._unanswered
+        left_s = self.idle_s if is_busy else self._used_at + self.idle_s - self._loop.time()
+        if left_s > 0:
+            self._idle_timer = self._loop.call_later(left_s, self._close_if_idle)
         else:
-            super().timeout_keep_alive_handler()
+            self._transport.close()
 
-    def on_message_begin(self) -> None:
-        """A request begins."""
-        super().on_message_begin()
-        self._is_between = False
+    def _start_request_timer(self) -> None:
+        """Start the timeout unless it runs: a client must not extend it by sending byte after byte."""
+        if self._request_timer is None:
+            self._request_timer = self._loop.call_later(self.patience_s, self._transport.abort)
 
-    def on_headers_complete(self) -> None:
-        """The rest is the body, whose size and time the application bounds."""
-        self._relax()
-        self._is_in_header = False
-        super().on_headers_complete()
+    def _cancel_request_timer(self) -> None:
+        if self._request_timer is not None:
+            self._request_timer.cancel()
+            self._request_timer = None
 
-    def on_message_complete(self) -> None:
-        """What follows is the next request."""
-        super().on_message_complete()
-        self._is_in_header = self._has_ended = self._is_between = True
 
-    def _limit(self) -> None:
-        self._patience = self.loop.call_later(self.patience_s, self.transport.abort)
+def _addresses(local: Any, peer: Any) -> tuple[Any, Any]:
+    """Return host and port of both ends.  A socket's IPv6 address has two more parts than that of an ASGI scope."""
+    return local and tuple(local[:2]), peer and tuple(peer[:2])
 
-    def _relax(self) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+
+@lru_cache(16)
+def _response_head(status: int, now_s: int) -> bytes:
+    """Return the status line, and the headers that all direct answers have."""
+    status_line = f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}"
+    return f"{status_line}\r\ndate: {formatdate(now_s, usegmt=True)}\r\ncontent-type: application/json\r\n".encode()

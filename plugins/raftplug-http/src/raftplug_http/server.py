@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -22,6 +21,7 @@ from raftplug_http import health, metrics
 from raftplug_http.access import Access
 from raftplug_http.groups import store_status
 from raftplug_http.heads import Heads
+from raftplug_http.protocol import Connections
 from raftplug_http.routes import Routes
 
 if TYPE_CHECKING:
@@ -29,10 +29,9 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("raftplug.http")
 _PORT: Final = 8080
-_IDLE_S: Final = 3600  # etcd closes no idle connection, and its clients send on one that they have not used for long.
+_NEVER_S: Final = 10 * 365 * 24 * 3600
 _STANDBY_AFTER_S: Final = 0.5  # A quick start opens its port only once.
 LIMITS: Final = {"requests": 1_000, "streams": 10_000}  # Concurrent ones.
-_FAST_PATH_UVICORN: Final = ("0.58.",)  # protocol.py uses uvicorn's internals: add a version once its tests pass.
 
 
 def check(url: str) -> Listener:
@@ -46,15 +45,11 @@ def check(url: str) -> Listener:
     return listener
 
 
-def _protocol(heads: Heads) -> Any:
-    """The fast path, or else uvicorn's h11 protocol, which also bounds the size of headers."""
-    if not uvicorn.__version__.startswith(_FAST_PATH_UVICORN):
-        text = "HTTP is slower with uvicorn %s; for the fast path install uvicorn==%s*"
-        _logger.warning(text, uvicorn.__version__, _FAST_PATH_UVICORN[-1])
-        return "h11"
-    from raftplug_http.protocol import Protocol
-
-    return partial(Protocol, heads)
+def _uvicorn_protocol(application: Access) -> Any:
+    """Return the protocol class that uvicorn uses for its setting `http="httptools"`."""
+    config = uvicorn.Config(application, http="httptools", ws="none", lifespan="off", log_config=None)
+    config.load()
+    return config.http_protocol_class
 
 
 def _is_worth_a_line(record: logging.LogRecord) -> bool:
@@ -88,28 +83,29 @@ async def run(
     """Serve routes until cancelled.  The listener must have the options in `LIMITS`."""
     access = guard(routes, listener, not_kv=not_kv)
     tls = listener.tls
+    connections = Connections(Heads(routes, access), _uvicorn_protocol(access))
+    protocol_factory: Any = connections.protocol
     config = uvicorn.Config(
-        access,
+        connections.application,
+        interface="asgi3",
         log_config=None,
         access_log=False,
         lifespan="off",
-        http=_protocol(Heads(routes, access)),
+        http=protocol_factory,
         ws="none",
         proxy_headers=False,
         server_header=False,
         timeout_graceful_shutdown=0,
-        timeout_keep_alive=_IDLE_S,
+        timeout_keep_alive=_NEVER_S,  # uvicorn does not see direct answers, so protocol.py closes idle connections.
         ssl_context_factory=None if tls is None else lambda *_: tls,
     )
     logging.getLogger("uvicorn.error").addFilter(_is_worth_a_line)
     with listener.listen(2 * sum(listener.options[name] for name in LIMITS)) as listening:
         _logger.info("%s", announcement)
-        server = uvicorn.Server(config)
         try:
-            await server.serve(sockets=[listening])
+            await uvicorn.Server(config).serve(sockets=[listening])
         finally:  # Otherwise a client would keep a connection that nothing reads any more.
-            for connection in list(server.server_state.connections):
-                connection.shutdown()
+            connections.close()
 
 
 vars(serve).update(check=check, standby=standby, machines=("kv", Machine, KV, object))
