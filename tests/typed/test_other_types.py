@@ -24,7 +24,7 @@ from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.sources import watched
 from raftplug.typed.earlier_types import earlier_types
-from raftplug.typed.shapes import is_frozen_attrs
+from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.stored import standard
 from raftplug.typed.types import Undeclared
 from support.carts import Driven

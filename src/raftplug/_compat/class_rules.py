@@ -26,7 +26,7 @@ from raftplug.classes.rules import PRESENT, Rules
 from raftplug.errors import QueryFailed, TransitionFailed, Unavailable, UpgradePending
 from raftplug.facade import Steps
 from raftplug.typed.earlier_types import NEEDS_SEALS, earlier_types
-from raftplug.typed.shapes import is_frozen_attrs
+from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.types import Types
 
 _POLL_S: Final = 0.5

@@ -24,9 +24,10 @@ from raftplug.classes.scan.declarations import declared_types
 from raftplug.classes.scan.safety import require_safe
 from raftplug.classes.scan.scan import Scan
 from raftplug.errors import InvalidArgument
+from raftplug.typed.annotations import annotated
 from raftplug.typed.earlier_types import earlier_types
 from raftplug.typed.machine import DECLARED
-from raftplug.typed.shapes import Shape, annotated, shape_of
+from raftplug.typed.shapes import Shape, shape_of
 from raftplug.typed.types import Types
 
 MIGRATE: Final = "migrate"

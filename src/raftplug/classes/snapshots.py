@@ -38,9 +38,10 @@ from raftplug.classes.tracking.records import Record, new_record
 from raftplug.classes.tracking.sharing import counterparts
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, MalformedMessage
+from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed
 from raftplug.typed.sets import SortedFrozenSet
-from raftplug.typed.shapes import Shape, is_frozen_attrs, shape_of
+from raftplug.typed.shapes import Shape, shape_of
 from raftplug.typed.types import Types, Undeclared, member_of
 
 FORMAT: Final = 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.tracking.carried import reached
-from raftplug.typed.shapes import unassigned_fields
+from raftplug.typed.kinds import unassigned_fields
 
 
 def misfits_in(state: EvolvingState, has_recorded_types: bool) -> list[str]:

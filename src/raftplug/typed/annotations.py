@@ -1,20 +1,56 @@
-"""Reads the annotations of a class's attributes."""
+"""Reads the annotations of a user's classes and functions.
+
+They tell which further classes a declaration implies (`annotated`), and which type each stored attribute should have
+(`annotations_of`, `constructor_annotations`).  An annotation may name something that only a type checker imports.  It
+cannot be evaluated then, and must not hide the others.
+"""
 
 from __future__ import annotations
 
 import ast
+import builtins
 import inspect
+import re
 import sys
 import textwrap
 import typing
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from types import SimpleNamespace
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from raftplug.typed.shapes import is_model
+from raftplug.typed.kinds import is_model
 
 UNKNOWN: Final[Any] = object()
 """Stands for a missing annotation, or a missing stored value."""
+
+
+def annotated(owner: Any) -> Iterator[type]:
+    """Yield the classes that the annotations of a class or a function name, also inside `list[…]` and the like."""
+    pending: list[Any] = []
+    if isinstance(owner, type) and is_model(owner):
+        pending += [field.annotation for field in owner.model_fields.values()]  # type: ignore[attr-defined]
+    else:
+        try:
+            pending += get_type_hints(owner).values()
+        except Exception:
+            with suppress(Exception):
+                pending += get_type_hints(owner, localns=_lenient_namespace(owner)).values()
+    while pending:
+        annotation = pending.pop()
+        is_parameter_list = type(annotation) is list  # As in `Callable[[A, B], C]`.
+        pending += annotation if is_parameter_list else get_args(annotation)
+        kind = get_origin(annotation) or annotation
+        if isinstance(kind, type):
+            yield kind
+
+
+def _lenient_namespace(owner: Any) -> dict[str, Any]:
+    """Return the names in the annotations of `owner`.  One that its module lacks stands for `Any`."""
+    known = {**vars(builtins), **vars(sys.modules[owner.__module__])}
+    texts = [annotation for annotation in owner.__annotations__.values() if isinstance(annotation, str)]
+    return {name: known.get(name, Any) for text in texts for name in re.findall(r"\w+", text)}
 
 
 @cache
@@ -24,10 +60,15 @@ def annotations_of(kind: Any) -> dict[str, Any]:
         return {name: field.annotation for name, field in kind.model_fields.items()}
     found = {}
     for base in reversed(kind.__mro__[:-1]):
-        names = {**vars(sys.modules.get(base.__module__, typing)), base.__name__: base}
+        names = _namespace(base)
         for name, written in (_in_constructor(base) | _in_body(base)).items():
             found[name] = resolved(written, names)
     return found
+
+
+def _namespace(kind: type) -> dict[str, Any]:
+    """Return the names that a class's annotations can use: those of its module, and its own."""
+    return {**vars(sys.modules.get(kind.__module__, typing)), kind.__name__: kind}
 
 
 def _in_body(kind: type) -> dict[str, Any]:
@@ -60,9 +101,10 @@ def constructor_annotations(kind: type) -> dict[str, Any]:
     """Return, by attribute, the annotation of the parameter that `__init__` stores there as it is."""
     found = {}
     for base in reversed(kind.__mro__[:-1]):
-        names = {**vars(sys.modules.get(base.__module__, typing)), base.__name__: base}
+        names = _namespace(base)
         nodes = _constructor_nodes(base)
         written = {node.arg: node.annotation for node in nodes if isinstance(node, ast.arg) and node.annotation}
+        # After `size = int(size)`, the parameter's annotation no longer describes the value.
         rebound = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
         for node in nodes:
             match node:
@@ -75,7 +117,9 @@ def constructor_annotations(kind: type) -> dict[str, Any]:
 
 
 def _constructor_nodes(kind: type) -> list[ast.AST]:
+    """Return all nodes of the syntax tree of a class's own `__init__`."""
     try:
-        return list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(vars(kind)["__init__"])))))
+        source = inspect.getsource(vars(kind)["__init__"])
+        return list(ast.walk(ast.parse(textwrap.dedent(source))))
     except (KeyError, OSError, TypeError, SyntaxError):
         return []  # It has none, or a generated one.

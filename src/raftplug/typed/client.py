@@ -1,4 +1,8 @@
-"""`TypedClient`: sends Python's usual values to a state machine that declares `Types`."""
+"""`TypedClient`: sends Python's usual values to a state machine that declares `Types`.
+
+Each operation is written once, as a generator (`Steps`) that yields what it waits for and is sent the result.  `sync`
+and `coroutine` of `raftplug.facade` make the blocking and the asynchronous method from it.
+"""
 
 from __future__ import annotations
 
@@ -47,21 +51,22 @@ class TypedClient:
         self._options = {} if group is None else {"group": group}
 
     def proposing(self, plain: Any, timeout: float | None, **options: Any) -> Steps[Any]:
-        """The steps of `propose` for plain data, as `raftplug.facade` runs them."""
+        """Return the steps of `propose` for a transition that is already encoded."""
         return self._send(self._start_proposal, plain, {"timeout": timeout, **self._options, **options}, is_write=True)
 
     def reading(self, plain: Any, timeout: float | None, consistency: Consistency) -> Steps[Any]:
-        """Likewise for `read`."""
+        """Return the steps of `read` for a query that is already encoded."""
         options = {"timeout": timeout, "consistency": consistency, **self._options}
         return self._send(self._client.read_async, plain, options)
 
     def waiting(self, plain: Any, timeout: float | None) -> Steps[Any]:
-        """Likewise for `wait`."""
+        """Return the steps of `wait` for a query that is already encoded."""
         return self._send(self._client.wait_async, plain, {"timeout": timeout, **self._options})
 
     def _send(
         self, start: Callable[..., Any], plain: Any, options: dict[str, Any], is_write: bool = False
     ) -> Steps[Any]:
+        """Send a request with `start`, and decode its result or its failure."""
         try:
             result = yield start(plain, **options)
         except (TransitionFailed, QueryFailed) as error:
@@ -71,6 +76,7 @@ class TypedClient:
         try:
             return self.types.decode(result)
         except Exception as error:
+            # A write has taken effect by now.  The error must say so, or the caller might repeat the write.
             set_executed(error, is_write)
             if is_write and isinstance(error, InvalidTransition):
                 error.executed = True

@@ -20,22 +20,11 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from raftplug.errors import InvalidTransition
-from raftplug.typed.shapes import (
-    EXTRA,
-    PRIVATE,
-    UNSET,
-    VALUE,
-    AttrsShape,
-    Shape,
-    is_model,
-    needs_arguments,
-    shape_of,
-    unassigned_fields,
-)
+from raftplug.typed.kinds import CACHED_HASH, is_model, unassigned_fields
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, VALUE, AttrsShape, Shape, needs_arguments, shape_of
 from raftplug.typed.types import Known, Types
 
 _HASHED_CONTAINERS: Final = frozenset({"~set", "~frozenset", "~dict", "~counter", "~ordereddict", "~defaultdict"})
-_CACHED_HASH: Final = "_attrs_cached_hash"
 
 
 class _TolerantTypes(Types):
@@ -44,6 +33,7 @@ class _TolerantTypes(Types):
     Attributes:
         awaited: the classes and members that get no stand-in where this code lacks them; None stands for all.
         needs_hashes: whether an object whose class is unhashable gets a stand-in.
+        reads_kept_values: tells exceptions.py that the fields of an exception may be older than its class too.
     """
 
     reads_kept_values = True
@@ -65,6 +55,7 @@ class _TolerantTypes(Types):
         return None
 
     def _decode_tagged(self, tag: str, body: Any, known: Known | None) -> Any:
+        """Decode as usual; failing that, use stand-ins for an Enum's lost member or for unhashable keys."""
         try:
             return super()._decode_tagged(tag, body, known)
         except (InvalidTransition, LookupError, TypeError, ValueError) as error:
@@ -80,6 +71,7 @@ class _TolerantTypes(Types):
         return hashing._decode_tagged(tag, body, known)
 
     def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
+        """Return an instance of the class of that name if it can show the stored fields, and else a stand-in."""
         kind: Any = self.classes().get(name)
         has_class = kind is not None and not issubclass(kind, BaseException)
         if self._stored_as(name):
@@ -114,7 +106,7 @@ def declared_shape(kind: type) -> Shape:
 def _attributes(fields: dict[str, Any]) -> dict[str, Any]:
     """Return all that an object held, whichever kind of class it had."""
     attributes = {**fields, **(fields.get(EXTRA) or {}), **(fields.get(PRIVATE) or {})}
-    return {name: value for name, value in attributes.items() if not name.startswith("~") and name != _CACHED_HASH}
+    return {name: value for name, value in attributes.items() if not name.startswith("~") and name != CACHED_HASH}
 
 
 def _faithful_instance(shape: Shape, fields: dict[str, Any]) -> Any:
@@ -136,7 +128,7 @@ def _faithful_instance(shape: Shape, fields: dict[str, Any]) -> Any:
     else:
         given = attributes | {name: fields[name] for name in shape.names if name in fields}
     try:
-        given |= shape.defaults(given, (), _takes_no_arguments)
+        given |= shape.defaults(given, accepts=_takes_no_arguments)
     except Exception:  # A factory that needs `logged`, which works only in a call.
         return None
     if issubclass(shape.kind, tuple) and any(name not in given for name in shape.names):
@@ -203,7 +195,7 @@ def tolerant(types: Types, *, substitutes: bool, awaited: Known | None = None) -
         substitutes: whether a class or an Enum's member that `types` lacks gets a stand-in; otherwise it is an error.
         awaited: the classes and members that are an error in any case, because a newer reader will have them.
     """
-    types.classes()
+    types.classes()  # This completes the tables that the copy shares.
     reader = object.__new__(_TolerantTypes)
     vars(reader).update(vars(types))
     reader.awaited = (awaited or {}) if substitutes else None

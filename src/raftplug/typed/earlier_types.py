@@ -14,13 +14,14 @@ from typing import Any, Final, TypeVar
 from raftplug._util.foreign import short, type_name
 from raftplug.errors import InvalidTransition
 from raftplug.typed.exceptions import Undeclared, require_known
+from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.scalars import is_parsed
-from raftplug.typed.shapes import Unannounced, is_frozen_attrs, shape_of
+from raftplug.typed.shapes import Unannounced, shape_of
 
 T = TypeVar("T")
 
 NEEDS_SEALS: Final = "once every member has been running raftplug 0.4 or later"
-"""The end of an error for a value that `earlier_types` lack."""
+"""The end of the error for a value of a later class.  It may be part of a logged outcome, so it cannot change."""
 
 
 def earlier_types(types: T) -> T:
@@ -30,10 +31,10 @@ def earlier_types(types: T) -> T:
     if subset is None or subset._whole is not whole:  # A copy of `types` has the attribute too.
         # First, because this resolves the annotations, and so changes the attributes that are copied below.
         classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
-        subset = object.__new__(_earlier(whole.__class__))
+        subset = object.__new__(_restricted_class(whole.__class__))
         vars(subset).update(vars(whole), _whole=whole, narrower=None, _stored={}, _stored_names={})
         subset._classes = classes
-        subset._names = {kind: whole._names[kind] for kind in subset._classes.values()}
+        subset._names = {kind: whole._names[kind] for kind in classes.values()}
         whole._earlier = subset
     return subset  # type: ignore[no-any-return]
 
@@ -43,19 +44,24 @@ def of_state_machine(types: Any) -> Any:
 
     If its declaration names a later class, release 0.3.0 cannot even load it, so no such replica is in the group.
     """
-    return types if types._names_later else earlier_types(types)
+    return types if types._has_given_later else earlier_types(types)
 
 
 @cache
-def _earlier(base: Any) -> type:
+def _restricted_class(base: Any) -> type:
+    """Return the class of the subset.  It is made here because `base` is `Types`, or a user's subclass of it."""
+
     class Earlier(Unannounced, base):  # type: ignore[misc]
+        """Accepts and refuses what release 0.3.0 does.  `_whole` holds the types of which it is a subset."""
+
         def stored_name(self, kind: type) -> None:
-            return None
+            return None  # That release has no `StoredAs`.
 
         def _stored_as(self, name: str) -> None:
             return None
 
         def _is_record(self, kind: type) -> bool:
+            # That release takes a frozen class of attrs for a plain, mutable one.
             return bool(self.name_of(kind) and (is_frozen_attrs(kind) or super()._is_record(kind)))
 
         def _check_time(self, value: Any) -> None:
@@ -65,7 +71,8 @@ def _earlier(base: Any) -> type:
 
         def unsupported(self, value: object) -> Any:
             kind = type(value)
-            if self.name_of(kind) or not (self._whole.name_of(kind) or self._whole.stored_name(kind)):
+            is_later = not self.name_of(kind) and (self._whole.name_of(kind) or self._whole.stored_name(kind))
+            if not is_later:
                 return super().unsupported(value)
             advice = f"a Replicated class takes it {NEEDS_SEALS}"
             return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
@@ -75,9 +82,13 @@ def _earlier(base: Any) -> type:
                 raise Undeclared(f"the state machine has no class {short(name)}: a Replicated one has {NEEDS_SEALS}")
             if known is None or name not in self._classes or not self._was_plain(self._classes[name]):
                 return super()._decode_object(name, plain, known)
-            for allowed in known, {name: ()}:
-                require_known(name, [key for key in plain if key[0] != "~"], allowed)
+            # To that release a frozen class of attrs has no declared fields and no defaults.  So it refuses an input
+            # that names a field, and takes the attributes only as extra ones.
+            field_names = [key for key in plain if key[0] != "~"]
+            require_known(name, field_names, known)
+            require_known(name, field_names, {name: ()})
             shape = shape_of(self.declared(name))
-            return shape.build(shape.from_message({key: self.decode(each, known) for key, each in plain.items()}))
+            fields = {key: self.decode(value, known) for key, value in plain.items()}
+            return shape.build(shape.from_message(fields))
 
     return Earlier

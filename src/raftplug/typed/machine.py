@@ -1,4 +1,9 @@
-"""The adapter of a `StateMachine` that declares `Types`: it converts transitions, queries, results and snapshots."""
+"""The adapter of a `StateMachine` that declares `Types`.
+
+A replica passes only plain data to a state machine, and expects plain data back.  So it drives a `TypedMachine` in
+place of the user's machine, the *subject*.  For each method in `_CONVERSIONS` that the subject defines, the adapter has
+a wrapper that decodes the arguments and encodes the result.  Any other attribute is the subject's own.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +29,18 @@ DECLARED: Final = "_raftplug_types"
 
 
 def declare(owner: type, types: Types) -> None:
-    """Record the `Types` in a class's body."""
+    """Record the `Types` in a class's body, and have replicas drive its instances through a `TypedMachine`."""
     setattr(owner, DECLARED, types)
-    if not hasattr(owner, HOOK):
+    if not hasattr(owner, HOOK):  # A `Replicated` class has an adapter of its own.
         setattr(owner, HOOK, TypedMachine.of)
 
 
 class TypedMachine(Adapter):
-    """Has the methods that its subject has."""
+    """Converts what goes into a state machine and what comes out of it.
+
+    The wrappers are attributes of the instance, because a replica chooses what to call by the methods that a machine
+    has.  Each takes the subject's bound method as its first argument.
+    """
 
     def __init__(self, subject: Any) -> None:
         super().__init__(subject)
@@ -40,7 +49,9 @@ class TypedMachine(Adapter):
         for name, convert in _CONVERSIONS.items():
             method = getattr(subject, name, None)
             is_own = callable(method) and getattr(method, "__func__", None) is not getattr(StateMachine, name)
-            is_refused = iscoroutinefunction(method) or (isgeneratorfunction(method) and "pending" not in name)
+            # A replica refuses such a method, and would not recognize it inside a wrapper.
+            may_yield = name == "get_pending_transitions"
+            is_refused = iscoroutinefunction(method) or (isgeneratorfunction(method) and not may_yield)
             if is_own and not is_refused:
                 setattr(self, name, partial(convert, self, method))
 
@@ -48,49 +59,53 @@ class TypedMachine(Adapter):
         return getattr(self.subject, name)
 
     def _apply(self, method: Callable[..., Any], transition: Any, *at: Any) -> Any:
+        """Apply one transition.  `at` holds the context that `apply_at` takes, and is otherwise empty."""
         try:
             result = method(self.types.decode(transition, self._known), *at)
         except Exception as raised:
             attach_fields(raised, self.types)
             raise
-        return self._result(result)
+        return self._encode_result(result)
 
-    def _result(self, result: Any) -> Any:
+    def _encode_result(self, result: Any) -> Any:
         try:
             return self.types.encode(result)
         except InvalidTransition as error:
             raise InvalidTransition(f"the result: {error}") from None
 
     def _apply_batch(self, method: Callable[..., Any], transitions: list[Any], *at: Any) -> Any:
-        """A transition that cannot be decoded fails, and the machine does not see it."""
-        found = [_outcome(self.types.decode, each, self._known) for each in transitions]
-        valid = [number for number, each in enumerate(found) if not isinstance(each, InvalidTransition)]
-        for context in at:
-            context.indexes = [context.indexes[number] for number in valid]
-            context.clients = [context.clients[number] for number in valid]
+        """Apply several transitions.  One that cannot be decoded fails alone, and the machine does not see it."""
+        # Each element is a decoded transition, which its result replaces below, or else the error of its decoding.
+        outcomes = [_value_or_error(self.types.decode, transition, self._known) for transition in transitions]
+        valid = [position for position, each in enumerate(outcomes) if not isinstance(each, InvalidTransition)]
+        for context in at:  # It must describe only the transitions that the machine gets.
+            context.indexes = [context.indexes[position] for position in valid]
+            context.clients = [context.clients[position] for position in valid]
             context.index = context.indexes[-1] if valid else context.index
-        results = method([found[number] for number in valid], *at) if valid else []
+        results = method([outcomes[position] for position in valid], *at) if valid else []
         if type(results) is not list or len(results) != len(valid):
-            return None  # The replica stops, as for any machine.
-        for number, result in zip(valid, results, strict=True):
+            return None  # The replica then stops, as it does for any machine that breaks this contract.
+        for position, result in zip(valid, results, strict=True):
             if isinstance(result, BaseException):
                 attach_fields(result, self.types)
-                found[number] = result
+                outcomes[position] = result
             else:
-                found[number] = _outcome(self._result, result)
-        return found
+                outcomes[position] = _value_or_error(self._encode_result, result)
+        return outcomes
 
     def _query(self, method: Callable[..., Any], request: Any) -> Any:
+        """Answer a query.  The answer may also be inside a `Wait`, or come later through a `Future`."""
         try:
-            found = method(self.types.decode(request, self._known))
+            answer = method(self.types.decode(request, self._known))
         except Exception as raised:
             attach_fields(raised, self.types)
             raise
-        if type(found) is Wait:
-            return Wait(*found.topics, prefixes=found.prefixes, answer=self.types.encode(found.answer))
-        return self._later(found) if isinstance(found, Future) else self.types.encode(found)
+        if type(answer) is Wait:
+            return Wait(*answer.topics, prefixes=answer.prefixes, answer=self.types.encode(answer.answer))
+        return self._encode_when_done(answer) if isinstance(answer, Future) else self.types.encode(answer)
 
-    def _later(self, answer: Future[Any]) -> Future[Any]:
+    def _encode_when_done(self, answer: Future[Any]) -> Future[Any]:
+        """Return a future of the encoded answer.  Cancelling it cancels the machine's future too."""
         encoded: Future[Any] = Future()
 
         def finish(_: object) -> None:
@@ -105,8 +120,8 @@ class TypedMachine(Adapter):
         answer.add_done_callback(finish)
         return encoded
 
-    def _make_snapshot(self, method: Callable[..., Any], *place: int) -> Any:
-        snapshot = method(*place)
+    def _make_snapshot(self, method: Callable[..., Any], *index_and_term: int) -> Any:
+        snapshot = method(*index_and_term)
         if snapshot is None:
             return None
         data = self.types.encode(snapshot.data, codec.SNAPSHOT_DEPTH)
@@ -124,7 +139,7 @@ class TypedMachine(Adapter):
         return [self.types.encode(each) for each in method()]
 
 
-def _outcome(convert: Callable[..., Any], *arguments: Any) -> Any:
+def _value_or_error(convert: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return convert(*arguments)
     except InvalidTransition as error:
@@ -143,3 +158,4 @@ _CONVERSIONS: Final[dict[str, Callable[..., Any]]] = {
     "get_id": TypedMachine._get_id,
     "get_pending_transitions": TypedMachine._get_pending,
 }
+"""The wrapper for each method of `StateMachine` that takes or returns the application's values."""

@@ -1,4 +1,12 @@
-"""Sets that iterate in the same order in every process.  The order of Python's own depends on PYTHONHASHSEED."""
+"""Sets that iterate in the same order in every process.
+
+The order of Python's own sets depends on PYTHONHASHSEED and on memory addresses.  Replicas would therefore encode the
+same set differently, and code that loops over one would compute different results.  So a set is sorted when it is
+encoded (`in_order`), and a state machine receives `SortedSet` and `SortedFrozenSet`, which sort at each iteration.
+
+The order need not mean anything, but it must exist for items of mixed classes, and it must never change: logged
+outcomes depend on it.  `_sort_key` defines it.
+"""
 
 from __future__ import annotations
 
@@ -9,49 +17,64 @@ from operator import is_
 from typing import Any, Final
 from uuid import UUID
 
-from raftplug.typed.shapes import is_frozen_attrs, is_model, shape_of
+from raftplug.typed.kinds import is_frozen_attrs, is_model
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.stored import DUMPS, standard
 
-_SORTABLE: Final = (int, str, bytes, UUID, date)
+_SORTABLE: Final = (int, str, bytes, UUID, date)  # Items of only one of these classes keep their natural order.
+_UNSTABLE_IN_REPR: Final = (
+    " at 0x",  # A memory address.
+    "frozenset({",  # Items in the order of their hashes.
+    "::ffff:",  # An IPv4-mapped address, which Python versions write differently.
+)
 _OPERATIONS: Final = (
     *("copy", "union", "intersection", "difference", "symmetric_difference"),
-    *(f"__{side}{name}__" for side in ("", "r") for name in ("or", "and", "sub", "xor")),
+    *("__or__", "__and__", "__sub__", "__xor__", "__ror__", "__rand__", "__rsub__", "__rxor__"),
 )
+"""The methods that return a new set.  Those of `set` would return a built-in one, also for a subclass."""
 
 
 def in_order(items: Iterable[Any]) -> Iterable[Any]:
-    """The items of any iterable; those of a built-in set sorted."""
+    """Return the items of a built-in set sorted, and any other iterable as it is."""
     return _sorted(items) if type(items) in (set, frozenset) else items
 
 
 def _sorted(items: Iterable[Any]) -> list[Any]:
-    found = list(items)
-    kinds = set(map(type, found))
-    found.sort(key=None if len(kinds) == 1 and kinds.pop() in _SORTABLE else _key)
-    return found
+    ordered = list(items)
+    kinds = set(map(type, ordered))
+    has_natural_order = len(kinds) == 1 and kinds.pop() in _SORTABLE
+    ordered.sort(key=None if has_natural_order else _sort_key)
+    return ordered
 
 
-def _key(value: Any) -> tuple[str, str, list[Any]]:
+def _sort_key(value: Any) -> tuple[str, str, list[Any]]:
+    """Return a key that compares with that of any other value: its class's name, its `repr`, and its parts' keys."""
     if isinstance(value, frozenset):
-        return "frozenset", "", sorted(map(_key, value))
+        return "frozenset", "", sorted(map(_sort_key, value))
     if isinstance(value, tuple):
-        return "tuple", "", list(map(_key, value))
+        return "tuple", "", list(map(_sort_key, value))
     if is_dataclass(value):
-        return type(value).__name__, "", [_key(getattr(value, each.name, None)) for each in fields(value)]
-    text, parts = repr(value), _parts(value)
-    differs = parts and (" at 0x" in text or "frozenset({" in text or "::ffff:" in text)  # Between processes.
-    return type(value).__name__, "" if differs else text, list(map(_key, parts))
+        return type(value).__name__, "", [_sort_key(getattr(value, field.name, None)) for field in fields(value)]
+    text = repr(value)
+    parts = _parts(value)
+    if parts and any(unstable in text for unstable in _UNSTABLE_IN_REPR):
+        text = ""
+    return type(value).__name__, text, list(map(_sort_key, parts))
 
 
 def _parts(value: Any) -> list[Any]:
-    """What tells values apart whose `repr` does not, such as secrets."""
+    """Return the contents of an object.  They tell values apart whose `repr` does not, such as secrets."""
     kind: type = type(value)
-    if kind in DUMPS or standard(kind):
+    if kind in DUMPS or standard(kind):  # `standard` adds the class to `DUMPS`.
         form = DUMPS[kind](value)
-        return [*form.items()] if type(form) is dict else form if type(form) is list else [form]
+        if type(form) is dict:
+            return [*form.items()]
+        return form if type(form) is list else [form]
     if is_model(kind) or is_frozen_attrs(kind):
         return [getattr(value, name, None) for name in shape_of(kind).names]
-    return [str.__str__(value)] if kind is not str and isinstance(value, str) else []
+    if kind is not str and isinstance(value, str):
+        return [str.__str__(value)]
+    return []
 
 
 class SortedSet(set[Any]):
@@ -70,7 +93,7 @@ class SortedSet(set[Any]):
         for item in self:
             self.remove(item)
             return item
-        return set.pop(self)
+        return set.pop(self)  # It raises the usual KeyError.
 
 
 class SortedFrozenSet(frozenset[Any]):
@@ -83,22 +106,29 @@ class SortedFrozenSet(frozenset[Any]):
 
 
 HOLDS_SETS: Final = frozenset({tuple, frozenset, SortedFrozenSet})
+"""The classes of the keys that `sorted_key` may change."""
 
 
 def sorted_key(key: Any, depth: int = 100) -> Any:
-    """An equal key whose frozensets iterate in sorted order, as they do after a snapshot."""
+    """Return an equal key of a dict, or item of a set, in which each frozenset is a `SortedFrozenSet`.
+
+    A replica that loads a snapshot has those, so one that ran the call must have them too.  A key that needs no change
+    is returned itself, as is whatever is nested deeper than `depth`.
+    """
     kind = type(key)
     if kind not in HOLDS_SETS or not depth:
         return key
-    old = key if kind is tuple else [*frozenset.__iter__(key)]
-    if not HOLDS_SETS.isdisjoint(map(type, old)):
-        new = [sorted_key(each, depth - 1) for each in old]
-        if not all(map(is_, new, old)):
-            return tuple(new) if kind is tuple else SortedFrozenSet(new)
+    items = key if kind is tuple else [*frozenset.__iter__(key)]
+    if not HOLDS_SETS.isdisjoint(map(type, items)):
+        converted = [sorted_key(item, depth - 1) for item in items]
+        if not all(map(is_, converted, items)):
+            return tuple(converted) if kind is tuple else SortedFrozenSet(converted)
     return SortedFrozenSet(key) if kind is frozenset else key
 
 
 def _returning(kind: type, operation: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that converts the result of `operation` to `kind`."""
+
     def call(*operands: Any) -> Any:
         result = operation(*operands)
         return result if result is NotImplemented else kind(result)
@@ -107,6 +137,6 @@ def _returning(kind: type, operation: Callable[..., Any]) -> Callable[..., Any]:
 
 
 for _kind, _base in ((SortedSet, set), (SortedFrozenSet, frozenset)):
-    _kind.__name__ = _base.__name__
+    _kind.__name__ = _base.__name__  # Error messages and `repr` show the class that the application knows.
     for _name in _OPERATIONS:
         setattr(_kind, _name, _returning(_kind, getattr(_base, _name)))

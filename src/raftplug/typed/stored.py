@@ -1,4 +1,9 @@
-"""`StoredAs`: an immutable class whose instances are kept as other values; and the classes that need no declaration."""
+"""`StoredAs`: declares that the instances of an immutable class are stored as another value, their *form*.
+
+That is for classes whose fields raftplug cannot copy, such as those written in C.  A `PurePosixPath`, for example, can
+be stored as its text.  raftplug has a *standard* `StoredAs` for `Fraction`, for the classes of `ipaddress`, and for
+pydantic's URLs and secrets.  These classes need no declaration, and are stored under names like "fractions.Fraction".
+"""
 
 from __future__ import annotations
 
@@ -15,15 +20,17 @@ from typing import Any, Final, Generic, TypeVar
 from raftplug._machine.failures import stops
 from raftplug._util.foreign import SECRET, described, is_interrupt, type_name
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.kinds import is_value_class
 from raftplug.typed.scalars import SCALARS
-from raftplug.typed.shapes import VALUE, is_value_class, shape_of
+from raftplug.typed.shapes import VALUE, shape_of
 
 T = TypeVar("T")
 
 DUMPS: Final[dict[type, Callable[[Any], Any]]] = {}
-"""By class; they order those members of a set that `repr` does not."""
+"""The `dump` of each class that has a `StoredAs`.  sets.py sorts by it where `repr` does not tell items apart."""
 
-_PYDANTIC: Final = ("pydantic.networks", "pydantic.types", "pydantic_core._pydantic_core")
+_PYDANTIC_MODULES: Final = ("pydantic.networks", "pydantic.types", "pydantic_core._pydantic_core")
+_CACHED_CLASSES: Final = 4_096
 
 
 class StoredAs(Generic[T]):
@@ -58,10 +65,12 @@ class StoredAs(Generic[T]):
         is_built_in = kind in (type(None), bool, float, str, bytes, tuple, frozenset, *SCALARS)
         if is_built_in or issubclass(kind, enum.Enum | BaseException):
             raise InvalidArgument(f"the stored form of {kind.__name__} cannot be changed")
-        if issubclass(kind, MutableSequence | MutableMapping | MutableSet) or _is_record(kind):
+        if issubclass(kind, MutableSequence | MutableMapping | MutableSet) or _is_mutable_value_class(kind):
             raise InvalidArgument(f"{kind.__name__} is mutable, so its changes would not be replicated")
-        self._kind, self._dump, self._load = kind, dump, load
-        self._field = SECRET if secret else VALUE
+        self._kind = kind
+        self._dump = dump
+        self._load = load
+        self._field = SECRET if secret else VALUE  # The key of the form in encoded data.  Messages omit a SECRET.
         self._examples = list(examples)
         DUMPS[kind] = dump
 
@@ -75,87 +84,98 @@ class StoredAs(Generic[T]):
         return made
 
     def _call(self, verb: str, function: Callable[[Any], Any], value: Any) -> Any:
+        """Run `dump` or `load`.  Its exception becomes InvalidTransition, unless it must stop the replica."""
         try:
             return function(value)
         except Exception as raised:
             if stops(raised) or is_interrupt(raised):
                 raise
             cause = type_name(raised) if self._field == SECRET else described(raised)
+        # Outside the handler, so that the original exception, which may quote a secret, is not attached.
         raise InvalidTransition(f"cannot {verb} this {self._kind.__name__}: {cause}")
 
 
-def _is_record(kind: type) -> bool:
+def _is_mutable_value_class(kind: type) -> bool:
     return is_value_class(kind) and not shape_of(kind).is_frozen
 
 
-def _address_text(value: Any) -> str:
-    """Python versions differ in how they write an IPv4-mapped address."""
-    return re.sub(
-        r"^::ffff:(\d+\.[\d.]+)",
-        lambda found: "::ffff:{:x}:{:x}".format(*divmod(int(ipaddress.IPv4Address(found[1])), 1 << 16)),
-        str(value),
-    )
+# -- the standard forms --------------------------------------------------------------------------------------------
 
 
-def _fraction(form: Any) -> Fraction:
+def _dump_address(value: Any) -> str:
+    """Return the text of an IP address, always with ::ffff:102:304 where some Python versions write ::ffff:1.2.3.4."""
+
+    def in_hexadecimal(mapped: re.Match[str]) -> str:
+        high, low = divmod(int(ipaddress.IPv4Address(mapped[1])), 1 << 16)
+        return f"::ffff:{high:x}:{low:x}"
+
+    return re.sub(r"^::ffff:(\d+\.[\d.]+)", in_hexadecimal, str(value))
+
+
+def _load_fraction(form: Any) -> Fraction:
     numerator, denominator = form
     return Fraction(numerator, denominator)
 
 
-def _url(kind: type, core_name: str, text: str) -> Any:
-    """The class's constraints are not applied again: their defaults could change the URL."""
-    core = getattr(import_module("pydantic_core"), core_name)
-    make = kind if issubclass(kind, core) else core
+def _load_url(kind: type, core_name: str, text: str) -> Any:
+    """Return a URL of pydantic.  Its class's constraints are not applied again: their defaults could change the URL.
+
+    Depending on pydantic's version, `kind` extends the class `core_name` of pydantic_core, or wraps an instance of it.
+    """
+    core_class = getattr(import_module("pydantic_core"), core_name)
+    make = kind if issubclass(kind, core_class) else core_class
     url = make(text)
-    if str(url) != text:
-        with suppress(TypeError):  # An earlier pydantic.
+    if str(url) != text:  # The parser has added a "/".
+        with suppress(TypeError):  # An earlier pydantic lacks the argument.
             url = make(text, preserve_empty_path=True)
     return url if make is kind else shape_of(kind).build({"_url": url})
 
 
-def _secret(kind: type, value: Any) -> Any:
+def _load_secret(kind: type, value: Any) -> Any:
     return shape_of(kind).build({"_secret_value": value})
 
 
 _ADDRESSES: Final = [f"IPv{version}{what}" for version in "46" for what in ("Address", "Network", "Interface")]
-_PYTHON: Final[dict[str, type]] = {
+_STDLIB_CLASSES: Final[dict[str, type]] = {
     "fractions.Fraction": Fraction,
     **{f"ipaddress.{name}": getattr(ipaddress, name) for name in _ADDRESSES},
 }
-_PYTHON_NAMES: Final = {kind: name for name, kind in _PYTHON.items()}
+_STDLIB_NAMES: Final = {kind: name for name, kind in _STDLIB_CLASSES.items()}
 
 
-@lru_cache(4_096)
+@lru_cache(_CACHED_CLASSES)
 def standard(kind: type) -> StoredAs[Any] | None:
-    """The form of a Fraction, of a class of `ipaddress`, and of pydantic's URLs and secrets with their subclasses."""
+    """Return the standard `StoredAs` of a class, or None.  Subclasses of pydantic's URLs and secrets have one too."""
     if kind is Fraction:
-        return StoredAs(Fraction, lambda each: [each.numerator, each.denominator], _fraction)
-    if kind in _PYTHON.values():
-        return StoredAs(kind, _address_text, kind)
-    for name in (
-        () if is_value_class(kind) else (each.__name__ for each in kind.__mro__ if each.__module__ in _PYDANTIC)
-    ):
+        return StoredAs(Fraction, lambda each: [each.numerator, each.denominator], _load_fraction)
+    if kind in _STDLIB_CLASSES.values():
+        return StoredAs(kind, _dump_address, kind)
+    if is_value_class(kind):
+        return None
+    # pydantic is optional, so its classes are recognized by the names of their bases.
+    for name in (base.__name__ for base in kind.__mro__ if base.__module__ in _PYDANTIC_MODULES):
         if name == "_SecretBase":
-            return StoredAs[Any](kind, lambda each: each._secret_value, partial(_secret, kind), secret=True)
-        if (core_name := name.removeprefix("_Base")) in ("Url", "MultiHostUrl"):
-            return StoredAs(kind, lambda each: str(getattr(each, "_url", each)), partial(_url, kind, core_name))
+            return StoredAs[Any](kind, lambda each: each._secret_value, partial(_load_secret, kind), secret=True)
+        core_name = name.removeprefix("_Base")
+        if core_name in ("Url", "MultiHostUrl"):
+            return StoredAs(kind, lambda each: str(getattr(each, "_url", each)), partial(_load_url, kind, core_name))
     return None
 
 
-@lru_cache(4_096)
+@lru_cache(_CACHED_CLASSES)
 def standard_name(kind: type) -> str | None:
-    """The name of a class that needs no declaration; None for any other."""
-    if kind.__module__ in _PYDANTIC and standard(kind):
+    """Return the stored name of a class that needs no declaration; None for any other, also for a user's subclass."""
+    if kind.__module__ in _PYDANTIC_MODULES and standard(kind):
         return f"pydantic.{kind.__name__}"
-    return _PYTHON_NAMES.get(kind)
+    return _STDLIB_NAMES.get(kind)
 
 
 def standard_class(name: str) -> type | None:
-    """The inverse of `standard_name`."""
+    """Return the class whose `standard_name` this is, or None."""
     if type(name) is str and name.startswith("pydantic."):
         with suppress(ImportError):
-            for module in _PYDANTIC:
+            for module in _PYDANTIC_MODULES:
                 kind = vars(import_module(module)).get(name.removeprefix("pydantic."))
                 if isinstance(kind, type) and standard_name(kind):
                     return kind
-    return _PYTHON.get(name)
+    return _STDLIB_CLASSES.get(name)

@@ -1,9 +1,19 @@
 """`Types`: the classes that a state machine declares, and the conversion of values to plain data and back.
 
-Plain data stay as they are.  Any other value is a dict with one key, its tag, such as {"~decimal": "1.50"}.
+The log holds only *plain data*: None, booleans, numbers, str, bytes, lists and dicts.  `encode` leaves these as they
+are.  Any other value becomes a dict with one key, its *tag*:
 
-Release 0.3.0 takes any further tag for a plain dict.  So the *later* classes, which it lacks, have the tag "~object",
-under names that it refuses.
+    Decimal("1.50")   {"~decimal": "1.50"}
+    (1, 2)            {"~tuple": [1, 2]}
+    Color.RED         {"~enum": ["Color", "RED"]}
+    Point(x=1)        {"~object": ["Point", {"x": 1}]}
+
+`decode` looks a class up by its name among the declared ones, so data can never make a node import or run other code.
+Besides the classes that were given, `classes` declares those that their annotations name, and their subclasses.
+
+A log entry must have the same outcome on every release.  Release 0.4.0 added the *later* classes: those with a
+`StoredAs`, subclasses of str, and frozen classes of attrs that were not given.  Release 0.3.0 would take a new tag for
+a plain dict, so they have the tag "~object", under names that it refuses.  earlier_types.py leaves them out.
 """
 
 from __future__ import annotations
@@ -22,16 +32,10 @@ from raftplug._util.foreign import SECRET, described, short, short_name, type_na
 from raftplug._util.libraries import is_application
 from raftplug._util.sources import loaded
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.annotations import annotated
 from raftplug.typed.exceptions import Undeclared as Undeclared
 from raftplug.typed.exceptions import require_known
-from raftplug.typed.machine import declare
-from raftplug.typed.scalars import READERS, SCALARS, is_parsed, keeps_zone
-from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
-from raftplug.typed.shapes import (
-    EXTRA,
-    VALUE,
-    AttrsShape,
-    annotated,
+from raftplug.typed.kinds import (
     caches_of,
     has_fields,
     is_mutable_attrs,
@@ -39,9 +43,11 @@ from raftplug.typed.shapes import (
     is_text,
     is_value_class,
     replaces,
-    shape_of,
-    without,
 )
+from raftplug.typed.machine import declare
+from raftplug.typed.scalars import READERS, SCALARS, is_parsed, keeps_zone
+from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
+from raftplug.typed.shapes import EXTRA, VALUE, AttrsShape, shape_of, without
 from raftplug.typed.stored import StoredAs, standard, standard_class, standard_name
 
 ATOMS: Final = frozenset({type(None), bool, float, str, bytes})
@@ -62,8 +68,9 @@ _MAPPINGS: Final[dict[type, str]] = {dict: "~dict", Counter: "~counter", Ordered
 TAGS: Final = frozenset(
     {*READERS, *_SEQUENCES.values(), *_MAPPINGS.values(), "~deque", "~defaultdict", "~enum", "~object"}
 )
-_KEYS: Final = frozenset({str})
-_LEAST, _END = -(1 << 63), 1 << 64
+_ONLY_STR: Final = frozenset({str})
+_MIN_INT: Final = -(1 << 63)  # The integers that are plain data.
+_MAX_INT: Final = (1 << 64) - 1
 
 
 class Types:
@@ -92,25 +99,32 @@ class Types:
     """
 
     def __init__(self, *classes: type | StoredAs[Any], **named: type | StoredAs[Any]) -> None:
-        self._given = classes, named
+        self._given = classes
+        self._given_by_name = named
+        # The classes that are stored by their fields.  One may have several names, and is written under its first.
         self._classes: dict[str, Any] = {}
         self._names: dict[type, str] = {}
+        # Likewise for the classes that have a `StoredAs`.
         self._stored: dict[str, StoredAs[Any]] = {}
         self._stored_names: dict[type, str] = {}
-        self._candidates: list[type] = []
+        self._is_complete = False  # Whether `classes` has added the classes that the given ones imply.
+        self._later_candidates: list[type] = []  # They become later classes if their names are free.
         self._later: frozenset[type] = frozenset()
-        self._is_complete = self._names_later = False
-        self.narrower: Types | None = None
-        self._implies_attrs = False
-        self.hidden: Mapping[type, frozenset[str]] = {}
+        self._has_given_later = False  # Whether release 0.3.0 would refuse these very arguments.
+        self._implies_attrs = False  # See `widened`.
+        self.narrower: Types | None = None  # See `widened`.
+        self.hidden: Mapping[type, frozenset[str]] = {}  # See `hiding`.
         kind: Any
         for name, kind in [*named.items(), *((None, each) for each in classes)]:
             if isinstance(kind, type) and (is_value_class(kind) or is_plain_class(kind) or issubclass(kind, Exception)):
                 self._add(kind, name)
-            elif isinstance(kind, StoredAs) or (isinstance(kind, type) and (is_text(kind) or standard(kind))):
-                self._names_later = True
-                if isinstance(kind, StoredAs) or not standard_name(kind):
-                    self._add(kind if isinstance(kind, StoredAs) else standard(kind) or kind, name)
+            elif isinstance(kind, StoredAs):
+                self._has_given_later = True
+                self._add(kind, name)
+            elif isinstance(kind, type) and (is_text(kind) or standard(kind)):
+                self._has_given_later = True
+                if not standard_name(kind):  # Otherwise it needs no declaration.
+                    self._add(standard(kind) or kind, name)
             else:
                 raise InvalidArgument(
                     f"cannot declare {short(kind)}: expected a dataclass, a pydantic model, a named tuple, an Enum, "
@@ -121,14 +135,19 @@ class Types:
     def __set_name__(self, owner: type, name: str) -> None:
         declare(owner, self)
 
+    # -- variants of a declaration ---------------------------------------------------------------------------------
+
     def given(self) -> list[type]:
-        """The classes that were given."""
-        return [each for each in (*self._given[0], *self._given[1].values()) if isinstance(each, type)]
+        """Return the classes that the constructor got."""
+        return [each for each in (*self._given, *self._given_by_name.values()) if isinstance(each, type)]
 
     def extended(self, classes: Iterable[type], later: Iterable[type] = ()) -> Types:
-        """Return these types and `classes`; of exceptions and `later` classes with the same name the first."""
-        types = Types(*self._given[0], **self._given[1])
-        types._candidates = list(later)
+        """Return new types that also declare `classes`, and `later` as later classes.
+
+        Two classes of the same name are an error.  Only of exceptions and of `later` classes the first one is taken.
+        """
+        types = Types(*self._given, **self._given_by_name)
+        types._later_candidates = list(later)
         for kind in classes:
             if not (issubclass(kind, Exception) and kind.__name__ in types._classes):
                 types._add(kind)
@@ -141,7 +160,8 @@ class Types:
         """
         self.classes()
         types = self._copy()
-        types._candidates, types.narrower = list(classes), self
+        types._later_candidates = list(classes)
+        types.narrower = self
         types._implies_attrs = implies_attrs
         types._add_later([each for each in self._names if each not in self._later])
         return types
@@ -149,26 +169,36 @@ class Types:
     def _copy(self) -> Types:
         # `self` is read only once: another thread's `classes` may replace its tables, and they must fit together.
         types = copy(self)
-        types._classes, types._names = types._classes.copy(), types._names.copy()
-        types._stored, types._stored_names = types._stored.copy(), types._stored_names.copy()
+        types._classes = types._classes.copy()
+        types._names = types._names.copy()
+        types._stored = types._stored.copy()
+        types._stored_names = types._stored_names.copy()
         return types
 
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
-        """Return a copy that leaves these fields of each class out of what it encodes."""
+        """Return a copy that leaves these fields of each class out of what it encodes.
+
+        During a deployment only some replicas have a new field, and all must encode the same result.
+        """
         types = copy(self)
-        types.hidden, types.narrower = fields, self.narrower and self.narrower.hiding(fields)
+        types.hidden = fields
+        types.narrower = self.narrower and self.narrower.hiding(fields)
         return types
 
     def visible(self, fields: dict[str, Any], kind: type) -> dict[str, Any]:
-        """The fields of an instance without the hidden ones."""
+        """Return the fields of an instance without the hidden ones."""
         return without(fields, self.hidden[kind]) if kind in self.hidden else fields
 
+    # -- finding the declared classes ------------------------------------------------------------------------------
+
     def _add(self, given: type | StoredAs[Any], name: str | None = None) -> None:
+        """Declare a class under `name`, by default its own.  Raise InvalidArgument if another class has that name."""
         kind = given._kind if isinstance(given, StoredAs) else given
         if given in self._stored_names or (given in self._names and name is None):
             return
         name = name or kind.__name__
         other = self._stored[name]._kind if name in self._stored else self._classes.get(name, kind)
+        # `dataclass(slots=True)` leaves two classes of one name.  The copy that it returned counts.
         if replaces(other, kind):
             return
         if replaces(kind, other):
@@ -186,56 +216,69 @@ class Types:
             self._names.setdefault(kind, name)
 
     def classes(self) -> dict[str, Any]:
-        """The declared classes by name.  The first call resolves their annotations, so it follows the import."""
+        """Return the declared classes by name.
+
+        The first call adds those that they imply.  The constructor cannot: it runs while the user's module is being
+        imported, when an annotation may still name a class that is defined further down.
+        """
         if not self._is_complete:
             whole = self._copy()  # Other threads see all of the classes that are found, or none.
             if whole._is_complete:  # Another thread has just finished.
                 return self._classes
             reached = list(whole._names)
-            for kind in reached:
-                found = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]
-                for each in (*found, *whole._subclasses(kind)):
-                    whole._add(each)
-                    reached += [] if each in reached else [each]
+            for kind in reached:  # The list grows meanwhile.
+                named = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]
+                for implied in (*named, *whole._subclasses(kind)):
+                    whole._add(implied)
+                    if implied not in reached:
+                        reached.append(implied)
             whole._add_later(reached)
             vars(self).update(vars(whole), _is_complete=True)
         return self._classes
 
     def _add_later(self, earlier: list[type]) -> None:
-        """A class whose name is taken stays undeclared, since release 0.3.0 ran such code."""
-        reached = list(dict.fromkeys([*earlier, *self._candidates]))
-        for kind in reached:  # It grows meanwhile.
-            holder = self._classes.get(kind.__name__, kind)
-            is_free = kind.__name__ not in self._stored and (holder is kind or replaces(kind, holder))
-            if is_free and not standard_name(kind) and not self._refuses_caches(kind):
+        """Declare the later classes: the candidates, and all that they and the classes `earlier` imply.
+
+        A class whose name is taken stays undeclared.  That is no error, because release 0.3.0 ran such code.
+        """
+        reached = list(dict.fromkeys([*earlier, *self._later_candidates]))
+        for kind in reached:  # The list grows meanwhile.
+            namesake = self._classes.get(kind.__name__, kind)
+            is_name_free = kind.__name__ not in self._stored and (namesake is kind or replaces(kind, namesake))
+            if is_name_free and not standard_name(kind) and not self._refuses_caches(kind):
                 self._add(standard(kind) or kind)
             if kind in self._names:
-                found = [*filter(self._implies, annotated(kind)), *self._subclasses(kind)]
-                reached += [each for each in dict.fromkeys(found) if each not in reached]
+                implied = [*filter(self._implies, annotated(kind)), *self._subclasses(kind)]
+                reached += [each for each in dict.fromkeys(implied) if each not in reached]
         self._later = frozenset(each for each in self._names if each not in earlier or is_text(each))
 
     def _implies(self, kind: type) -> bool:
         return is_implied(kind) or (self._implies_attrs and is_mutable_attrs(kind))
 
     def _refuses_caches(self, kind: type) -> bool:
-        """Whether it is a mutable attrs class with a cache, which a read would fill on one replica only."""
+        """Return whether it is a mutable attrs class with a cache, which a read would fill on one replica only."""
         return self._implies_attrs and is_mutable_attrs(kind) and bool(caches_of(kind))
 
     def _subclasses(self, base: type) -> list[type]:
-        """Those in the package of `base`, since processes differ in what else they import; of each name the newest."""
+        """Return the undeclared direct subclasses in the package of `base`; of several with one name, the newest.
+
+        Those of other packages do not count, because processes differ in what else they import.
+        """
         package = base.__module__.partition(".")[0]
-        found: list[type] = [] if package in sys.stdlib_module_names else type.__subclasses__(base)
-        near = {each.__name__: each for each in found if each.__module__.partition(".")[0] == package}
-        return [each for name, each in near.items() if name not in self._classes and each not in STANDS_FOR]
+        subclasses: list[type] = [] if package in sys.stdlib_module_names else type.__subclasses__(base)
+        by_name = {each.__name__: each for each in subclasses if each.__module__.partition(".")[0] == package}
+        return [each for name, each in by_name.items() if name not in self._classes and each not in STANDS_FOR]
+
+    # -- names -----------------------------------------------------------------------------------------------------
 
     def name_of(self, kind: type) -> str | None:
-        """The name of a declared class; None for any other."""
+        """Return the name of a declared class; None for any other."""
         if not self._is_complete:
             self.classes()
         return self._names.get(kind)
 
     def stored_name(self, kind: type) -> str | None:
-        """The name of a class that has a `StoredAs`; None for any other."""
+        """Return the name of a class that has a `StoredAs`, a declared or a standard one; None for any other."""
         if not self._is_complete:
             self.classes()
         return self._stored_names.get(kind) or standard_name(kind)
@@ -244,18 +287,22 @@ class Types:
         self.classes()
         if name in self._stored:
             return self._stored[name]
-        return standard(kind) if (kind := standard_class(name)) else None
+        kind = standard_class(name)
+        return standard(kind) if kind else None
 
     def known(self) -> dict[str, list[str]]:
-        """The `Known` of these types."""
-        return {
+        """Return the names of the fields or members of each declared class, as `decode` takes them."""
+        known = {
             name: list(kind.__members__ if issubclass(kind, enum.Enum) else shape_of(kind).names)
             for name, kind in self.classes().items()
             if not issubclass(kind, BaseException)
-        } | {name: [] for name in self._stored if name not in self._classes}
+        }
+        return known | {name: [] for name in self._stored if name not in self._classes}
+
+    # -- encoding --------------------------------------------------------------------------------------------------
 
     def unsupported(self, value: object) -> InvalidTransition:
-        """The error for a value that has no plain form."""
+        """Return the error for a value that has no plain form."""
         kind: type = type(value)
         if self._refuses_caches(kind):
             advice = f"its cache {caches_of(kind)[0]} would outlast changes; remove the cache, or make the class frozen"
@@ -270,15 +317,21 @@ class Types:
     def encode(self, value: Any, depth: int = codec.DEPTH) -> Any:
         """Return a value as plain data, a copy.
 
+        Args:
+            value: any value.
+            depth: how deeply the result may be nested.  Each dict and list that a tagged form adds is subtracted.
+
         Raises:
             InvalidTransition: a part of it has no plain form.
         """
         kind = type(value)
-        if kind in ATOMS or (kind is int and _LEAST <= value < _END):
+        if kind in ATOMS or (kind is int and _MIN_INT <= value <= _MAX_INT):
             return value
         if depth <= 0:
             raise InvalidTransition("the value contains itself, or is nested too deep")
-        kind, encode, depth = STANDS_FOR.get(kind, kind), self.encode, depth - 1
+        kind = STANDS_FOR.get(kind, kind)
+        encode = self.encode
+        depth -= 1
         if kind is list:
             return [encode(each, depth) for each in value]
         if kind is dict and _is_plain_dict(value):
@@ -307,14 +360,15 @@ class Types:
         except InvalidTransition:
             if not self.stored_name(kind):
                 raise
-        return self.encode_stored(value, depth)  # It was declared as a plain class, and is none.
+        # It was declared as a plain class, but an attribute has no plain form.  A pydantic URL is such a class.
+        return self.encode_stored(value, depth)
 
     def _was_plain(self, kind: type) -> bool:
-        """Whether it is a frozen attrs class that release 0.3.0 takes for a plain one, without declared fields."""
+        """Return whether it is a frozen attrs class that release 0.3.0 takes for a plain one, without fields."""
         return kind not in self._later and type(shape_of(kind)) is AttrsShape
 
     def encode_stored(self, value: Any, depth: int = codec.DEPTH) -> Any:
-        """Like `encode`, for a class with a `stored_name`."""
+        """Encode a value by the `StoredAs` of its class.  Raise InvalidTransition if it has none."""
         name = self.stored_name(type(value))
         stored = name and (self._stored.get(name) or standard(value.__class__))
         if not stored:
@@ -330,13 +384,14 @@ class Types:
             except TypeError:
                 raise InvalidTransition(f"a {kind.__name__} of a mutable value cannot be stored") from None
         if kind in self._stored_names:
-            made = self.decode(plain := self.encode_stored(value))
-            is_equal = kind.__eq__ is object.__eq__ or made == value
-            if not is_equal or codec.encode(self.encode_stored(made)) != codec.encode(plain):
+            plain = self.encode_stored(value)
+            loaded_value = self.decode(plain)
+            is_equal = kind.__eq__ is object.__eq__ or loaded_value == value  # Without `__eq__`, only the forms count.
+            if not is_equal or codec.encode(self.encode_stored(loaded_value)) != codec.encode(plain):
                 raise InvalidTransition(f"this {kind.__name__} cannot be stored: load(dump(value)) is another value")
 
     def _is_record(self, kind: type) -> bool:
-        """Whether a state tracks the fields of this class's instances."""
+        """Return whether it is a declared mutable class, so that a `Replicated` state must track its fields."""
         return bool(self.name_of(kind)) and _is_mutable(kind) and not self.stored_name(kind)
 
     def _check_time(self, value: Any) -> None:
@@ -348,17 +403,19 @@ class Types:
         return [[self.encode(key, depth), self.encode(each, depth)] for key, each in mapping.items()]
 
     def factory_name(self, factory: Any) -> str | None:
-        """The name of a `default_factory`; None if it has none."""
+        """Return the name under which the `default_factory` of a defaultdict is stored; None if it cannot be."""
         if not isinstance(factory, type):
             return None
         return factory.__name__ if FACTORIES.get(factory.__name__) is factory else self.name_of(factory)
 
+    # -- decoding --------------------------------------------------------------------------------------------------
+
     def factory(self, name: str | None) -> Any:
-        """The inverse of `factory_name`."""
+        """Return the `default_factory` that has this `factory_name`."""
         return None if name is None else FACTORIES.get(name) or self.declared(name)
 
     def declared(self, name: str) -> Any:
-        """The declared class of that name.
+        """Return the declared class of that name.
 
         Raises:
             Undeclared: there is none.
@@ -409,10 +466,15 @@ class Types:
             return deque(items[1], items[0])
         if tag == "~defaultdict":
             return defaultdict(self.factory(items[0]), items[1])
-        return (_LOCAL if known is None else _REPLICATED)[tag](items)
+        containers = _CONTAINERS if known is None else _DETERMINISTIC_CONTAINERS
+        return containers[tag](items)
 
     def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
-        if (name not in self.classes() or VALUE in plain or SECRET in plain) and (stored := self._stored_as(name)):
+        """Build an instance of the class `name`, from the form of its `StoredAs` or else from its fields."""
+        may_be_form = name not in self.classes() or VALUE in plain or SECRET in plain
+        stored = self._stored_as(name) if may_be_form else None
+        if stored:
+            # A standard class, such as Fraction, is accepted without a declaration.
             require_known(name, [], known if name in self._stored else None)
             (form,) = plain.values()
             return stored._loaded(self.decode(form, known))
@@ -420,20 +482,24 @@ class Types:
         shape = shape_of(self.declared(name))
         fields = shape.from_message({key: self.decode(each, known) for key, each in plain.items()})
         fields.update(shape.defaults(fields))
-        if known is not None and (missing := [key for key in known[name] if key in shape.names and key not in fields]):
-            raise InvalidTransition(f"{name} lacks its field {missing[0]}")
+        if known is not None:
+            missing = [key for key in known[name] if key in shape.names and key not in fields]
+            if missing:
+                raise InvalidTransition(f"{name} lacks its field {missing[0]}")
         return shape.build(fields)
 
 
-_LOCAL: Final[dict[str, Callable[[Any], Any]]] = {
+_CONTAINERS: Final[dict[str, Callable[[Any], Any]]] = {
     **{tag: kind for kind, tag in (_SEQUENCES | _MAPPINGS).items()},
     "~counter": lambda pairs: Counter(dict(pairs)),
 }
-_REPLICATED: Final = {**_LOCAL, "~set": SortedSet, "~frozenset": SortedFrozenSet}
+"""By tag, what makes a container from its decoded items or pairs."""
+_DETERMINISTIC_CONTAINERS: Final = {**_CONTAINERS, "~set": SortedSet, "~frozenset": SortedFrozenSet}
+"""The same for the input of a state machine, whose sets must iterate alike on all replicas."""
 
 
 def is_implied(kind: type) -> bool:
-    """Whether naming a class in code or in an annotation declares it."""
+    """Return whether naming a class in code or in an annotation declares it.  Bases such as `Enum` do not count."""
     is_base = str(kind.__module__).partition(".")[0] in ("enum", "pydantic")
     return not is_base and (has_fields(kind) or standard(kind) is not None)
 
@@ -444,16 +510,20 @@ def _is_mutable(kind: type) -> bool:
 
 
 def _is_plain_dict(value: dict[Any, Any]) -> bool:
-    if _KEYS.issuperset(map(type, value)):
+    """Return whether a dict needs no tag: its keys are plain, and it cannot be mistaken for a tagged value."""
+    if _ONLY_STR.issuperset(map(type, value)):
         return len(value) != 1 or next(iter(value)) not in TAGS
-    return all(type(key) is str or (type(key) is int and _LEAST <= key < _END) for key in value)
+    return all(type(key) is str or (type(key) is int and _MIN_INT <= key <= _MAX_INT) for key in value)
 
 
 def member_name(member: enum.Enum) -> str | int:
-    """The plain form of a member of an Enum: its name, since `auto()` numbers move with edits; a flag's value."""
+    """Return the plain form of a member of an Enum.
+
+    That is its name, because an edit can change the numbers of `auto()`.  A combination of flags has only its value.
+    """
     return member.value if isinstance(member, enum.Flag) else member.name
 
 
 def member_of(kind: Any, name: str | int) -> Any:
-    """The inverse of `member_name`."""
+    """Return the member of the Enum `kind` that has this `member_name`."""
     return kind(name) if issubclass(kind, enum.Flag) else kind[name]

@@ -30,7 +30,8 @@ from raftplug.classes.corrections.scalars import SCALARS
 from raftplug.classes.stored.json_forms import HIDDEN, plain_to_json
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.annotations import UNKNOWN, annotations_of
-from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, is_model, is_text, shape_of
+from raftplug.typed.kinds import is_model, is_text
+from raftplug.typed.shapes import EXTRA, PRIVATE, VALUE, shape_of
 from raftplug.typed.stored import standard
 from raftplug.typed.types import FACTORIES, TAGS, Types
 

@@ -19,8 +19,9 @@ from raftplug.classes.corrections.expectations import class_of
 from raftplug.classes.tracking.current import Tracked, changing
 from raftplug.classes.tracking.records import Record
 from raftplug.errors import InvalidArgument
+from raftplug.typed.kinds import is_model
 from raftplug.typed.sets import in_order
-from raftplug.typed.shapes import UNSET, is_model, shape_of
+from raftplug.typed.shapes import UNSET, shape_of
 from raftplug.typed.types import Types
 
 

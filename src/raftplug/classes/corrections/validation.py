@@ -12,7 +12,8 @@ from raftplug._machine.failures import stops
 from raftplug._util.foreign import described
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.typed.shapes import EXTRA, PRIVATE, is_model, shape_of
+from raftplug.typed.kinds import is_model
+from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 
 
 def validated(kind: Any, fields: dict[str, Any], path: str, stored: dict[str, Any]) -> Any:

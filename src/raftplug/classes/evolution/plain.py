@@ -15,7 +15,8 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, Final
 
 from raftplug.classes.tracking.nested import MACHINE
-from raftplug.typed.shapes import AttrsShape, has_fields, is_mutable_attrs
+from raftplug.typed.kinds import has_fields, is_mutable_attrs
+from raftplug.typed.shapes import AttrsShape
 
 _CONSTRUCTORS: Final = ("__init__", "__attrs_post_init__")
 

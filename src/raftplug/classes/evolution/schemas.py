@@ -29,7 +29,8 @@ from zlib import crc32
 
 from raftplug import codec
 from raftplug.classes.evolution import history, timer_matching, undeclared
-from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, is_model, shape_of
+from raftplug.typed.kinds import is_model
+from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, shape_of
 from raftplug.typed.types import Types
 
 Interface = dict[str, Any]

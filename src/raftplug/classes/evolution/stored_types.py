@@ -19,7 +19,8 @@ from typing import Any, Final, get_args, get_origin
 from raftplug.classes.evolution.history import MACHINE_OWNER, name_of, owner_of, place_of
 from raftplug.classes.tracking.carried import reached
 from raftplug.typed.annotations import annotations_of, constructor_annotations
-from raftplug.typed.shapes import has_fields, is_model, shape_of
+from raftplug.typed.kinds import has_fields, is_model
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import STANDS_FOR
 
 _WRAPPERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)

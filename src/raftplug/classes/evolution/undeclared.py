@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raftplug.classes.evolution.history import HISTORY, USAGE, Interface, name_of, places_of
 from raftplug.classes.tracking.carried import reached
-from raftplug.typed.shapes import is_model
+from raftplug.typed.kinds import is_model
 from raftplug.typed.types import Types
 
 UNDECLARED: Final = "undeclared"

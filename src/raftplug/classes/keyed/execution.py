@@ -29,7 +29,8 @@ from raftplug.classes.tracking.containers import TRACKED
 from raftplug.classes.tracking.current import Entry, here
 from raftplug.core import _cy as cython
 from raftplug.errors import LocalFailure, QuotaExceeded, TooLarge
-from raftplug.typed.shapes import is_value_class, shape_of
+from raftplug.typed.kinds import is_value_class
+from raftplug.typed.shapes import shape_of
 
 if not cython.compiled:
     from raftplug.classes.atomic import FACTOR

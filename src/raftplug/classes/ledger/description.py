@@ -17,7 +17,7 @@ from raftplug.classes.ledger.history import ALIAS_PREFIX, SentClass
 from raftplug.classes.state import State
 from raftplug.errors import InvalidTransition
 from raftplug.typed.earlier import declared_shape
-from raftplug.typed.shapes import is_model
+from raftplug.typed.kinds import is_model
 from raftplug.typed.types import Types
 
 

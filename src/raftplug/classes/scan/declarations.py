@@ -20,7 +20,8 @@ from raftplug._machine.legacy import is_own_in_040, is_own_in_050, roots_of
 from raftplug._util.libraries import is_application
 from raftplug._util.sources import Namespace, loaded
 from raftplug.classes.scan.scan import Scan
-from raftplug.typed.shapes import annotated, is_mutable_attrs, is_value_class
+from raftplug.typed.annotations import annotated
+from raftplug.typed.kinds import is_mutable_attrs, is_value_class
 from raftplug.typed.types import Types, is_implied
 
 _MOST_OTHER_FUNCTIONS: Final = 2_000  # One call into a large library may reach all of it.

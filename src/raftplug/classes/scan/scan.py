@@ -33,7 +33,9 @@ from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, INITIALIZER
 from raftplug.classes.scan.steps import UNKNOWN
 from raftplug.classes.tracking.nested import MACHINE
 from raftplug.errors import RaftplugError
-from raftplug.typed.shapes import annotated, is_value_class, shape_of
+from raftplug.typed.annotations import annotated
+from raftplug.typed.kinds import is_value_class
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import is_implied
 
 UNCHECKED: Final = "_raftplug_unchecked"

@@ -13,7 +13,8 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from raftplug.classes.tracking.records import Record
-from raftplug.typed.shapes import has_fields, shape_of
+from raftplug.typed.kinds import has_fields
+from raftplug.typed.shapes import shape_of
 
 
 class CarriedValue(NamedTuple):

@@ -24,8 +24,9 @@ from raftplug.classes.tracking.current import changing, has_faithful_records, he
 from raftplug.classes.tracking.nested import MACHINE
 from raftplug.classes.tracking.records import Record, tracked_class
 from raftplug.errors import ReadOnlyState
+from raftplug.typed.kinds import is_model
 from raftplug.typed.scalars import SCALARS
-from raftplug.typed.shapes import is_model, shape_of
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import ATOMS, Types
 
 _MOST_PARTS: Final = 100_000  # It ends the walk through a cycle.

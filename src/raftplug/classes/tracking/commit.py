@@ -48,9 +48,10 @@ from raftplug.classes.tracking.records import Record, new_record, retire
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, UpgradePending
 from raftplug.typed.earlier_types import earlier_types
+from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.sets import in_order, sorted_key
-from raftplug.typed.shapes import EXTRA, PRIVATE, is_frozen_attrs, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 from raftplug.typed.stored import standard_name
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 

@@ -20,8 +20,9 @@ from typing import Any, ClassVar, Final
 
 from raftplug.classes.tracking.current import GONE, Entry, Tracked, changing, may_change
 from raftplug.classes.tracking.records import new_record
+from raftplug.typed.kinds import has_fields
 from raftplug.typed.sets import HOLDS_SETS, SortedSet, in_order, sorted_key
-from raftplug.typed.shapes import has_fields, shape_of
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types
 
 _SMALL: Final = 64  # The keys of a container up to this size are cheap to list again.

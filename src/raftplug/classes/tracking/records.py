@@ -16,7 +16,8 @@ from typing import Any, ClassVar, Final
 
 from raftplug.classes.tracking.comparisons import comparisons_for, posing_metaclass
 from raftplug.classes.tracking.current import Tracked, changing, here
-from raftplug.typed.shapes import Shape, Unannounced, is_model, shape_of
+from raftplug.typed.kinds import is_model
+from raftplug.typed.shapes import Shape, Unannounced, shape_of
 from raftplug.typed.types import STANDS_FOR
 
 _set: Final = object.__setattr__  # A record's own `__setattr__` would log the change.

@@ -14,7 +14,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from raftplug.typed.shapes import has_fields, shape_of
+from raftplug.typed.kinds import has_fields
+from raftplug.typed.shapes import shape_of
 
 
 def links_in(data: dict[str, Any]) -> list[list[Any]]:

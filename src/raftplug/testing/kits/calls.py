@@ -18,7 +18,8 @@ from uuid import UUID
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.errors import InvalidTransition
-from raftplug.typed.shapes import VALUE, has_fields, is_text, shape_of
+from raftplug.typed.kinds import has_fields, is_text
+from raftplug.typed.shapes import VALUE, shape_of
 from raftplug.typed.types import Types
 
 _DEPTH: Final = 3
