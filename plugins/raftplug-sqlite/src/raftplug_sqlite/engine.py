@@ -1,6 +1,16 @@
-"""An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness.
+"""`Engine`: an SQLite connection that runs users' statements deterministically, and within bounds.
 
-Logged statements keep their meaning, so the rules have a *revision*: 1 is that of release 0.2.0, 2 of 0.3.0.
+Every replica runs each logged statement, and must get the same result.  So the time and the random numbers are given
+(`allow`), and the work is bounded by a count of *steps* of SQLite's virtual machine, not by a timeout.  The engine
+steers SQLite through four callbacks:
+
+* `_authorize`, for each action while a statement is prepared, refuses what its `Mode` forbids, such as ATTACH.
+* `_prepared`, just before it runs, describes the columns, and refuses a write in a query.
+* `_progress`, every `STRIDE` steps, interrupts it when the budget is spent.
+* `_changed`, for each row that it writes, adds the row to a checksum, by which replicas compare their databases.
+
+Logged statements keep their meaning for ever, so the rules have a *revision*, which the log records.  1 is that of
+release 0.2.0, 2 that of 0.3.0, and 3 the present one.
 """
 
 from collections import Counter
@@ -32,13 +42,20 @@ MAX_RESULT_BYTES = 4 << 20
 STRIDE = 1000
 """Steps between two calls of the progress handler."""
 _MAX_RESULT_ROW_BYTES = 64 << 20  # In memory, before its size can be checked.
-_PREPARE_STEPS = 1_000_000
-_CACHED_CHARACTERS = 4096
+_PREPARE_STEPS = 1_000_000  # For preparing one statement.
+_CACHED_CHARACTERS = 4096  # The longest statement whose analysis is cached.
+_BUSY_TIMEOUT_MS = 10_000
+_WRITER_CACHE_BYTES = 16 << 20
+_READER_CACHE_BYTES = 2 << 20
 _STRIDES_PER_TABLE = 64  # More than a virtual table has statements of its own, each of which may be one stride off.
 _MODULES = {1: ["json_each", "json_tree"], 2: ["json_each", "json_tree", "fts5", "fts5vocab", "rtree", "rtree_i32"]}
+"""The modules of virtual tables that are allowed from a revision on."""
 _DEFINING = {"create", "alter", "drop"}
 _SELECTING = {"select", "values", "with"}
-_OWN, _READ, _ROWS = Mode.OWN, Mode.READ, Mode.ROWS
+# A global is faster to look up than a member of an Enum.
+_OWN = Mode.OWN  # raftplug's own statements, which have no bounds.
+_READ = Mode.READ  # A query, which is not logged.
+_ROWS = Mode.ROWS  # A cached statement, which may only read and change rows.
 
 
 class Budget(NamedTuple):
@@ -52,14 +69,19 @@ class Budget(NamedTuple):
 
 
 def _copies(description: Iterable[Sequence[Any]]) -> int:
-    """How many times `MAX_ROW_BYTES` a row of a result can take: the columns of one stored row share that size."""
-    origins = Counter(tuple(column[3:5]) for column in description)
+    """Return how many times `MAX_ROW_BYTES` a row of a result can take.
+
+    Each computed column can have that size.  The columns of one stored row share it, so a table counts only as often as
+    its most repeated column.
+    """
+    origins = Counter(tuple(column[3:5]) for column in description)  # The table, and the column in it.
     computed = origins.pop((None, None), 0)
-    return computed + sum({table: count for (table, _), count in reversed(origins.most_common())}.values())
+    most_by_table = {table: count for (table, _), count in reversed(origins.most_common())}  # The highest comes last.
+    return computed + sum(most_by_table.values())
 
 
 def _renumbered(name: str, repeats: dict[str, int]) -> str:
-    """A column's name without chance: SQLite calls the equal columns of a subquery a:1 to a:4, and then a:RANDOM.
+    """Return a deterministic name for a column.  SQLite calls a subquery's equal columns a:1 to a:4, then a:RANDOM.
 
     `repeats` has the last number of each name that has reached 4 in the earlier columns.
     """
@@ -73,53 +95,81 @@ def _renumbered(name: str, repeats: dict[str, int]) -> str:
 
 
 @lru_cache(256)
-def _studied(sql: str) -> tuple[str, dates.Calls]:
+def _analyzed(sql: str) -> tuple[str, dates.Calls]:
+    """Return the first keyword of a statement, and its calls of date functions."""
     return verb_of(sql), dates.calls_in(sql)
 
 
 def _drop(rows: Iterable[Any], result: Result) -> None:
+    """Run a statement to its end, and keep none of its rows."""
     for _ in rows:
         pass
 
 
 class Engine:
-    """Attributes:
-    steps, room: what the following statements may still spend, and return in bytes.
-    digest: a running checksum of the changed rows.
-    altered: whether a statement may have changed the schema, statistics, settings or functions that it caches.
-    starved: whether a statement of the present call ran out of memory.
-    has_long_patterns: see `likes`.
-    virtual: the number of virtual tables.
-    weight: the characters of the schema that a statement may expand: see `stacks`.
-    used_parts: gets the `parts` that its schema and its writes depend on.
+    """One connection.  Begin a call with `allow` and `resume`, and then `run` each of its statements.
+
+    Args:
+        path: the database file.
+        revision: of the rules.
+        writes: False for a read-only connection.
+        installed: the SQL functions of plugins.
+
+    Attributes:
+        steps, room: what the following statements may still spend, and return in bytes.
+        digest: a running checksum of the changed rows.
+        altered: whether a statement may have changed the schema, statistics, settings or functions that it caches.  It
+            may then act unlike a new connection, so its owner replaces it.
+        starved: whether a statement of the present call ran out of memory.
+        has_long_patterns: whether it has the LIKE and GLOB of likes.py.
+        virtual: the number of virtual tables.
+        weight: the characters of the schema that a statement may expand, which need stack space: see stacks.py.
+        used_parts: collects what its schema and its writes depend on beside SQLite, such as time zones: see parts.py.
+        given_up: tells whether the caller of a query no longer waits for it.
     """
 
     def __init__(
         self, path: Path, revision: int = REVISION, *, writes: bool = True, installed: Sequence[Function] = ()
     ) -> None:
-        self.path, self.revision, self.host = path, revision, Host(path.parent)
-        self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
-        self.altered = self.has_long_patterns = self.starved = self._exhausted = False
+        self.path = path
+        self.revision = revision
+        self.host = Host(path.parent)  # Its file system and clock, under a random name.
+        self.digest = 0
+        self.altered = False
+        self.has_long_patterns = False
+        self.virtual = 0
+        self.weight = 0
         self.used_parts: set[str] = set()
-        self._parts = parts.USED_BY | {each.name.lower(): parts.ALL for each in installed}
-        self.given_up: Callable[[], bool] = bool
-        self._mode = _OWN
-        self._result: Result = {}
-        self._created = ""  # The table that the running statement makes.
-        self._schema = None
+        self._parts = parts.USED_BY | {each.name.lower(): parts.ALL for each in installed}  # By function.
+        self._schema = None  # The `schema_version` that `study_schema` saw last.
+        self._runs = 0  # Of statements with several sets of parameters.
         self._pack = msgpack.Packer().pack
+
+        # The present call.
+        self.steps = 0
+        self.room = 0
+        self.starved = False
+        self.given_up: Callable[[], bool] = bool  # `bool()` is False.
+
+        # The running statement.
+        self._mode = _OWN
+        self._result: Result = {}  # Empty while the statement is being prepared.
+        self._prepare_steps = 0
+        self._created = ""  # The table that it makes.
+        self._has_last_rowid = False
+
         try:
             db = self.db = self.host.connect(path, writes)
         except BaseException:
             self.host.unregister()
             raise
-        self._cache_bytes = (16 if writes else 2) << 20
+        self._cache_bytes = _WRITER_CACHE_BYTES if writes else _READER_CACHE_BYTES
         memory.reserve(self._cache_bytes)
-        db.set_busy_timeout(10_000)
+        db.set_busy_timeout(_BUSY_TIMEOUT_MS)
         db.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         # Without it, SQLite plans again at each run whose plan can depend on its parameters: the cache has no effect.
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(revision < 3))
-        db.drop_modules(_MODULES[min(revision, 2)])
+        db.drop_modules(_MODULES[min(revision, 2)])  # It keeps these.
         self._limit_values(MAX_ROW_BYTES)
         db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, likes.SHORT_BYTES)
         db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
@@ -132,6 +182,8 @@ class Engine:
         db.set_progress_handler(self._progress, STRIDE)
         self._cursor = db.cursor()
         self._cursor.exec_trace = self._prepared
+
+    # -- called by SQLite and by the SQL functions -----------------------------------------------------------------
 
     def _spend(self, steps: int) -> None:
         self.steps -= steps
@@ -149,9 +201,10 @@ class Engine:
             self.digest = crc32(self._pack(key), self.digest)
 
     def _changed(self, change: Any) -> None:
+        """Add a row that is about to be inserted, updated or deleted to the digest."""
         rowid = change.rowid_new
         if rowid == MAX_ROWID:  # SQLite would pick the following ones at random.
-            self._exhausted = True
+            self._has_last_rowid = True
         try:
             row = change.new or change.old
         except (UnicodeDecodeError, apsw.RangeError):
@@ -160,7 +213,8 @@ class Engine:
         self.digest = crc32(self._pack((change.table_name, rowid, row)), digest)
 
     def _authorize(self, action: int, first: Any, second: Any, database: Any, trigger: Any) -> int:
-        if action == apsw.SQLITE_READ:  # SQLite asks for each column.
+        """Raise if the statement may not take an action.  `first` and `second` are its details, such as a table."""
+        if action == apsw.SQLITE_READ:  # The commonest, since SQLite asks for each column.
             return apsw.SQLITE_OK
         if self.virtual and self._result and (action, first) == (apsw.SQLITE_PRAGMA, "data_version") and database:
             return apsw.SQLITE_OK  # FTS5 asks, while the user's statement runs.
@@ -174,48 +228,59 @@ class Engine:
         return apsw.SQLITE_OK
 
     def _progress(self, steps: int = STRIDE) -> bool:
+        """Count steps, and return whether the statement must be interrupted."""
         if self._mode is _OWN:
             return False
         if not self._result:  # Counted apart, since a cached statement is not prepared.
-            self._preparing += steps
-            return self._preparing > _PREPARE_STEPS
+            self._prepare_steps += steps
+            return self._prepare_steps > _PREPARE_STEPS
         self.steps -= steps
         return self.steps < 0 or self.given_up()
 
     def _prepared(self, cursor: apsw.Cursor, sql: str, parameters: Any) -> bool:
-        if cursor.has_vdbe:
-            if self._result:
-                raise ValueError("only one statement can be executed at a time")
-            readonly = cursor.is_readonly or (self._mode is _READ and verb_of(sql) == "pragma")  # Such as journal_mode.
-            if cursor.is_explain:
-                if self._mode is not _READ:
-                    raise Refused("EXPLAIN must be sent as a query")
-            elif self._mode is _READ and not readonly:
-                raise NotReadOnly
-            if not (description := cursor.get_description()) and self.room >= 0:
-                self._result = {"columns": [], "types": [], "rows": [], "readonly": readonly}
-                return True
-            columns, types = [], []
-            repeats: dict[str, int] = {}
-            for name, declared in description:
-                if ":" in name and self._mode is not _READ:
-                    name = _renumbered(name, repeats)
-                columns.append(name)
-                types.append(declared)
-                self.room -= len(self._pack((name, declared)))
-            if self.room < 0:
-                raise Refused(f"the results exceed {MAX_RESULT_BYTES} bytes")
-            if len(columns) * MAX_ROW_BYTES > _MAX_RESULT_ROW_BYTES:
-                self._limit_values(_MAX_RESULT_ROW_BYTES // _copies(cursor.description_full))
-            self._result = {"columns": columns, "types": types, "rows": [], "readonly": readonly}
+        """Check a statement that is about to run, and begin its result.  True lets it run."""
+        if not cursor.has_vdbe:  # Only a comment or white space.
+            return True
+        if self._result:
+            raise ValueError("only one statement can be executed at a time")
+        readonly = cursor.is_readonly or (self._mode is _READ and verb_of(sql) == "pragma")  # Such as journal_mode.
+        if cursor.is_explain:
+            if self._mode is not _READ:
+                raise Refused("EXPLAIN must be sent as a query")
+        elif self._mode is _READ and not readonly:
+            raise NotReadOnly
+        description = cursor.get_description()
+        if not description and self.room >= 0:  # A shortcut for most writes.
+            self._result = {"columns": [], "types": [], "rows": [], "readonly": readonly}
+            return True
+        columns = []
+        types = []
+        repeats: dict[str, int] = {}
+        for name, declared in description:
+            if ":" in name and self._mode is not _READ:
+                name = _renumbered(name, repeats)
+            columns.append(name)
+            types.append(declared)
+            self.room -= len(self._pack((name, declared)))
+        if self.room < 0:
+            raise Refused(f"the results exceed {MAX_RESULT_BYTES} bytes")
+        if len(columns) * MAX_ROW_BYTES > _MAX_RESULT_ROW_BYTES:
+            self._limit_values(_MAX_RESULT_ROW_BYTES // _copies(cursor.description_full))
+        self._result = {"columns": columns, "types": types, "rows": [], "readonly": readonly}
         return True
 
     def _limit_values(self, size: int) -> None:
+        """Limit the bytes of a text, a blob or a stored row."""
         self._value_bytes = min(size, MAX_ROW_BYTES)
         self.db.limit(apsw.SQLITE_LIMIT_LENGTH, self._value_bytes)
 
+    # -- raftplug's own statements ---------------------------------------------------------------------------------
+
     def control(self, sql: str) -> Any:
-        """Run a statement of our own.  The comment keeps users' statements from finding it in the cache."""
+        """Run a statement of our own, and return its value.
+
+        A cached statement is not authorized again.  The comment keeps a user's equal text from finding this one there.
+        """
         return self.db.execute(f"/*{self.host.name}*/{sql}").get
 
     def rows(self, sql: str) -> list[Any]:
@@ -223,39 +288,48 @@ class Engine:
         return self.db.execute(f"/*{self.host.name}*/{sql}").fetchall()
 
     def load_schema(self) -> None:
-        """Keeps the steps of reading the schema out of the next statement's count."""
+        """Make SQLite read the schema now, so that those steps do not count for the next statement."""
         self.control("SELECT 1 FROM sqlite_schema LIMIT 1")
 
     def study_schema(self) -> None:
         """Prepare for the schema's virtual tables and functions.  In a transaction, this fixes what it sees."""
-        if self._schema == (schema := self.control("PRAGMA schema_version")):
+        schema = self.control("PRAGMA schema_version")
+        if schema == self._schema:
             return
-        self._schema, self.virtual, self.weight = schema, 0, 0
+        self._schema = schema
+        self.virtual = 0
+        self.weight = 0
         listed = "SELECT CAST(name AS BLOB), type = 'table' AND NOT rootpage, CAST(sql AS BLOB) FROM sqlite_schema"
         for name, is_virtual, sql in self.rows(f"{listed} WHERE sql NOT NULL"):
             self._learn(sql.decode(errors="replace"))
             if is_virtual:
                 self.virtual += 1
+                # A virtual table runs statements of its own at its first use, which must not be a user's.
                 with suppress(apsw.SQLError, apsw.CorruptError):  # Its users get the error.
                     self.control(f"SELECT 1 FROM {texts.quoted(name.decode(errors='replace'))} LIMIT 0")
 
     def _learn(self, definition: str) -> None:
+        """Note the functions that a part of the schema calls, and how deeply it may nest."""
         self.functions.learn(definition)
         for name in parts.called_in(definition):
             self.used_parts.update(self._parts.get(name, ()))
         self.weight += stacks.weight(definition)
 
+    # -- users' calls ----------------------------------------------------------------------------------------------
+
     def needs_long_patterns(self, results: list[Result]) -> bool:
+        """Return whether a statement has failed for a LIKE or GLOB pattern that `allow_long_patterns` would permit."""
         return self.revision > 2 and not self.has_long_patterns and any(map(likes.is_too_long, results))
 
     def allow_long_patterns(self) -> None:
-        """This cannot be undone."""
+        """Replace SQLite's LIKE and GLOB by functions that charge steps.  This cannot be undone."""
         if not self.has_long_patterns:
-            self.altered = self.has_long_patterns = True
+            self.has_long_patterns = True
+            self.altered = True
             likes.replace(self.db, self.functions.builtins, self._charge)
 
     def is_near_limit(self) -> bool:
-        """Whether the connection's past may have decided if the call had enough steps."""
+        """Return whether so few steps are left that the statements cached by virtual tables may have mattered."""
         return self.steps < self.virtual * _STRIDES_PER_TABLE * STRIDE and self.virtual > 0
 
     def resume(self, last: Sequence[int]) -> None:
@@ -267,36 +341,55 @@ class Engine:
         self, steps: int, wall_us: int, seed: Callable[[], bytes], room: int | None = None, draws: int = 0
     ) -> None:
         """Begin a call of one or more statements, or continue it with its `budget`."""
-        self.steps, self.host.wall_us, self.starved = steps, wall_us, False
+        self.steps = steps
+        self.host.wall_us = wall_us
+        self.starved = False
         self.room = MAX_RESULT_BYTES if room is None else room
         self.functions.begin_call(seed, draws)
 
     def budget(self) -> Budget:
+        """Return what is left to the present call."""
         return Budget(self.steps, self.host.wall_us, self.functions.seed, self.room, self.functions.draws)
 
     def rollback(self) -> None:
+        """End the transaction without its changes, if one is open."""
         if self.db.in_transaction:
             self.control("ROLLBACK")
 
     def run(
         self, sql: str, parameters: Any, mode: Mode, collect: Collect | None = None, more: Sequence[Any] = ()
     ) -> Result:
-        """Run a user's statement in the open transaction, which an error may end; then again for each of `more`."""
-        if self.weight + len(sql) > stacks.SAFE_CHARACTERS and not stacks.fits(
-            size := self.weight + stacks.weight(sql)
-        ):
-            return stacks.call(size, partial(self.run, sql, parameters, mode, collect, more))
-        db, functions = self.db, self.functions
-        verb, calls = _studied(sql) if len(sql) <= _CACHED_CHARACTERS else _studied.__wrapped__(sql)
+        """Run a user's statement in the open transaction, which an error may end.  Errors are returned as results.
+
+        SQL's changes() belongs to a client's session, but many clients share this connection.  So `functions` keeps the
+        caller's value, and the result has "last" where its "rowid" and "changes" do not tell the client the new ones.
+
+        Args:
+            sql, parameters: the statement.
+            mode: what it may do.
+            collect: takes the rows; by default they go into the result.
+            more: further sets of parameters, for each of which the statement runs again.
+        """
+        if self.weight + len(sql) > stacks.SAFE_CHARACTERS:
+            characters = self.weight + stacks.weight(sql)
+            if not stacks.fits(characters):  # Preparing it could overflow this thread's stack.
+                return stacks.call(characters, partial(self.run, sql, parameters, mode, collect, more))
+        db = self.db
+        functions = self.functions
+        verb, calls = _analyzed(sql) if len(sql) <= _CACHED_CHARACTERS else _analyzed.__wrapped__(sql)
         is_changing = self.revision > 1 and mode is not _READ and verb in CHANGING
-        replaced, room = len(functions.replaced), self.room
-        self._result, self._preparing, self._created = {}, 0, ""
+        is_defining = mode is not _READ and mode is not _ROWS and verb in _DEFINING
+        replaced_before = len(functions.replaced)
+        room_before = self.room
+        self._result = {}
+        self._prepare_steps = 0
+        self._created = ""
         try:
-            if is_defining := mode is not _READ and mode is not _ROWS and verb in _DEFINING:
+            if is_defining:
                 self.altered |= self.revision > 1  # Also if it fails: other replicas may not remember it.
                 self._learn(sql)
             functions.begin_statement(calls, parameters, more)
-            if len(functions.replaced) != replaced:
+            if len(functions.replaced) != replaced_before:  # It needed other date functions than SQLite's.
                 self.altered = True
                 if mode is _ROWS:
                     raise NotReadOnly
@@ -304,32 +397,35 @@ class Engine:
             may_count = is_defining and verb == "drop" and self.revision > 1
             if may_count or (is_changing and functions.needs_priming):
                 functions.prime(self.control)
-            before, self._mode = db.total_changes(), mode
+            total_before = db.total_changes()
+            self._mode = mode
             if more:  # The comment makes this the first run of the statement in the cache, on every replica.
                 self._runs += 1
                 sql = f"/*{self.host.name} {self._runs}*/{sql}"
             rows = self._cursor.execute(sql, parameters, can_cache=mode is _ROWS or bool(more))
             result = self._result or nothing()
             if result["columns"]:
-                (collect or (_drop if more else self._collect))(rows, result)
-            counted = db.total_changes() != before
-            changes = last = db.changes() if counted else 0
+                take_rows = collect or (_drop if more else self._collect)
+                take_rows(rows, result)
+            has_changed_rows = db.total_changes() != total_before
+            changes = db.changes() if has_changed_rows else 0  # Otherwise that is an earlier statement's count.
+            last_changes = changes
             if more and not result["readonly"]:
-                changes, last = self._repeat(sql, more, changes)
-            if self._exhausted:
-                raise OverflowError
+                changes, last_changes = self._repeat(sql, more, changes)
+            if self._has_last_rowid:
+                raise OverflowError  # `_failed` words the refusal.
             if self._created and self.revision > 1:
                 self._check_columns(sql)
         except Exception as error:
-            started = self._result
+            started = self._result  # Empty if the statement failed before it began to run.
             result = self._failed(error, mode)
             if mode is _READ and self.needs_long_patterns([result]):  # A write is repeated with its transaction.
-                self.room = room
+                self.room = room_before
                 self.allow_long_patterns()
                 return self.run(sql, parameters, mode, collect)
             is_select = started.get("readonly") and verb in _SELECTING and not texts.has_tags(sql)
             if isinstance(error, UnicodeDecodeError) and mode is _READ and is_select:
-                self.room = room
+                self.room = room_before
                 return self._read_any_text(sql, parameters, collect or self._collect, started)
             if is_changing and started and not started["readonly"] and "code" in result:
                 functions.changes = db.changes()
@@ -339,10 +435,11 @@ class Engine:
             self._mode = _OWN
             if self._value_bytes != MAX_ROW_BYTES:
                 self._limit_values(MAX_ROW_BYTES)
-        result["changes"], result["rowid"] = changes, db.last_insert_rowid()
+        result["changes"] = changes
+        result["rowid"] = db.last_insert_rowid()
         if not result["readonly"] and mode is not _READ:
-            if is_changing or counted or self.revision == 1:
-                functions.changes = last
+            if is_changing or has_changed_rows or self.revision == 1:
+                functions.changes = last_changes
             elif may_count:
                 functions.changes = functions.count()
             if functions.changes != changes:
@@ -350,23 +447,29 @@ class Engine:
         return result
 
     def _repeat(self, sql: str, more: Sequence[Any], changes: int) -> tuple[int, int]:
-        """The changes of all runs, and of the last one."""
-        execute, count, functions = self.db.cursor().execute, self.db.changes, self.functions
-        functions.changes, primes = changes, functions.needs_priming
+        """Run a statement again for each of `more`.  Return the changes of all runs, and of the last one."""
+        execute = self.db.cursor().execute
+        count_changes = self.db.changes
+        functions = self.functions
+        needs_priming = functions.needs_priming
+        functions.changes = changes
         for parameters in more:
-            if primes:
-                mode, self._mode = self._mode, _OWN
+            if needs_priming:
+                mode = self._mode
+                self._mode = _OWN
                 functions.prime(self.control)
                 self._mode = mode
             for _ in execute(sql, parameters):
                 pass
-            functions.changes = last = count()
-            changes += last
+            last_changes = count_changes()
+            functions.changes = last_changes
+            changes += last_changes
         return changes, functions.changes
 
     def _check_columns(self, sql: str) -> None:
         """Refuse a new table for which SQLite has made up a random name."""
-        self._mode, repeats = _OWN, dict[str, int]()
+        self._mode = _OWN
+        repeats: dict[str, int] = {}
         columns = self.rows(f"PRAGMA table_xinfo({texts.quoted(self._created)})")
         if any(_renumbered(name, repeats) != name and name not in sql for _, name, *_ in columns):
             raise ValueError("six columns of the new table have the same name: give them distinct names with AS")
@@ -378,6 +481,7 @@ class Engine:
         return result if "error" in result else result | {name: described[name] for name in ("columns", "types")}
 
     def _collect(self, rows: Iterable[Any], result: Result) -> None:
+        """Put all rows into the result, as far as the call has room."""
         for row in rows:
             self.room -= len(self._pack(row))
             if self.room < 0:
@@ -385,13 +489,18 @@ class Engine:
             result["rows"].append(list(row))
 
     def _failed(self, error: BaseException, mode: Mode) -> Result:
+        """Clean up after a statement that has raised, and return its result."""
         self._mode = _OWN
         self._cursor.close(True)
         self._cursor = self.db.cursor()
         self._cursor.exec_trace = self._prepared
         result = self.result_of(error)
-        if self._exhausted:
-            self._exhausted, self.steps, self.room, self.functions.draws = False, 0, 0, 0
+        if self._has_last_rowid:
+            # The statement may have gone on with random rowids.  Nothing that depends on them may remain.
+            self._has_last_rowid = False
+            self.steps = 0
+            self.room = 0
+            self.functions.draws = 0
             self.rollback()
             return failure("Refused", "a rowid must be below 2^63 - 1")
         if mode is not _READ and (self.starved or (self._result and not isinstance(error, apsw.Error))):
@@ -399,7 +508,7 @@ class Engine:
         return result
 
     def result_of(self, error: BaseException) -> Result:
-        """The result for an error of this connection.  Raises LocalFailure if other replicas would not have it."""
+        """Return the result for an error.  Raise LocalFailure if other replicas would not have that error."""
         if failures.is_local(error, self.path):
             raise LocalFailure(f"SQLite failed on {self.path}: {error}") from error
         self.starved |= isinstance(error, failures.OUT_OF_MEMORY)
@@ -409,6 +518,7 @@ class Engine:
         return result
 
     def close(self) -> None:
+        """Close the connection, and take its cache out of the process's memory limit."""
         try:
             self.db.close(True)
         except apsw.IOError:

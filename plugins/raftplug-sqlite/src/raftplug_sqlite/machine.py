@@ -1,7 +1,15 @@
-"""The state machine.
+"""The state machine "sqlite": every replica runs the logged statements on an SQLite file of its own.
 
-Each call of a transaction is a log entry, and every replica holds the open transaction: so it costs linear time and
-survives a failover.  A snapshot has the committed pages and the calls of the open transaction.
+A *call* is the list of statements in one log entry.  Outside a transaction it commits at once.  A transaction first
+takes a *ticket* in a queue (turns.py), because SQLite has one writer at a time.  Once the ticket has the *turn*, each
+of its calls is a log entry, and every replica holds the open transaction.  So a transaction survives a failover, and no
+call has to repeat the earlier ones.  A transaction that only reads needs no turn, but a *view* (views.py).
+
+This module dispatches the transitions and queries that operations.py defines.  writer.py runs the calls, and readers.py
+the queries.  All work on files runs in `with self._ledger`, which raises once their checksums have shown damage.
+
+The file is not the durable copy: it is rebuilt from the snapshot and the log at each start.  A snapshot has the queue,
+the calls of the open transaction, and the committed pages.
 """
 
 import errno
@@ -33,7 +41,10 @@ from raftplug_sqlite.turns import FIRST_LOCAL, LEASE_US, MAX_TICKETS, Ticket, Tu
 from raftplug_sqlite.writer import Call, Writer
 
 T = TypeVar("T")
-_BLOCKS_S = 2.0
+_BLOCKS_S = 2.0  # A transaction that makes others wait is reported once it has been open for so long.
+_REVISIONS = 100  # The machine's version is SQLite's number times this, plus the revision of the rules.
+_FILE_MAGIC = b"SQLite format 3\0"
+_FILE_HEADER_BYTES = 100
 _NOT_REPRODUCED = "the transaction was rolled back: it writes other rows with this node's Python or tzdata"
 
 
@@ -42,7 +53,9 @@ def _seed(at: ApplyContext, position: int | None) -> bytes:
 
 
 def _sqlite_of(version: int) -> str:
-    return f"{version // 10**8}.{version // 10**5 % 1000}.{version // 100 % 1000}"
+    """Return the release of SQLite in a version of the machine, such as "3.46.1"."""
+    number = version // _REVISIONS
+    return f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}"
 
 
 def _checked(ledger: Ledger, steps: Iterable[T]) -> Iterator[T]:
@@ -55,7 +68,7 @@ class Machine:
 
     stable_transitions = True
     last_change_query: ClassVar = {"op": "changed"}
-    version = apsw.SQLITE_VERSION_NUMBER * 100 + REVISION  # So the log records the group's SQLite, too.
+    version = apsw.SQLITE_VERSION_NUMBER * _REVISIONS + REVISION  # So the log records the group's SQLite, too.
 
     @staticmethod
     def check_options(options: dict[str, Any]) -> None:
@@ -76,29 +89,43 @@ class Machine:
 
     def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
         self.check_options(options)
-        self.code_version, self.code_parts, self.used_parts = parts.versions(), parts.code_parts(), set[str]()
+        # What results may depend on beside SQLite, such as the time zone database.  Members compare these.
+        self.code_version = parts.versions()
+        self.code_parts = parts.code_parts()
+        self.used_parts: set[str] = set()
         self._accepted = {_sqlite_of(self.version), *str(options.get("accept_sqlite", "")).split(",")}
-        self._directory, self._node_id = directory, node_id
+        self._directory = directory
+        self._node_id = node_id
         for file in directory.glob("state-*"):
             file.unlink()
         self._ledger = Ledger(directory, partial(self._reset, ROOM_BYTES))
-        self._revision = 1
+        self._revision = 1  # Of the rules that the log has put into effect: see engine.py.
         self._libraries: dict[str, int] = {}  # The versions that the log has installed.
         self._installed: list[libraries.Function] = []
         self._readers = Readers(directory, node_id)
         self._readers.views.adopt(kept_views.load(directory))
-        self._writer = Writer(new_path(directory), 0, REVISION, self._before_change, (), self.used_parts)
+        self._writer = self._new_writer(new_path(directory), digest=0)
         self._readers.pool.follow(self._writer.path)
         self._turns = Turns()
-        self._staged: Spool | None = None
+        self._staged: Spool | None = None  # A database file or a large call, which arrives in several entries.
         self._lost: Spool | None = None  # The journal of a transaction that a failed query has rolled back here.
         self._pending: int | None = 0  # The open transaction's digest; None if a replay has written other rows.
         self._is_halted = False  # The disk was full: only the committed pages are whole.
         self._engine = self._writer.engine  # At the last commit.
-        self._reached = 0  # The running batch has applied the entries before this index.
-        self._running = self._changed = 0  # The last entry that was begun, and the last whose change may be visible.
+        # Indexes of entries, by which `query_while_busy` tells what a read may see.
+        self._reached = 0  # The running batch has applied the entries before this one.
+        self._running = 0  # The last entry that was begun.
+        self._changed = 0  # The last entry whose change may be visible.
+
+    def _new_writer(self, path: Path, digest: int) -> Writer:
+        return Writer(
+            path, digest, REVISION, self._before_change, installed=self._installed, used_parts=self.used_parts
+        )
+
+    # -- transitions -----------------------------------------------------------------------------------------------
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
+        """Apply one entry."""
         with self._ledger:
             (result,) = self._apply_all([(None, transition)], at)
         if isinstance(result, Exception):
@@ -106,18 +133,25 @@ class Machine:
         return result
 
     def apply_batch_at(self, transitions: list[Any], at: ApplyContext) -> list[Any]:
+        """Apply several entries.  An invalid one has its exception as the result."""
         with self._ledger:
             return self._apply_all(enumerate(transitions), at)
 
     def _apply_all(self, transitions: Iterable[tuple[int | None, Any]], at: ApplyContext) -> list[Any]:
+        """Apply transitions, each with its position in the batch, or with None if there is no batch.
+
+        Consecutive calls outside a transaction are collected, so that they can share one commit of SQLite.
+        """
+        # Another SQLite may give other results.  Version 1 means that the log names none yet.
         if at.version not in (1, self.version) and (theirs := _sqlite_of(at.version)) not in self._accepted:
             raise LocalFailure(
                 f"the log was written for SQLite {theirs}, and this node has {_sqlite_of(self.version)}: "
                 f"to upgrade, start it with the machine option accept_sqlite={theirs}"
             )
         results: list[Any] = []
-        calls: dict[int, Call] = {}  # By index.
-        revision = self._revision = max(self._revision, min(at.version % 100, REVISION))
+        calls: dict[int, Call] = {}  # Those that are collected, by the index of their entries.
+        revision = max(self._revision, min(at.version % _REVISIONS, REVISION))
+        self._revision = revision
         try:
             self._recover()
             self._readers.views.expire(at.time_us)
@@ -127,7 +161,8 @@ class Machine:
                 except ValueError as error:
                     results += [*self._flush(calls), error]
                     continue
-                op, index = transition["op"], at.index if position is None else at.indexes[position]
+                op = transition["op"]
+                index = at.index if position is None else at.indexes[position]
                 if op == "execute" and not fields["ticket"] and not fields.get("begin") and self._turns.is_free():
                     if calls and next(iter(calls.values())).foreign_keys != fields["foreign_keys"]:
                         results += self._flush(calls)
@@ -148,11 +183,14 @@ class Machine:
             self._readers.pool.follow(self._writer.path)
 
     def _before_change(self, path: Path) -> None:
+        """Let the read-only transactions keep the committed state, which is about to change."""
         self._changed = max(self._changed, self._running)
         self._readers.views.before_change(path)
 
     def _after_change(self) -> None:
-        views, writer = self._readers.views, self._writer
+        """After a commit: replace outdated readers, and move to a copy if readers keep the write-ahead log growing."""
+        views = self._readers.views
+        writer = self._writer
         if not views.is_changing:
             return
         views.is_changing = False
@@ -167,7 +205,7 @@ class Machine:
                 views.clear()
 
     def _require_space(self, error: BaseException, has_changed: bool = True) -> None:
-        """Raises OutOfSpace if a full disk caused the error.  `has_changed`: whether the writer was at work."""
+        """Raise OutOfSpace if a full disk caused the error.  `has_changed` says whether the writer was at work."""
         if not is_lack_of_space(error.__cause__ or error, self._directory):
             return
         if has_changed:
@@ -178,7 +216,7 @@ class Machine:
         raise OutOfSpace(text, partial(self._reset, needed)) from error
 
     def _reset(self, needed: int) -> bool:
-        """Become an empty database, if `needed` bytes are free."""
+        """Become an empty database, which the replica then rebuilds.  Return False unless `needed` bytes are free."""
         if not has_room(self._directory, needed):
             return False
         self._readers.close()  # Their connections would keep the space of the old file.
@@ -194,21 +232,39 @@ class Machine:
                 file.unlink(missing_ok=True)
         self._readers = Readers(self._directory, self._node_id)
         self._readers.pool.follow(self._writer.path)
-        self._turns, self._staged, self._lost, self._is_halted, self._revision = Turns(), None, None, False, 1
+        self._turns = Turns()
+        self._staged = None
+        self._lost = None
         self._pending = 0
+        self._is_halted = False
+        self._revision = 1
         return True
 
     def _call(self, fields: Result, at: ApplyContext, position: int | None) -> Call:
-        settings = fields["atomic"], fields["foreign_keys"], fields["steps"], fields["last"]
-        newer = self._revision, fields.get("keys", ()), fields.get("more", ())
-        seed = partial(_seed, at, position)
-        return Call(fields["statements"], *settings, at.wall_us, at.max_state_bytes, seed, *newer)
+        """Return the call of an "execute".  The arguments are positional because this runs for every write."""
+        return Call(
+            fields["statements"],
+            fields["atomic"],
+            fields["foreign_keys"],
+            fields["steps"],
+            fields["last"],
+            at.wall_us,
+            at.max_state_bytes,
+            partial(_seed, at, position),
+            self._revision,
+            fields.get("keys", ()),
+            fields.get("more", ()),
+        )
 
     def _flush(self, calls: dict[int, Call]) -> list[Any]:
+        """Run and commit the collected calls, in one commit if possible.  Return their results, and empty `calls`."""
         if not calls:
             return []
-        self._reached, self._running = min(calls), max(calls)
-        if not (results := self._writer.together([*calls.values()]) or []):
+        self._reached = min(calls)
+        self._running = max(calls)
+        results = self._writer.together([*calls.values()])
+        if results is None:
+            results = []
             for index, call in calls.items():
                 self._reached = self._running = index
                 results.append(self._writer.alone(call))
@@ -217,11 +273,14 @@ class Machine:
         return results
 
     def _apply(self, op: str, fields: Result, at: ApplyContext, position: int | None) -> Any:
-        turns, views, now = self._turns, self._readers.views, at.time_us
+        """Apply any transition but a call that commits at once, and return its result."""
+        turns = self._turns
+        views = self._readers.views
+        now = at.time_us
         if op == "renew":
             for id in fields["tickets"]:
                 views.renew(id, now)
-            return [id for id in fields["tickets"] if not turns.renew(id, now)]
+            return [id for id in fields["tickets"] if not turns.renew(id, now)]  # Those that are not in the queue.
         if op == "begin" or fields.get("begin"):
             return self._begin(op, fields, at, position)
         id = fields["ticket"]
@@ -229,15 +288,15 @@ class Machine:
             views.remove(id)
             self._end(id, at)
             return {}
-        if not id:
+        if not id:  # A call without a ticket, while a transaction is open.
             return failure("Busy", "database is locked")
         if id != turns.holder:
             return ended()
         turns.renew(id, now)
-        turns.tickets[id].patience = 0
-        result: Any
+        turns.tickets[id].patience = 0  # It may write now, so it can no longer give way and go on as a view.
+        result: Any  # A branch that does not return by itself ends the transaction.
         if op == "commit":
-            result = failure("Ended", _NOT_REPRODUCED) if self._pending is None else self._writer.end(True)
+            result = failure("Ended", _NOT_REPRODUCED) if self._pending is None else self._writer.end(commit=True)
         elif op == "replace":
             result = self._replace()
         elif op == "install":
@@ -245,7 +304,8 @@ class Machine:
         elif op == "stage":
             self._staged = self._staged or Spool(self._directory)
             self._staged.append(fields["data"])
-            if not 0 < at.max_state_bytes < self._staged.size:
+            is_too_large = 0 < at.max_state_bytes < self._staged.size
+            if not is_too_large:
                 return {}
             result = failure("FullError", "the file is larger than max_state_bytes")
         elif fields.get("staged") and not (fields := self._staged_call()):
@@ -254,7 +314,7 @@ class Machine:
             (result,) = self._flush({self._running: self._call(fields, at, position)})
         else:
             result = self._writer.inside(self._call(fields, at, position))
-            if self._writer.journal is not None:
+            if self._writer.journal is not None:  # The transaction is still open.
                 self._pending = None if self._pending is None else self._writer.engine.digest
                 return result
         self._end(id, at)
@@ -262,14 +322,15 @@ class Machine:
 
     def _begin(self, op: str, fields: Result, at: ApplyContext, position: int | None) -> Result:
         """Give out a ticket; if it is the first, and the transition is a call, run that."""
-        turns, now = self._turns, at.time_us
+        turns = self._turns
+        now = at.time_us
         id = at.epoch + (at.index if position is None else at.indexes[position])
         if fields.get("view"):
             self._readers.views.add(id, now)
             return {"ticket": id, "ready": True}
         if len(turns.tickets) >= MAX_TICKETS:
             return failure("Busy", "database is locked: too many transactions are waiting")
-        ticket = Ticket(now + LEASE_US, fields.get("single", False), fields.get("patience", 0))
+        ticket = Ticket(deadline=now + LEASE_US, single=fields.get("single", False), patience=fields.get("patience", 0))
         turns.add(id, ticket, now, fields.get("owner", ""))
         answer: Result = {"ticket": id, "ready": id == turns.holder}
         if op == "execute" and answer["ready"]:
@@ -277,8 +338,9 @@ class Machine:
         return answer
 
     def _staged_call(self) -> Result:
-        """The fields of the call that was staged in parts; none if it is invalid."""
-        staged, self._staged = self._staged, None
+        """Take the call that was staged in parts, and return its fields; none if it is invalid."""
+        staged = self._staged
+        self._staged = None
         if staged is not None and staged.size <= MAX_STAGED_BYTES:
             with suppress(ValueError, TypeError):
                 fields = operations.parse(next(unpacked(staged.pieces()), None), self._revision)
@@ -286,36 +348,54 @@ class Machine:
         return {}
 
     def _end(self, ticket: int, at: ApplyContext) -> None:
+        """Remove a ticket, and roll back what its transaction has not committed."""
         if ticket in self._turns.tickets:
             if ticket == self._turns.holder:
-                self._writer.end(False)
-                self._staged, self._lost, self._pending = None, None, 0
+                self._writer.end(commit=False)
+                self._staged = None
+                self._lost = None
+                self._pending = 0
             self._turns.remove(ticket, at.time_us)
-            at.touch(str(ticket), str(self._turns.holder))
+            at.touch(str(ticket), str(self._turns.holder))  # This wakes the "turn" queries of both tickets.
 
     def _replace(self) -> Result:
-        if self._staged is None or self._staged.read(0, 16) != b"SQLite format 3\0":
+        """Make the staged file the database."""
+        if self._staged is None or self._staged.read(0, len(_FILE_MAGIC)) != _FILE_MAGIC:
             return failure("NotADBError", "the file is not an SQLite database")
         path = written(self._directory, self._staged.pieces())
         if fault := fault_of(path, self._revision, self._installed):
             remove(path)
             return failure("NotADBError", f"the file cannot be loaded: {fault}")
         self._before_change(self._writer.path)
-        self._switch(path, crc32(self._staged.read(0, 100)))
+        self._switch(path, digest=crc32(self._staged.read(0, _FILE_HEADER_BYTES)))
         return {}
 
     def _install(self, library: str, version: int, at: ApplyContext) -> Result:
-        versions, writer = self._libraries | {library: version}, self._writer
+        """Install a version of a plugin's SQL functions, and rebuild the indexes that use them, or change nothing."""
+        versions = self._libraries | {library: version}
+        writer = self._writer
         writer.install(self._installed, self._revision)  # Its connection may be of an earlier revision.
         known = {name.lower() for name, *_ in writer.engine.rows("PRAGMA function_list")}
-        fault = libraries.conflict(self._installed, functions := libraries.load(versions), known)
+        functions = libraries.load(versions)
+        fault = libraries.conflict(self._installed, functions, known)
         if not fault:
             writer.install(functions, self._revision)
             statements = libraries.reindexing(writer.engine.rows, libraries.load({library: version}))
-            call = Call(statements, True, False, MAX_STEPS, (0, 0), 0, at.max_state_bytes, bytes, self._revision)
+            call = Call(
+                statements,
+                atomic=True,
+                foreign_keys=False,
+                steps=MAX_STEPS,
+                last=(0, 0),
+                wall_us=0,
+                quota=at.max_state_bytes,
+                seed=bytes,
+                revision=self._revision,
+            )
             fault = writer.inside(call)[-1].get("message") if statements else None
         with self._readers.views.paused():
-            if not (fault := fault or writer.end(True).get("message")):
+            fault = fault or writer.end(commit=True).get("message")
+            if not fault:
                 self._before_change(writer.path)
                 self._use(versions, functions)
                 self._readers.pool.renew(writer.path)
@@ -324,25 +404,31 @@ class Machine:
         return failure("Refused", f"version {version} of {library!r} cannot be installed: {fault}")
 
     def _use(self, versions: dict[str, int], functions: list[libraries.Function]) -> None:
+        """Give these functions, of these versions of libraries, to all connections that are opened from now on."""
         self._installed = self._readers.pool.installed = functions
         self._libraries = self._readers.pool.versions = versions
 
     def _switch(self, path: Path, digest: int) -> None:
+        """Go on with another database file, and remove the present one."""
         old = self._writer
-        self._writer = Writer(path, digest, REVISION, self._before_change, self._installed, self.used_parts)
+        self._writer = self._new_writer(path, digest)
         self._readers.pool.follow(path)
         old.close()
 
     def _recover(self) -> None:
+        """Rebuild the open transaction if a query has disturbed it on this replica."""
         if self._lost is not None:
             self._writer.replay(self._lost)
             self._lost = None
 
     def due(self) -> int | None:
+        """Return the logged time at which `tick` must end the present turn."""
         return self._turns.due()
 
     def tick(self, at: ApplyContext) -> None:
-        if (due := self.due()) is not None and due <= at.time_us:
+        """End the turn of a transaction whose lease has expired, or that has to give way."""
+        due = self.due()
+        if due is not None and due <= at.time_us:
             holder = self._turns.holder
             if self._turns.tickets[holder].deadline > at.time_us:  # It has only read, and gives way.
                 self._readers.views.add(holder, at.time_us)
@@ -354,30 +440,34 @@ class Machine:
                     raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
 
     def restored(self, at: ApplyContext) -> None:
-        """A transaction from a backup may lack statements that its client has seen succeed."""
+        """End all transactions: one from a backup may lack statements that its client has seen succeed."""
         self._readers.views.clear()
         with self._ledger:
             for ticket in list(self._turns.tickets):
                 self._end(ticket, at)
 
+    # -- queries ---------------------------------------------------------------------------------------------------
+
     def query(self, request: Any) -> Any:
+        """Answer a request of `operations.QUERIES`.  SQL that runs in another thread returns a future."""
         with self._ledger:
             return self._query(request)
 
     def _query(self, request: Any) -> Any:
-        fields, op = operations.QUERIES.parse(request), request["op"]
+        fields = operations.QUERIES.parse(request)
+        op = request["op"]
         self._readers.discard(fields["cursor"] if op == "discard" else None)
         if op == "discard":
             return {}
-        if op == "changed":
+        if op == "changed":  # Only `query_while_busy` has an answer.
             return None
         if op == "fetch":
             return self._readers.fetch(fields["cursor"], fields["offset"])
         if op == "export":
-            return self._readers.export(lambda: self._writer.path)
-        if op == "view":  # The log is quick now, and gives one that all replicas keep.
-            return self._readers.open_view(lambda: self._writer.path) if fields["always"] else {"ticket": 0}
-        if op == "library":
+            return self._readers.export(self._path)
+        if op == "view":  # The machine is not busy, so the client can soon get one from the log, which all keep.
+            return self._readers.open_view(self._path) if fields["always"] else {"ticket": 0}
+        if op == "library":  # Whether this node could install it.
             try:
                 libraries.load({fields["library"]: fields["version"]})
             except LocalFailure as error:
@@ -388,32 +478,46 @@ class Machine:
         ticket = fields["ticket"]
         if op == "current":
             return self._readers.views.is_current(ticket)
-        if op == "turn":
+        if op == "turn":  # It waits until the ticket has the turn, or is gone.
             return ticket == self._turns.holder or ticket not in self._turns.tickets or Wait(str(ticket))
+        return self._query_sql(fields)
+
+    def _query_sql(self, fields: Result) -> Any:
+        """Run a SELECT: on the writer's connection if it must see the open transaction, and otherwise beside it."""
+        ticket = fields["ticket"]
         if self._is_halted:
             if ticket:
                 raise LocalFailure("the disk is full, so this replica has lost the open transaction")
-            return self._readers.query(lambda: self._writer.path, fields, int)
+            return self._readers.query(self._path, fields, holder=lambda: 0)
         self._recover()
         writer = self._writer
         if ticket != self._turns.holder or writer.journal is None:
-            return self._readers.query(lambda: self._writer.path, fields, lambda: self._turns.holder)
-        self._lost = writer.journal
+            return self._readers.query(self._path, fields, holder=lambda: self._turns.holder)
+        self._lost = writer.journal  # Set first, so that it also holds if the query raises.
         result, is_intact = writer.lend(partial(self._readers.read, fields=fields))
         if is_intact:
             self._lost = None
         return result
 
+    def _path(self) -> Path:
+        """Return the present database file.  Readers get this method, since the file may change while they open it."""
+        return self._writer.path
+
     def query_while_busy(self, request: Any, backlog: Sequence[tuple[int, Any]] | None) -> Any:
-        """Answer from the committed state while a statement runs.  Called in the event loop."""
-        fields, op, readers = operations.QUERIES.parse(request), request["op"], self._readers
+        """Answer from the committed state while a statement runs, or return NotImplemented if the query must wait.
+
+        This is called in the event loop.  `backlog` has the indexes and transitions that the answer must reflect.
+        """
+        fields = operations.QUERIES.parse(request)
+        op = request["op"]
+        readers = self._readers
         if op in ("fetch", "discard"):
             return self.query(request)
         if op == "changed":
             return self._changed
         if self._is_halted or op not in ("query", "view", "export"):
             return NotImplemented
-        if ticket := fields.get("ticket"):
+        if ticket := fields.get("ticket"):  # A view does not depend on later entries.
             is_ready = ticket >= FIRST_LOCAL or readers.views.has(ticket)
         else:
             is_ready = backlog is not None and not any(
@@ -422,14 +526,19 @@ class Machine:
         if not is_ready:
             return NotImplemented
         if op == "query":
-            return readers.query(lambda: self._writer.path, fields, int)
-        return (readers.open_view if op == "view" else readers.export)(lambda: self._writer.path)
+            return readers.query(self._path, fields, holder=lambda: 0)
+        return readers.open_view(self._path) if op == "view" else readers.export(self._path)
+
+    # -- monitoring ------------------------------------------------------------------------------------------------
 
     def progress_while_busy(self) -> int:
+        """Return a number that changes for as long as the running statement gets on."""
         return self._writer.engine.steps
 
     def state_problems(self) -> list[Problem]:
-        holder, waiting = self._turns.described(self._turns.holder), len(self._turns.tickets) - 1
+        """Report a long transaction for which others wait."""
+        holder = self._turns.described(self._turns.holder)
+        waiting = len(self._turns.tickets) - 1
         if waiting < 1 or (holder["seconds"] or 0) < _BLOCKS_S:
             return []
         owner = f" of {holder['owner']}" if holder["owner"] else ""
@@ -440,17 +549,27 @@ class Machine:
         return {"state": self._writer.size, "history": 0}
 
     def digest(self) -> bytes:
-        pending = 0 if self._revision < 3 else -1 if self._pending is None else self._pending
+        """Return what replicas compare: the committed changes, the queue, and from revision 3 the open transaction."""
+        pending = 0
+        if self._revision >= 3:
+            pending = -1 if self._pending is None else self._pending
         return digest_of(self._writer.digest, sum(self._turns.tickets) << 32, pending << 96)
 
+    # -- snapshots -------------------------------------------------------------------------------------------------
+
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
+        """Capture the state now, and return an iterator that copies it later.
+
+        The records are a header, the pieces of the journal, None, the staged pieces, None, and those of the database.
+        """
         tickets = [[id, *astuple(ticket)] for id, ticket in self._turns.tickets.items()]
         newer = [self._libraries, self._pending] if self._revision > 2 else []
         records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets, *newer]]
         for spool in (self._lost or self._writer.journal, self._staged):
             records = chain(records, spool.pieces() if spool else (), [None])
+        layout = self._revision
         with self._ledger:
-            copy, layout = Copy(self._writer.path), self._revision
+            copy = Copy(self._writer.path)
 
         def pieces() -> Iterator[bytes]:
             try:
@@ -473,6 +592,7 @@ class Machine:
         return _checked(self._ledger, chain(*checks))
 
     def load_snapshot(self, index: int, term: int, pieces: Iterable[bytes]) -> None:
+        """Replace the state by that of a snapshot, and replay its open transaction."""
         self._running = index
         with self._ledger:
             try:
@@ -486,14 +606,17 @@ class Machine:
         digest, since, tickets, *newer = next(records)
         versions, pending = newer or ({}, 0)
         functions = libraries.load(versions)
-        journal, staged = Spool(self._directory), Spool(self._directory)
+        journal = Spool(self._directory)
+        staged = Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):
                 spool.append(piece)
         path = written(self._directory, records)
         self._before_change(self._writer.path)
         self._readers.views.note_gap()
-        self._turns, self._staged, self._lost = Turns(), staged, None
+        self._turns = Turns()
+        self._staged = staged
+        self._lost = None
         with self._readers.views.paused():
             self._use(versions, functions)
             self._switch(path, digest)
@@ -502,9 +625,11 @@ class Machine:
         self._after_change()
         self._writer.replay(journal)
         replayed = 0 if self._writer.journal is None else self._writer.engine.digest
+        # Another Python or tzdata may have written other rows than the client has seen.  Then the commit must fail.
         self._pending = replayed if replayed == pending or not newer else None
 
     def close(self) -> None:
+        """Save the views of read-only transactions for the next start, and remove the database file."""
         self._readers.stop()
         if not self._ledger.damage:
             kept_views.save(self._directory, self._readers.views.snapshots(self._writer.path))

@@ -1,4 +1,13 @@
-"""A client's requests to the machine, and the pages of large answers."""
+"""The lowest layer of the SQL client: it sends requests to the state machine, and fetches large answers in pages.
+
+The node that runs a query returns the first page of rows.  It keeps the others in a temporary file (readers.py), and
+adds a "cursor" to the result: [the node's id, the answer's id, the offset of the next page].  Only that node has the
+pages, so two things guard against its failure.  `_keep` copies them to the client before the application sees a row.
+And `_page` repeats the query elsewhere, and goes on if the new answer has the same checksum.
+
+A method that returns `Steps` is a generator that yields the futures which it waits for.  `raftplug.facade` runs it,
+blocking or in asyncio.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +18,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, NamedTuple
 
 import apsw
 
@@ -27,18 +36,40 @@ KEPT_BYTES: Final = 128 << 20
 """So much of an answer is copied to the client before a cursor shows a row."""
 _PAGE_S: Final = 1.0  # A page that takes longer makes the client ask whether its node is there.
 _STATUS_S: Final = 3.0
-_OPTIONAL: Final = ("moment", "foreign_keys")
+_NEWER_FIELDS: Final = ("moment", "foreign_keys")  # A node of an earlier release refuses a query with these.
+
+
+class _Origin(NamedTuple):
+    """What is needed to get the same answer from another node, and to recognize it."""
+
+    query: Result
+    consistency: Consistency
+    checksum: int
+
+
+class _Kept(NamedTuple):
+    """The value of "kept" in a result whose following pages were copied to the client.
+
+    Attributes:
+        spool: the temporary file with the pages.
+        start: the offset of the next page in it.
+        ends: the end of that page and of each later one.
+        rest: what the last of them has beside its data, such as the "cursor" of further pages.
+    """
+
+    spool: Spool
+    start: int
+    ends: list[int]
+    rest: Result
 
 
 class _Cursor(list[Any]):
-    """The "cursor" of a result, with the process that reads it: a forked child must not free its parent's pages.
+    """The "cursor" of a result, with the process that reads it: a forked child must not free its parent's pages."""
 
-    `origin` has the query, its consistency and its answer's checksum, with which another node can take over.
-    """
-
-    def __init__(self, fields: Iterable[Any], origin: tuple[Result, Consistency, int] | None) -> None:
+    def __init__(self, fields: Iterable[Any], origin: _Origin | None) -> None:
         super().__init__(fields)
-        self.pid, self.origin = os.getpid(), origin
+        self.pid = os.getpid()
+        self.origin = origin
 
 
 def _is_inherited(result: Result) -> bool:
@@ -46,13 +77,13 @@ def _is_inherited(result: Result) -> bool:
 
 
 def _keeps_answers(row: Result) -> bool:
-    """Whether the node with this status may still have its pages.  A repair discards them, and can take long."""
+    """Return whether the node with this status may still have its pages.  A repair discards them, and can take long."""
     is_repairing = any(problem["code"] == "state_damaged" for problem in row.get("problem_details") or ())
     return bool(row["role"] or row.get("liveness") == "alive") and not is_repairing
 
 
 class Pages:
-    """The base of `Database`."""
+    """The base of `Database`, which sets the attributes.  `_ticket` is that of its open transaction, or 0."""
 
     timeout: float
     _target: Client | Node
@@ -65,33 +96,39 @@ class Pages:
         return self._target.propose(transition, timeout=self.timeout, group=self._group)
 
     def _read(self, query: Result, consistency: Consistency, at: Any = None, timeout: float | None = None) -> Any:
+        """Start a read, and return its future.  `at` names the node that must answer."""
         timeout = timeout or self.timeout
         if isinstance(self._target, Client):
             return self._target.read_async(query, timeout, consistency=consistency, at=at)
         return self._target.read_async(query, timeout=timeout, group=self._group, consistency=consistency)
 
     def _ask(self, query: Result, consistency: Consistency) -> Steps[Result]:
+        """Run a query, and return its result with the first page."""
         try:
             result: Result = yield self._read(query, consistency)
         except QueryFailed as error:
             if not is_too_new(error):
                 raise
-            result = yield self._read({key: query[key] for key in query.keys() - _OPTIONAL}, consistency)
+            result = yield self._read({key: query[key] for key in query.keys() - _NEWER_FIELDS}, consistency)
         if "cursor" in result:
-            again = query | {"moment": result["moment"]} if "moment" in result else query
-            result["cursor"] = _Cursor(result["cursor"], (again, consistency, result["checksum"]))
+            # With the "moment", a repetition gets the same time and random values.
+            repetition = query | {"moment": result["moment"]} if "moment" in result else query
+            result["cursor"] = _Cursor(result["cursor"], _Origin(repetition, consistency, result["checksum"]))
         return result
 
     def _page(self, result: Result) -> Steps[Result]:
-        cursor, origin = result["cursor"], getattr(result["cursor"], "origin", None)
-        page = yield from self._page_at(*cursor)
+        """Fetch the page after a result from its node.  If that has lost the answer, repeat the query."""
+        node, id, offset = result["cursor"]
+        origin = getattr(result["cursor"], "origin", None)
+        page = yield from self._page_at(node, id, offset)
         if page.get("error") == "CursorLost" and origin is not None:
-            query, consistency, checksum = origin
-            if query.get("ticket") != self._ticket:
+            query = origin.query
+            if query.get("ticket") != self._ticket:  # Its transaction has ended.
                 query = {key: value for key, value in query.items() if key != "ticket"}
-            result = yield from self._ask(query, consistency)
-            if result.get("checksum") == checksum and "cursor" in result:  # An equal answer has equal pages.
-                page = yield from self._page_at(result["cursor"][0], result["cursor"][1], cursor[2])
+            result = yield from self._ask(query, origin.consistency)
+            if result.get("checksum") == origin.checksum and "cursor" in result:  # An equal answer has equal pages.
+                node, id, _ = result["cursor"]
+                page = yield from self._page_at(node, id, offset)
         if "cursor" in page:
             page["cursor"] = _Cursor(page["cursor"], origin)
         else:
@@ -99,19 +136,22 @@ class Pages:
         return page
 
     def _page_at(self, node: Any, id: str, offset: int) -> Steps[Result]:
-        query, until, wait = {"op": "fetch", "cursor": id, "offset": offset}, time.monotonic() + self.timeout, _PAGE_S
-        while isinstance(self._target, Client) and time.monotonic() + 2 * wait < until:
+        """Ask one node for a page.  Between attempts check that it is there, so that its death costs no timeout."""
+        query = {"op": "fetch", "cursor": id, "offset": offset}
+        deadline = time.monotonic() + self.timeout
+        wait_s = _PAGE_S
+        while isinstance(self._target, Client) and time.monotonic() + 2 * wait_s < deadline:
             with suppress(Unavailable):
-                return dict((yield self._read(query, "stale", node, wait)))
-            wait *= 2
+                return dict((yield self._read(query, "stale", node, wait_s)))
+            wait_s *= 2
             with suppress(Unavailable):
-                rows = (yield self._target.status_async(_STATUS_S))["nodes"]
-                if not any(row["id"] == node and _keeps_answers(row) for row in rows):
+                status = yield self._target.status_async(_STATUS_S)
+                if not any(row["id"] == node and _keeps_answers(row) for row in status["nodes"]):
                     return failure("CursorLost", f"the rest of the answer was lost with {node}: run the query again")
-        return dict((yield self._read(query, "stale", node, max(_PAGE_S, until - time.monotonic()))))
+        return dict((yield self._read(query, "stale", node, max(_PAGE_S, deadline - time.monotonic()))))
 
     def _fetch(self, result: Result) -> Steps[Result]:
-        """The page after a result that has a "cursor"."""
+        """Return the page after a result that has a "cursor", with its "rows": from the client's copy, or the node."""
         if _is_inherited(result):
             raise sqlite3.OperationalError("the query belongs to the process that this one was forked from: repeat it")
         if "kept" in result:
@@ -120,7 +160,10 @@ class Pages:
                 page = {"data": spool.read(start, ends[0] - start)}
             except apsw.IOError as error:
                 raise sqlite3.OperationalError(f"{error}: run the query again") from None
-            page |= {"cursor": result["cursor"], "kept": (spool, ends[0], ends[1:], rest)} if ends[1:] else rest
+            if len(ends) > 1:
+                page |= {"cursor": result["cursor"], "kept": _Kept(spool, ends[0], ends[1:], rest)}
+            else:
+                page |= rest
         elif "next_page" in result:
             page = dict(result["next_page"])  # A copy, since the fetch is repeated if a signal interrupts it.
         else:
@@ -129,14 +172,17 @@ class Pages:
         return page
 
     def _keep(self, result: Result) -> Steps[Result]:
-        """Copy the pages after a result into a temporary file, as far as they fit.  Gives an error if they are lost.
+        """Copy the pages after a result into a temporary file, as far as they fit.  Return the result, or an error.
 
         The first page that cannot be written stays in memory, as "next_page".  It could not always be fetched again,
         because the node frees an answer once its last page has arrived here.
         """
-        page, spool, ends = result, None, list[int]()
+        page = result
+        spool = None
+        ends: list[int] = []
         while "cursor" in page and (not ends or ends[-1] < KEPT_BYTES):
-            if "error" in (following := (yield from self._page(page))):
+            following = yield from self._page(page)
+            if "error" in following:
                 return following
             try:
                 spool = spool or Spool(Path(tempfile.gettempdir()))
@@ -149,22 +195,26 @@ class Pages:
             del following["data"]
             page = following
             ends.append(spool.size)
-        return result | {"kept": (spool, 0, ends, page)} if ends else page
+        if spool is None or not ends:
+            return page
+        return result | {"kept": _Kept(spool, start=0, ends=ends, rest=page)}
 
     def _discard(self, result: Result) -> Steps[None]:
-        """Free the pages after a result, without waiting."""
-        result = result["kept"][-1] if "kept" in result else result
+        """Tell the node to free the pages after a result, without waiting for its answer."""
+        result = result["kept"].rest if "kept" in result else result
         result = result.get("next_page", result)
         if "cursor" in result and not _is_inherited(result):
+            node, id, _ = result["cursor"]
             with suppress(RaftplugError):
-                self._read({"op": "discard", "cursor": result["cursor"][1]}, "stale", result["cursor"][0])
-        yield from ()
+                self._read({"op": "discard", "cursor": id}, "stale", node)
+        yield from ()  # Callers expect a generator.
 
     def _export(
         self, file: IO[bytes], progress: Progress = None, consistency: Consistency = "linearizable"
     ) -> Steps[None]:
-        """Write the committed state as an ordinary SQLite file."""
-        page, size = checked((yield self._read({"op": "export"}, consistency))), 0
+        """Write the committed state as an ordinary SQLite file.  `progress` is told the bytes written so far."""
+        page = checked((yield self._read({"op": "export"}, consistency)))
+        size = 0
         while "cursor" in page:
             page = checked((yield from self._page(page)))
             file.write(page["data"])

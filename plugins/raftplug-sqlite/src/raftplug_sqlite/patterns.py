@@ -1,4 +1,17 @@
-"""Compiles a regular expression to a nondeterministic automaton.  `re` parses it, and tests single characters."""
+"""Compiles the pattern of SQL's REGEXP to the instructions of a nondeterministic automaton, which regexp.py runs.
+
+Python's `re` cannot run a user's pattern on a replica, because it may backtrack for an unbounded time.  Here it only
+parses the pattern, and tests single characters and anchors, so that the syntax is exactly Python's.  The rest is
+Thompson's construction.  `ab*`, for example, becomes:
+
+    0  CHARACTER a
+    1  FORK (1, 3)     go on at 2, or else at 4, which is the end
+    2  CHARACTER b
+    3  FORK (-1, 1)    go back to 2, or else to the end
+
+Compiling is charged to the statement's budget of *steps*.  A statement that exceeds it fails on every replica, so the
+charges and the limits here are part of logged outcomes, and must not change.
+"""
 
 import re
 import warnings
@@ -16,82 +29,106 @@ from raftplug_sqlite.libraries import Charge
 MAX_PATTERN: Final = 4000
 MAX_PARENTHESES: Final = 100  # Each takes at most three frames of the stack.
 MAX_INSTRUCTIONS: Final = 100_000
-_CHARACTER_STEPS: Final = 50
-_TEST_STEPS: Final = 300
-_MOST_REQUIRED: Final = 16
-_parser, _compiler = import_module("re._parser"), import_module("re._compiler")
+_CHARACTER_STEPS: Final = 50  # For parsing one character of the pattern.
+_TEST_STEPS: Final = 300  # For having `re` compile one test.
+_COPY_STEPS: Final = 8  # For each instruction that a counted repetition adds.
+_MAX_REQUIRED: Final = 16  # The length of `Pattern.required`.
+_parser = import_module("re._parser")
+_compiler = import_module("re._compiler")
 
 
 class Op(Enum):
-    """An instruction's kind; the comments describe its argument."""
+    """The kind of an instruction.  Each has one argument."""
 
-    CHARACTER = auto()  # A pattern of `re`.
-    FORK = auto()  # The distances to the next instructions, the preferred one first.
-    CONDITION = auto()  # An index into `Pattern.conditions`.
-    MARK = auto()  # The slot that takes the position.
-    REFERENCE = auto()  # The slot of a group's start, and whether case is ignored.
+    CHARACTER = auto()  # Consume a character that matches the argument, a pattern of `re`.
+    FORK = auto()  # Go on at any of these distances, the preferred one first.
+    CONDITION = auto()  # Go on only if the anchor or lookaround with this index in `Pattern.conditions` holds.
+    MARK = auto()  # Record the position in this slot.  A group has one for its start, and the next for its end.
+    REFERENCE = auto()  # Consume a group's text again.  It has the slot of the start, and whether case is ignored.
 
 
 Code = list[tuple[Op, Any]]
 
 
 class Program:
-    """The code of a pattern or a lookaround.  It has matched at its end.
+    """The code of a pattern or of a lookaround.  It has matched when it runs past its last instruction.
 
     Attributes:
         behind: the width of a lookbehind.
         is_reversed: whether it reads the text from the end.
+        is_negated: whether it is a negative lookaround.
+        conditions: the indexes of the conditions that its code tests.
     """
 
     def __init__(self, code: Code, behind: int = 0, is_reversed: bool = False, is_negated: bool = False) -> None:
-        self.code, self.behind, self.is_reversed, self.is_negated = code, behind, is_reversed, is_negated
-        self.conditions: list[int] = sorted({value for op, value in code if op is Op.CONDITION})
+        self.code = code
+        self.behind = behind
+        self.is_reversed = is_reversed
+        self.is_negated = is_negated
+        self.conditions: list[int] = sorted({argument for op, argument in code if op is Op.CONDITION})
 
 
 def require_simple(is_simple: bool) -> None:
+    """Fail the statement unless its pattern is within a limit."""
     if not is_simple:
         raise apsw.SQLError("REGEXP pattern too complex")
 
 
 @lru_cache(64)
 def _parsed(source: str) -> tuple[Any, list[int]]:
-    """The tree, and the groups that it refers to."""
-    # A node's filters must not decide a result, and `catch_warnings` is not thread-safe.
+    """Return the syntax tree of a pattern, and the numbers of the groups that its backreferences name."""
+    # A node's filters could make these warnings errors, and must not decide a result.  `catch_warnings` would be
+    # tidier, but is not thread-safe.
     warnings.filterwarnings("ignore", "(Possible (nested )?set|bad character in group name) .*at position")
-    nodes, groups = [_parser.parse(source)], set()
-    for node in nodes:
+    tree = _parser.parse(source)
+    nodes = [tree]
+    groups = set()
+    for node in nodes:  # The list grows meanwhile.
         if isinstance(node, tuple) and node and node[0] is _parser.GROUPREF:
             groups.add(node[1])
         elif isinstance(node, tuple | list | _parser.SubPattern):
             nodes += node
-    return nodes[0], sorted(groups)
+    return tree, sorted(groups)
 
 
 @lru_cache(512)
-def _native(nodes: tuple[Any, ...], flags: int) -> Any:
+def _compiled_by_re(nodes: tuple[Any, ...], flags: int) -> Any:
+    """Return the `re.Pattern` for some nodes of a syntax tree."""
     return _compiler.compile(_parser.SubPattern(_parser.State(), list(nodes)), flags)
 
 
-def _either(choices: Sequence[Code]) -> Code:
+def _alternation(choices: Sequence[Code]) -> Code:
+    """Return the code of `a|b|…`: a fork to all choices, each of which ends with a jump past the others."""
     code: Code = []
-    starts, size = [], sum(map(len, choices)) + len(choices)
+    starts = []
+    size = sum(map(len, choices)) + len(choices)
     for choice in choices:
         starts.append(1 + len(code))
-        code += [*choice, (Op.FORK, (size - len(code) - len(choice),))]
+        to_end = size - len(code) - len(choice)
+        code += [*choice, (Op.FORK, (to_end,))]
     return [(Op.FORK, tuple(starts)), *code]
+
+
+def _fork(repeat: int, leave: int, is_greedy: bool) -> tuple[Op, Any]:
+    """Return the choice between one more repetition and what follows, given the distances to both."""
+    return Op.FORK, (repeat, leave) if is_greedy else (leave, repeat)
 
 
 class Pattern:
     """A compiled pattern.
 
     Args:
-        counted: a repetition with a higher maximum is endless.  That is exact for a text that is no longer.
+        source: the text of the pattern.
+        counted: a repetition with a higher maximum is compiled as an endless one, which needs fewer instructions.  That
+            makes no difference for a text of at most so many characters.
+        charge: spends steps of the statement, and raises if none are left.
 
     Attributes:
-        uncounted: those maxima.
-        groups: those that backreferences name.  Each has two slots.
+        program: the code of the whole pattern.
+        uncounted: the maxima of the repetitions that were compiled as endless.
+        groups: the numbers of the groups that backreferences name.  Only these have slots.
         conditions: anchors and lookarounds, the inner ones first.
-        required: a short literal that every match contains.
+        required: a short literal that every match contains, so that a text without it needs no automaton.
         is_literal: whether that is the whole pattern.
         size: the number of instructions, roughly.
         widest: the most members of a character class.
@@ -101,77 +138,105 @@ class Pattern:
         require_simple(len(source) <= MAX_PATTERN and source.count("(") <= MAX_PARENTHESES)
         charge(_CHARACTER_STEPS * len(source))
         tree, self.groups = _parsed(source)
-        self._charge, self.size, self.widest = charge, len(source), 0
-        self._counted, self.uncounted = counted, set[int]()
-        self._tests: dict[Any, tuple[Op, Any]] = {}
+        self.size = len(source)
+        self.widest = 0
+        self.uncounted: set[int] = set()
         self.conditions: list[re.Pattern[str] | Program] = []
-        self.program = Program(self._code(tree, tree.state.flags, False))
+        self._charge = charge
+        self._counted = counted
+        self._tests: dict[Any, tuple[Op, Any]] = {}  # Equal nodes share an instruction, and are charged once.
+        self.program = Program(self._compile(tree, tree.state.flags, is_reversed=False))
         runs = groupby(tree.data, lambda node: node[0].name in ("LITERAL", "AT"))
-        literal = max((tuple(run) for is_literal, run in runs if is_literal), key=len, default=())[:_MOST_REQUIRED]
-        self.required, self.is_literal = _native(literal, tree.state.flags), len(literal) == len(tree)
+        longest_run = max((tuple(run) for is_literal, run in runs if is_literal), key=len, default=())
+        literal = longest_run[:_MAX_REQUIRED]
+        self.required = _compiled_by_re(literal, tree.state.flags)
+        self.is_literal = len(literal) == len(tree)
 
-    def _code(self, tree: Any, flags: int, is_reversed: bool) -> Code:
+    def _compile(self, tree: Any, flags: int, is_reversed: bool) -> Code:
+        """Return the code of a sequence of nodes.  It recurses only directly: see `MAX_PARENTHESES`."""
         code: Code = []
-        for kind, value in tree.data[:: -1 if is_reversed else 1]:
+        for kind, value in reversed(tree.data) if is_reversed else tree.data:
             if kind.name == "BRANCH":
+                _, branches = value
                 choices = []
-                for each in value[1]:  # A comprehension would take a frame.
-                    choices += [self._code(each, flags, is_reversed)]
-                code += _either(choices)
+                for branch in branches:  # A comprehension would take a frame.
+                    choices += [self._compile(branch, flags, is_reversed)]
+                code += _alternation(choices)
             elif kind.name in ("MAX_REPEAT", "MIN_REPEAT"):
-                body = self._code(value[2], flags, is_reversed)
-                code += self._repeated(body, value[0], value[1], 1 if kind.name == "MAX_REPEAT" else -1)
+                least, most, inner = value
+                body = self._compile(inner, flags, is_reversed)
+                code += self._repetition(body, least, most, is_greedy=kind.name == "MAX_REPEAT")
             elif kind.name == "SUBPATTERN":
-                body = self._code(value[3], _compiler._combine_flags(flags, value[1], value[2]), is_reversed)
-                if value[0] in self.groups:
-                    slot = 2 * self.groups.index(value[0])
+                group, added_flags, removed_flags, inner = value
+                body = self._compile(inner, _compiler._combine_flags(flags, added_flags, removed_flags), is_reversed)
+                if group in self.groups:
+                    slot = self._first_slot(group)
                     body = [(Op.MARK, slot), *body, (Op.MARK, slot + 1)]
                 code += body
             elif kind.name in ("ASSERT", "ASSERT_NOT"):
-                behind, most = value[1].getwidth() if value[0] < 0 else (0, 0)
-                if behind != most:
+                direction, inner = value
+                is_lookahead = direction > 0
+                least_width, most_width = (0, 0) if is_lookahead else inner.getwidth()
+                if least_width != most_width:
                     raise ValueError("a lookbehind needs a fixed width")
-                reverses = value[0] > 0 and not self.groups  # One pass then finds every position where it holds.
-                body = self._code(value[1], flags, reverses)
-                code.append(self._condition(Program(body, behind, reverses, kind.name == "ASSERT_NOT")))
+                # One pass from the end of the text finds every position where a lookahead holds.  Backreferences need
+                # backtracking, which reads forwards.
+                reverses = is_lookahead and not self.groups
+                body = self._compile(inner, flags, reverses)
+                is_negated = kind.name == "ASSERT_NOT"
+                lookaround = Program(body, behind=least_width, is_reversed=reverses, is_negated=is_negated)
+                code.append(self._condition(lookaround))
             elif kind.name == "GROUPREF":
-                code.append((Op.REFERENCE, (2 * self.groups.index(value), bool(flags & re.IGNORECASE))))
+                code.append((Op.REFERENCE, (self._first_slot(value), bool(flags & re.IGNORECASE))))
             else:
                 code.append(self._test(kind, value, flags))
-        self._charge(len(code) // 8)
+        self._charge(len(code) // 8)  # Each level of nesting copies the code.
         return code
 
+    def _first_slot(self, group: int) -> int:
+        return 2 * self.groups.index(group)
+
     def _condition(self, condition: re.Pattern[str] | Program) -> tuple[Op, int]:
+        """Register an anchor or a lookaround, and return the instruction that tests it."""
         self.conditions.append(condition)
         return Op.CONDITION, len(self.conditions) - 1
 
     def _test(self, kind: Any, value: Any, flags: int) -> tuple[Op, Any]:
+        """Return the instruction for a node that `re` tests: one character, or an anchor ("AT")."""
         if kind.name not in ("LITERAL", "NOT_LITERAL", "ANY", "IN", "CATEGORY", "AT", "FAILURE"):
             raise apsw.SQLError("REGEXP has no atomic groups, possessive quantifiers or conditions")
-        members = tuple(value) if kind.name == "IN" else ()
-        if (key := (((kind, members or value),), flags)) not in self._tests:
+        members = tuple(value) if kind.name == "IN" else ()  # Of a character class, as a tuple for the hash.
+        node = (kind, members or value)
+        key = (node, flags)
+        if key not in self._tests:
             # To compile a range, `re` visits each of its characters up to U+FFFF.
-            ranges = (range(each[0], min(each[1], 0xFFFF) + 1) for name, each in members if name is _parser.RANGE)
+            ranges = (range(ends[0], min(ends[1], 0xFFFF) + 1) for name, ends in members if name is _parser.RANGE)
             self._charge(_TEST_STEPS + 2 * sum(map(len, ranges)))
-            self.widest, test = max(self.widest, len(members)), _native(*key)
+            self.widest = max(self.widest, len(members))
+            test = _compiled_by_re((node,), flags)
             self._tests[key] = self._condition(test) if kind.name == "AT" else (Op.CHARACTER, test)
         return self._tests[key]
 
-    def _repeated(self, body: Code, least: int, most: int, order: int) -> Code:
-        size, is_endless = len(body), most > self._counted
+    def _repetition(self, body: Code, least: int, most: int, *, is_greedy: bool) -> Code:
+        """Return the code of `body{least,most}`.  An automaton cannot count, so the body is copied."""
+        size = len(body)
+        is_endless = most > self._counted
         if is_endless:
             self.uncounted.add(most)
-        is_chain = size == 1 and not self.groups  # One fork into a chain is cheaper, but loses the order of choices.
-        added = max(0, (least if is_endless else most) - 1) * (size + (not is_chain))
+        # For a body of one instruction, a single fork can jump to any of the copies.  That is cheaper than a fork for
+        # each, but loses the order of preference, which matters only to backreferences.
+        has_one_fork = size == 1 and not self.groups
+        copies = least if is_endless else most
+        added = max(0, copies - 1) * (size if has_one_fork else size + 1)
         self.size += added
         require_simple(self.size <= MAX_INSTRUCTIONS)
-        self._charge(8 * added)
+        self._charge(_COPY_STEPS * added)
         if is_endless:
-            loop = [*body * max(least, 1), (Op.FORK, (-size, 1)[::order])]
-            return loop if least else [(Op.FORK, (1, size + 2)[::order]), *loop]
-        if is_chain and most > least:
+            loop = [*body * max(least, 1), _fork(-size, 1, is_greedy)]
+            return loop if least else [_fork(1, size + 2, is_greedy), *loop]
+        if has_one_fork and most > least:
             return [(Op.FORK, range(1, most - least + 2)), *body * most]
         code = body * least
-        for left in range(most - least, 0, -1):
-            code += [(Op.FORK, (1, left * (size + 1))[::order]), *body]
+        for optional_left in range(most - least, 0, -1):
+            code += [_fork(1, optional_left * (size + 1), is_greedy), *body]
         return code

@@ -1,4 +1,9 @@
-"""Connections for queries, which are kept between them."""
+"""A replica's pool of read-only SQLite connections, on which queries run beside the writer.
+
+A new connection must register the SQL functions and read the schema, so idle ones are kept.  One is reused only if it
+would act like a new one.  That ends when the writer moves to another file, changes the schema or the statistics, or
+installs other functions; the machine then calls `follow` or `renew`.
+"""
 
 from __future__ import annotations
 
@@ -19,47 +24,57 @@ _MOST_IDLE: Final = 12
 
 
 class Pool:
-    """Any thread may use it."""
+    """The idle connections to the present database file.  Any thread may use it.
+
+    Attributes:
+        installed: the SQL functions of plugins that new connections get.
+        versions: the version of each library that these functions come from.
+    """
 
     def __init__(self) -> None:
-        self._mutex = threading.RLock()  # A finalizer returns connections.
-        self.installed: list[Function] = []  # For new connections.
-        self.versions: dict[str, int] = {}  # Of their libraries.
+        self.installed: list[Function] = []
+        self.versions: dict[str, int] = {}
+        self._mutex = threading.RLock()  # Reentrant, because a finalizer may return a connection at any moment.
         self._idle: list[Engine] = []
         self._path: Path | None = None
-        self._fresh: WeakSet[Engine] = WeakSet()  # Those that have the present statistics.
+        self._reusable: WeakSet[Engine] = WeakSet()  # The connections that were opened since the last `renew`.
 
     def take(self, path: Callable[[], Path]) -> Engine:
-        """A connection with an open transaction, which sees what is committed now."""
+        """Return a connection with an open transaction, which sees what is committed now.
+
+        `path` is a function, because the writer may move to another file meanwhile.
+        """
         return opened(path, self._take, self.put)
 
     def _take(self, path: Path) -> Engine:
         with self._mutex:
-            fresh, installed = self._fresh, self.installed
+            reusable = self._reusable  # If `renew` replaces the set meanwhile, this connection is not in the new one.
+            installed = self.installed
             idle = self._idle.pop() if self._idle and path == self._path else None
         engine = idle or Engine(path, writes=False, installed=installed)
         try:
             engine.control("BEGIN")
-            engine.study_schema()
+            engine.study_schema()  # SQLite fixes what a transaction sees at its first read.
         except BaseException:
             engine.close()
             raise
         with self._mutex:
             if installed is self.installed:
-                fresh.add(engine)
+                reusable.add(engine)
                 return engine
-        engine.close()  # It may see indexes that other functions have built.
+        engine.close()  # A library was installed meanwhile, so it may see indexes that other functions have built.
         return self._take(path)
 
     def paused(self) -> AbstractContextManager[object]:
-        """Within it, no other thread gets a connection."""
+        """Return a context within which no other thread gets a connection."""
         return self._mutex
 
     def put(self, engine: Engine) -> None:
+        """End a connection's transaction, and keep or close the connection."""
         with suppress(apsw.Error):
             engine.rollback()
             with self._mutex:
-                is_usable = engine.path == self._path and engine in self._fresh and not engine.altered
+                is_usable = engine.path == self._path and engine in self._reusable and not engine.altered
                 if is_usable and len(self._idle) < _MOST_IDLE:
                     self._idle.append(engine)
                     return
@@ -73,6 +88,9 @@ class Pool:
     def renew(self, path: Path | None) -> None:
         """Use only new connections: SQLite does not notice the statistics of another connection's ANALYZE."""
         with self._mutex:
-            self._path, self._fresh, idle, self._idle = path, WeakSet(), self._idle, []
+            self._path = path
+            self._reusable = WeakSet()
+            idle = self._idle
+            self._idle = []
         for engine in idle:
             engine.close()
