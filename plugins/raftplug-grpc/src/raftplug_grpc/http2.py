@@ -1,4 +1,15 @@
-"""The server's side of an HTTP/2 connection: framing, flow control, and bounds on what a client may cost."""
+"""The server's side of an HTTP/2 connection (RFC 9113): framing, flow control, and bounds on what a client may cost.
+
+A `Connection` parses frames, and passes each request to a `Stream` that the service opens for it.  rpc.py has the
+streams of gRPC.  A `Fault` ends the whole connection with GOAWAY; an error of one stream only resets that stream.
+
+Flow control: each side may send only as many bytes of DATA as the other has allowed, on each stream and on the whole
+connection.  Here a *window* is what the server may send, and a *credit* what the client may.  Streams with something
+to send take turns, and all frames of one turn of the event loop go out in one write.
+
+Some frames cost the server time without being a request, such as pings and resets.  A token bucket limits these *idle
+frames*, so that one client cannot keep the node's event loop busy with them.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +33,18 @@ _CONNECTION_WINDOW: Final = 16 << 20  # Streams bound what is buffered.
 _TURN_BYTES: Final = 256 << 10  # Of one stream, before the next has its turn; and of one write.
 _IDLE_FRAMES: Final = 20_000  # Pings, resets and the like that a client may send at once …
 _IDLE_FRAMES_PER_S: Final = 1_000  # … and from then on.  Each answer allows two more.
-_KNOWN_BLOCKS: Final = 32
-_FIRST_BYTES_S: Final = 30.0
-_CLOSE_S: Final = 5.0
+_STREAMS_PER_IDLE_FRAME: Final = 100  # Adjusting the windows of so many streams counts as one such frame.
+_KNOWN_BLOCKS: Final = 32  # Decoded header blocks that a connection remembers.
+_FIRST_BYTES_S: Final = 30.0  # For the preface and the first SETTINGS.
+_CLOSE_S: Final = 5.0  # For the client to take the last frames.
+_HEAD_BYTES: Final = HEAD.size
+_PRIORITY_BYTES: Final = 5  # The stream on which one depends, and a weight.
+_DISTINCT_PREFACE_BYTES: Final = 3  # No other protocol begins with "PRI".
 _NO_TABLE: Final = b"\x20"  # HPACK: the size of our dynamic table is 0.
 
 
 def block(headers: Iterable[tuple[str, str]]) -> bytes:
-    """A header block that uses no dynamic table, and so fits any connection."""
+    """Return a header block that uses no dynamic table of HPACK, and so fits any connection."""
     return hpack.Encoder().encode([hpack.NeverIndexedHeaderTuple(*each) for each in headers], huffman=False)
 
 
@@ -37,21 +52,31 @@ class Stream:
     """One request and its response.  Subclasses override the methods that begin with `on_`.
 
     Attributes:
+        window: the bytes that the server may still send.
         credit: the bytes that the client may still send.
-        queued, sent: the bytes of the response that wait, and those that the connection has written.
+        head: the header block of the response, until it is sent.
+        queued, sent: the bytes of the response that wait in `queue`, and those that the connection has written.
+        trailers: the header block that ends the response, which may be empty; None before `end`.
+        has_request: whether the client has sent all of its request.
+        is_ready: whether the stream waits in one of the connection's queues for its turn.
     """
 
     def __init__(self, connection: Connection, id: int) -> None:
-        self.connection, self.id = connection, id
-        self.window, self.credit = connection.initial_window, WINDOW
-        self.queue: deque[bytes | memoryview] = deque()
-        self.queued = self.sent = 0
+        self.connection = connection
+        self.id = id
+        self.window = connection.initial_window
+        self.credit = WINDOW
         self.head = b""
+        self.queue: deque[bytes | memoryview] = deque()
+        self.queued = 0
+        self.sent = 0
         self.trailers: bytes | None = None
-        self.is_ready = self.is_closed = self.has_request = False
+        self.has_request = False
+        self.is_ready = False
+        self.is_closed = False
 
     def on_data(self, data: bytes) -> None:
-        """A part of the request."""
+        """Take a part of the request."""
 
     def on_end(self) -> None:
         """The request is complete."""
@@ -84,7 +109,7 @@ class Stream:
             self.connection.write(frame(frames.WINDOW_UPDATE, 0, self.id, size.to_bytes(4)))
 
     def take(self, most: int) -> bytes:
-        """The next bytes of the response."""
+        """Remove and return up to `most` bytes of the response."""
         queue = self.queue
         if self.queued <= most:
             data = b"".join(queue)
@@ -94,8 +119,9 @@ class Stream:
             while len(queue[0]) <= most:
                 parts.append(queue.popleft())
                 most -= len(parts[-1])
-            rest = memoryview(queue[0])
-            data, queue[0] = b"".join([*parts, rest[:most]]), rest[most:]
+            split = memoryview(queue[0])  # A view, so that the rest of a large message is not copied in each turn.
+            data = b"".join([*parts, split[:most]])
+            queue[0] = split[most:]
         self.queued -= len(data)
         self.sent += len(data)
         self.window -= len(data)
@@ -103,26 +129,43 @@ class Stream:
 
 
 class Connection(asyncio.Protocol):
-    """Frames are written once in each turn of the event loop.  While the client takes none, its own are not read."""
+    """One client's connection.
+
+    Attributes:
+        initial_window: the window of a new stream, as the client has set it.
+        streams: the open ones, by id.
+    """
 
     transport: asyncio.Transport
 
     def __init__(self, service: Service) -> None:
-        self.initial_window = self._window = WINDOW
+        self.initial_window = WINDOW
         self.streams: dict[int, Stream] = {}
-        self._service, self._loop = service, asyncio.get_running_loop()
+        self._service = service
+        self._loop = asyncio.get_running_loop()
+        self._is_closed = False
+
+        # Reading.
+        self._has_preface = False
+        self._has_settings = False
+        self._unparsed = b""  # The start of a frame.
+        self._continued: tuple[int, int, bytearray] | None = None  # Stream, flags and bytes of an unfinished block.
         self._decoder = hpack.Decoder(HEADER_BYTES)
         self._known: dict[bytes, Headers] = {}  # Blocks that only refer to the decoder's present table.
-        self._rest = b""
-        self._continued: tuple[int, int, bytearray] | None = None  # Stream, flags and block.
-        self._last_id = self._received = 0
+        self._last_id = 0  # Of the last stream that the client has opened.
         self._final_id = MOST  # Later streams are not served.
-        self._out: list[bytes] = []
-        self._ready: deque[Stream] = deque()
+        self._received = 0  # Bytes of DATA since the connection's credit was last renewed.
+        self._idle_frames = float(_IDLE_FRAMES)  # The tokens in the bucket.
+        self._refilled_at = time.monotonic()
+
+        # Writing.
+        self._window = WINDOW
+        self._out: list[bytes] = []  # Frames for the next write.
+        self._ready: deque[Stream] = deque()  # They wait for their turn.
         self._starved: deque[Stream] = deque()  # They wait for the connection's window.
-        self._table = _NO_TABLE
-        self._idle_frames, self._counted_at = float(_IDLE_FRAMES), time.monotonic()
-        self._has_preface = self._has_settings = self._is_due = self._is_paused = self._is_closed = False
+        self._table_update = _NO_TABLE  # It precedes the next header block.
+        self._is_flush_due = False
+        self._is_paused = False
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -133,6 +176,7 @@ class Connection(asyncio.Protocol):
         self._end()
 
     def pause_writing(self) -> None:
+        """Stop reading too: otherwise a client that reads nothing could make answers pile up."""
         self._is_paused = True
         self.transport.pause_reading()
 
@@ -140,15 +184,15 @@ class Connection(asyncio.Protocol):
         self._is_paused = False
         if not self._is_closed:
             self.transport.resume_reading()
-            self.write(b"")
+            self._flush_soon()
 
     def go_away(self) -> None:
         """Serve no further stream.  The client repeats elsewhere those that were on their way."""
         self._final_id = self._last_id
         if self._has_preface and not self._is_closed:
-            self.write(self._goodbye(frames.NO_ERROR))
+            self.write(self._goaway_frame(frames.NO_ERROR))
 
-    def _goodbye(self, code: int, text: str = "") -> bytes:
+    def _goaway_frame(self, code: int, text: str = "") -> bytes:
         last = min(self._last_id, self._final_id)
         return frame(frames.GOAWAY, 0, 0, last.to_bytes(4) + code.to_bytes(4) + text.encode())
 
@@ -156,7 +200,7 @@ class Connection(asyncio.Protocol):
         """Say GOAWAY, and end all streams."""
         if not self._is_closed:
             if self._has_preface:
-                self._out.append(self._goodbye(code, text))
+                self._out.append(self._goaway_frame(code, text))
                 self.transport.write(b"".join(self._out))
             self._end()
             self._timer.cancel()
@@ -167,11 +211,14 @@ class Connection(asyncio.Protocol):
         self._is_closed = True
         for stream in list(self.streams.values()):
             self._remove(stream)
-        self._out, self._ready, self._starved = [], deque(), deque()
+        self._out = []
+        self._ready = deque()
+        self._starved = deque()
 
     def _remove(self, stream: Stream) -> None:
         del self.streams[stream.id]
-        stream.is_closed, stream.queued = True, 0
+        stream.is_closed = True
+        stream.queued = 0
         stream.queue.clear()
         stream.on_close()
 
@@ -186,68 +233,80 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_closed:
             return
-        data, at = self._rest + data, 0
+        data = self._unparsed + data
+        at = 0
         if not self._has_preface:
-            if not self._greet(data):
+            if not self._read_preface(data):
                 return
             at = len(frames.PREFACE)
         try:
-            while at + 9 <= len(data):
-                word, flags, id = HEAD.unpack_from(data, at)
-                if word >> 8 > FRAME_BYTES:
+            while at + _HEAD_BYTES <= len(data):
+                length_and_kind, flags, id = HEAD.unpack_from(data, at)
+                length = length_and_kind >> 8
+                kind = length_and_kind & 0xFF
+                if length > FRAME_BYTES:
                     raise Fault(frames.FRAME_SIZE_ERROR, "the frame is too large")
-                if (end := at + 9 + (word >> 8)) > len(data):
+                start = at + _HEAD_BYTES
+                end = start + length
+                if end > len(data):
                     break
-                kind = word & 0xFF
                 if (self._continued is not None) != (kind == frames.CONTINUATION):
                     raise Fault(PROTOCOL_ERROR, "a header block is a run of HEADERS and CONTINUATION")
                 if not self._has_settings and kind != frames.SETTINGS:
                     raise Fault(PROTOCOL_ERROR, "the first frame must be SETTINGS")
-                _HANDLERS.get(kind, Connection._on_unknown)(self, flags, id & MOST, data[at + 9 : end])
+                handler = _HANDLERS.get(kind, Connection._on_unknown)
+                handler(self, flags, id & MOST, data[start:end])  # The highest bit of the id is reserved.
                 at = end
         except Fault as fault:
-            if fault.args[0] == frames.ENHANCE_YOUR_CALM:
-                self._service.turned_away(f"a client has sent {fault.args[1]}")
-            self.close(*fault.args)
-        self._rest = data[at:]
+            code, text = fault.args
+            if code == frames.ENHANCE_YOUR_CALM:
+                self._service.turned_away(f"a client has sent {text}")
+            self.close(code, text)
+        self._unparsed = data[at:]
 
-    def _greet(self, data: bytes) -> bool:
-        """Whether the preface is complete."""
+    def _read_preface(self, data: bytes) -> bool:
+        """Return whether the first bytes hold all of HTTP/2's preface.  Hand any other client over to HTTP/1."""
         if not frames.PREFACE.startswith(data[: len(frames.PREFACE)]):
             self._timer.cancel()
-            self.transport.set_protocol(other := self._service.other_protocol())
+            other = self._service.other_protocol()
+            self.transport.set_protocol(other)
             other.connection_made(self.transport)
             other.data_received(data)
             return False
-        if len(self._rest) < 3 <= len(data):  # No other protocol begins like this.
+        if len(self._unparsed) < _DISTINCT_PREFACE_BYTES <= len(data):  # Once, as soon as the protocol is certain.
             settings = {frames.MAX_STREAMS: self._service.most_streams, frames.MAX_HEADER_LIST_SIZE: HEADER_BYTES}
             self.write(frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*each) for each in settings.items())))
             self.write(frame(frames.WINDOW_UPDATE, 0, 0, (_CONNECTION_WINDOW - WINDOW).to_bytes(4)))
-        self._rest, self._has_preface = data, len(data) >= len(frames.PREFACE)
+        self._unparsed = data
+        self._has_preface = len(data) >= len(frames.PREFACE)
         return self._has_preface
 
     def _count_idle(self) -> None:
-        """A frame that gets no work done."""
+        """Take a token for an idle frame.  The bucket is refilled only when it is empty, which saves clock readings."""
         self._idle_frames -= 1
         if self._idle_frames < 0:
-            before, self._counted_at = self._counted_at, time.monotonic()
-            self._idle_frames += min(_IDLE_FRAMES, (self._counted_at - before) * _IDLE_FRAMES_PER_S)
+            now = time.monotonic()
+            self._idle_frames += min(_IDLE_FRAMES, (now - self._refilled_at) * _IDLE_FRAMES_PER_S)
+            self._refilled_at = now
             if self._idle_frames < 0:
                 raise Fault(frames.ENHANCE_YOUR_CALM, "too many pings, resets, settings or empty frames")
 
     def _stream(self, id: int) -> Stream | None:
-        """None for a stream that has closed: its frames may still be on their way."""
-        if (stream := self.streams.get(id)) is None and (not id & 1 or id > self._last_id):
+        """Return an open stream; None for one that has closed, since its frames may still be on their way."""
+        stream = self.streams.get(id)
+        if stream is None and (not id & 1 or id > self._last_id):  # A client's streams have odd ids.
             raise Fault(PROTOCOL_ERROR, f"stream {id} was never opened")
         return stream
 
     def _fail(self, id: int, code: int) -> None:
+        """Reset a stream on which the client has made an error."""
         self._count_idle()
         self.reset(id, code)
 
     def _on_data(self, flags: int, id: int, payload: bytes) -> None:
-        stream, data = self._stream(id), frames.unpadded(payload) if flags & frames.PADDED else payload
-        self._received += len(payload)
+        stream = self._stream(id)
+        data = frames.unpadded(payload) if flags & frames.PADDED else payload
+        self._received += len(payload)  # Padding and the frames of closed streams use up credit too.
         if self._received > _CONNECTION_WINDOW // 2:
             self.write(frame(frames.WINDOW_UPDATE, 0, 0, self._received.to_bytes(4)))
             self._received = 0
@@ -270,8 +329,8 @@ class Connection(asyncio.Protocol):
         if flags & frames.PADDED:
             payload = frames.unpadded(payload)
         if flags & frames.HAS_PRIORITY:
-            frames.require_size(payload[:5], 5)
-            payload = payload[5:]
+            frames.require_size(payload[:_PRIORITY_BYTES], _PRIORITY_BYTES)
+            payload = payload[_PRIORITY_BYTES:]
         if flags & END_HEADERS:
             self._on_block(flags, id, payload)
         else:
@@ -292,13 +351,15 @@ class Connection(asyncio.Protocol):
             self._on_block(first_flags, id, bytes(data))
 
     def _decoded(self, data: bytes) -> Headers:
+        """Decode a header block.  That is slow, and clients repeat their blocks, so remember it if possible."""
         try:
             headers: Any = dict(self._decoder.decode(data, raw=True))
         except hpack.OversizedHeaderListError:
             raise Fault(frames.ENHANCE_YOUR_CALM, "too many headers") from None
         except hpack.HPACKError:
             raise Fault(frames.COMPRESSION_ERROR, "invalid header block") from None
-        # Each byte from 0x80 to 0xFE is one entry of the table.  Any other block may have changed it.
+        # Each byte from 0x80 to 0xFE only names an entry of HPACK's table.  Any other block may have changed the table,
+        # and with it the meaning of the remembered blocks.
         if data and min(data) >= 0x80 and 0xFF not in data and len(self._known) < _KNOWN_BLOCKS:
             self._known[data] = headers
         else:
@@ -306,7 +367,8 @@ class Connection(asyncio.Protocol):
         return headers  # type: ignore[no-any-return]
 
     def _on_block(self, flags: int, id: int, data: bytes) -> None:
-        headers = self._known.get(data) or self._decoded(data)
+        """Take a complete header block, which opens a stream or else has the trailers of its request."""
+        headers = self._known.get(data) or self._decoded(data)  # Even if it is ignored: it may change the table.
         if id <= self._last_id:  # Trailers.
             self._count_idle()
             if (stream := self.streams.get(id)) is None:
@@ -339,7 +401,8 @@ class Connection(asyncio.Protocol):
     def _on_settings(self, flags: int, id: int, payload: bytes) -> None:
         if id:
             raise Fault(PROTOCOL_ERROR, "SETTINGS belongs to the connection")
-        frames.require_size(payload, 0 if flags & frames.ACK else len(payload) // 6 * 6)
+        whole_settings_bytes = len(payload) - len(payload) % frames.SETTING.size
+        frames.require_size(payload, 0 if flags & frames.ACK else whole_settings_bytes)
         self._count_idle()
         if flags & frames.ACK:
             return
@@ -348,15 +411,17 @@ class Connection(asyncio.Protocol):
             if name == frames.INITIAL_WINDOW_SIZE:
                 window = _checked_window(value)
             elif name == frames.HEADER_TABLE_SIZE:
-                self._table = _NO_TABLE
+                self._table_update = _NO_TABLE
             elif (name == frames.ENABLE_PUSH and value > 1) or (
                 name == frames.MAX_FRAME_SIZE and not FRAME_BYTES <= value < 1 << 24
             ):
                 raise Fault(PROTOCOL_ERROR, f"invalid value of setting {name}")
-        change, self.initial_window = window - self.initial_window, window
-        self._idle_frames -= bool(change) * len(self.streams) / 100
-        for stream in self.streams.values() if change else ():
-            self._widen(stream, _checked_window(stream.window + change))
+        change = window - self.initial_window
+        self.initial_window = window
+        if change:  # It applies to the open streams too.
+            self._idle_frames -= len(self.streams) / _STREAMS_PER_IDLE_FRAME
+            for stream in self.streams.values():
+                self._set_window(stream, _checked_window(stream.window + change))
         self._has_settings = True
         self._timer.cancel()
         self.write(frame(frames.SETTINGS, frames.ACK, 0, b""))
@@ -372,29 +437,30 @@ class Connection(asyncio.Protocol):
     def _on_window_update(self, flags: int, id: int, payload: bytes) -> None:
         frames.require_size(payload, 4)
         more = int.from_bytes(payload) & MOST
-        if not id:
+        if not id:  # The window of the connection.
             if not more:
                 raise Fault(PROTOCOL_ERROR, "a window cannot grow by 0")
             self._window = _checked_window(self._window + more)
             if self._starved:
                 self._ready += self._starved
                 self._starved.clear()
-                self.write(b"")
+                self._flush_soon()
         elif (stream := self._stream(id)) is not None:
             if more and stream.window + more <= MOST:
-                self._widen(stream, stream.window + more)
+                self._set_window(stream, stream.window + more)
             else:
                 self._fail(id, frames.FLOW_CONTROL_ERROR if more else PROTOCOL_ERROR)
 
-    def _widen(self, stream: Stream, window: int) -> None:
+    def _set_window(self, stream: Stream, window: int) -> None:
         stream.window = window
         if stream.queued and not stream.is_ready:
             self.schedule(stream)
 
     def _on_priority(self, flags: int, id: int, payload: bytes) -> None:
+        """Only check the frame: all streams take equal turns."""
         if not id:
             raise Fault(PROTOCOL_ERROR, "PRIORITY belongs to a stream")
-        frames.require_size(payload, 5)
+        frames.require_size(payload, _PRIORITY_BYTES)
         if int.from_bytes(payload[:4]) & MOST == id:
             raise Fault(PROTOCOL_ERROR, "a stream cannot depend on itself")
         self._count_idle()
@@ -417,54 +483,66 @@ class Connection(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         """Queue frames that are not subject to flow control."""
         self._out.append(data)
-        if not self._is_due:
-            self._is_due = True
-            self._loop.call_soon(self._flush)
+        if not self._is_flush_due:
+            self._flush_soon()
 
     def schedule(self, stream: Stream) -> None:
-        """The stream has something to send."""
+        """Give a turn to a stream that has something to send."""
         stream.is_ready = True
         self._ready.append(stream)
-        if not self._is_due:
-            self.write(b"")
+        if not self._is_flush_due:
+            self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """One write, so that a large response does not hold up the event loop."""
-        out, ready, size = self._out, self._ready, 0
+        """Write the queued frames and some turns of streams.  The rest waits, so as not to hold up the event loop."""
+        out = self._out
+        ready = self._ready
+        size = 0
         while ready and size < _TURN_BYTES and not self._is_paused:
-            if not (stream := ready.popleft()).is_closed:
+            stream = ready.popleft()
+            if not stream.is_closed:
                 size += self._turn(stream, out)
-        self._out, self._is_due = [], False
+        self._out = []
+        self._is_flush_due = False
         if not (self._is_closed or self.transport.is_closing()):
             self.transport.write(b"".join(out))
             if ready and not self._is_paused:
-                self.write(b"")
+                self._flush_soon()
 
     def _turn(self, stream: Stream, out: list[bytes]) -> int:
-        """Returns the bytes of data."""
-        id, size = stream.id, 0
+        """Append a stream's next frames to `out`, as far as the windows allow.  Return the bytes of their data."""
+        id = stream.id
+        size = 0
         if stream.head:
-            out.append(frame(frames.HEADERS, END_HEADERS, id, self._table + stream.head))
-            stream.head = self._table = b""
+            out.append(frame(frames.HEADERS, END_HEADERS, id, self._table_update + stream.head))
+            stream.head = b""
+            self._table_update = b""
         if stream.queued and (room := min(stream.window, self._window, _TURN_BYTES)) > 0:
-            size = len(data := stream.take(room))
+            data = stream.take(room)
+            size = len(data)
             self._window -= size
             self._idle_frames = min(_IDLE_FRAMES, self._idle_frames + 2)
             for start in range(0, size, FRAME_BYTES):
                 out.append(frame(frames.DATA, 0, id, data[start : start + FRAME_BYTES]))
         if stream.queued and stream.window > 0:
-            (self._ready if self._window > 0 else self._starved).append(stream)
-        else:
+            waiting = self._ready if self._window > 0 else self._starved
+            waiting.append(stream)
+        else:  # `send`, `end` or a larger window schedules it again.
             stream.is_ready = False
         if stream.queued or stream.trailers is None:
             stream.on_sent()
             return size
         if stream.trailers:
-            out.append(frame(frames.HEADERS, END_HEADERS | END_STREAM, id, self._table + stream.trailers))
-            self._table = b""
+            out.append(frame(frames.HEADERS, END_HEADERS | END_STREAM, id, self._table_update + stream.trailers))
+            self._table_update = b""
         else:
             out.append(frame(frames.DATA, END_STREAM, id, b""))
-        if not stream.has_request:
+        if not stream.has_request:  # Tell the client that the rest of its request is not needed.
             out.append(frame(frames.RST_STREAM, 0, id, frames.NO_ERROR.to_bytes(4)))
         self._remove(stream)
         return size

@@ -1,8 +1,14 @@
-"""`Watches`: the watches of one stream.
+"""`Watches`: serves one stream of etcd's Watch API, on which a client creates and cancels watches of key ranges.
 
-A watch is a cursor into the store's history, and has no queue: the next events are read when the client has taken the
-last ones.  Cursors move, and responses are sent, only under the stream's lock.  With a sink, a watch that has caught up
-leaves that to the service's `Fanout`.
+A watch is a *cursor* into the store's history, and has no queue: the next events are read when the client has taken the
+last ones.  So a slow client costs no memory.  Cursors move, and responses are sent, only under the stream's lock.
+
+Without a `Sink`, as in the HTTP gateway, each watch has a task that waits for its events (`_follow`).  With one, as in
+gRPC, the task only reads the history (`_catch_up`).  The watch then joins the service's `Fanout`, which reads new
+events once for all watches.  If its client falls behind, the fanout dismisses it, and it catches up again.
+
+A revision that is too large for one answer is read in *fragments*.  A client that has asked for fragments gets them as
+they are.  For any other they are marked as *parts*, which the caller joins into one response.
 """
 
 from __future__ import annotations
@@ -11,7 +17,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftplug.errors import QueryFailed, Unavailable
 from raftplug_kv.errors import OutOfRange
@@ -22,15 +28,36 @@ from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import code_of
 from raftplug_kv.store import ALL
 
+_NO_WATCH: Final = -1  # etcd's id in a response that concerns no watch, or all.
+_RETRY_S: Final = 0.1
+_MOD_REVISION: Final = 3  # Its position in the row of a key, which is the first item of an event.
+
 
 @dataclass
 class _Watch:
+    """One watch.
+
+    Attributes:
+        options: the request that created it.
+        query: asks the store for its next events.  The "cursor" in it is the first revision, or after an answer
+            [revision] or [revision, position].  It is replaced when the cursor moves, never changed.
+        is_idle: whether it has had no event since progress was last due.
+        task: reads its events, unless the fanout does.
+        member: set while the fanout does.
+    """
+
     id: int
     options: Json
-    query: Json  # Replaced when the cursor moves.
+    query: Json
     is_idle: bool = True
     task: asyncio.Task[None] | None = None
     member: Member | None = None
+
+    def next_revision(self) -> int:
+        """Return the revision of its cursor."""
+        cursor = self.query["cursor"]
+        revision: int = cursor if type(cursor) is int else cursor[0]
+        return revision
 
 
 class Watches:
@@ -39,12 +66,14 @@ class Watches:
     progress_s = 5.0
 
     def __init__(self, backend: Backend, *, requires_leader: bool, sink: Sink | None = None) -> None:
-        self._backend, self._sink = backend, sink
-        self._is_exclusive = False  # Whether the fragments of a revision are being sent.
+        self._backend = backend
+        self._sink = sink
+        self._is_sending_fragments = False  # Meanwhile the fanout must put no response between them.
         self._requires_leader = requires_leader
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
         self._lock = asyncio.Lock()
+        # What the tasks hand to `responses`: a response and whether it is a part, an error, or None as a task ends.
         self._out: asyncio.Queue[tuple[Json, bool] | Exception | None] = asyncio.Queue()
         self._ticker: asyncio.Task[None] | None = None
 
@@ -58,7 +87,7 @@ class Watches:
                     raise item
                 if item is not None:
                     yield item
-                    item[0].clear()
+                    item[0].clear()  # It has been sent.  Free its events, although variables still refer to it.
                 self._out.task_done()
         finally:
             reader.cancel()
@@ -68,6 +97,8 @@ class Watches:
                 self._remove(watch)
 
     def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        """Run `work` in a task whose error ends the stream."""
+
         async def run() -> None:
             try:
                 await work()
@@ -79,12 +110,25 @@ class Watches:
         return asyncio.create_task(run())
 
     async def _send(self, revision: int, id: int, is_part: bool = False, **fields: Any) -> None:
+        """Hand a response to `responses`, and wait until its caller has sent it."""
         self._out.put_nowait((await self._backend.response(revision, watch_id=id, **fields), is_part))
         del fields
         await self._out.join()
 
     async def _status(self) -> Any:
         return await self._backend.ask({"op": "status"}, is_stale=True)
+
+    async def _retrying(self, ask: Callable[[], Awaitable[Any]]) -> Any:
+        """Repeat a query while the group is unavailable, unless the client wants to be told of that."""
+        while True:
+            try:
+                return await ask()
+            except Unavailable:
+                if self._requires_leader:
+                    raise
+                await asyncio.sleep(_RETRY_S)
+
+    # -- the client's requests -------------------------------------------------------------------------------------
 
     async def _read(self, requests: AsyncIterator[Json]) -> None:
         async for request in requests:
@@ -95,13 +139,14 @@ class Watches:
                 await self._backend.fanout.refresh()
             async with self._lock:
                 if request["op"] == "progress":
-                    await self._progress(list(self._watches.values()), -1)
+                    await self._progress(list(self._watches.values()), _NO_WATCH)
                 elif request["op"] == "cancel" and (watch := self._watches.get(request.get("watch_id", 0))):
                     self._leave(watch)
                     await self._send((await self._status())["revision"], watch.id, canceled=True)
                     self._remove(watch)
 
     def _refusal(self, id: int, key: bytes, end: bytes) -> str:
+        """Return etcd's reason for not creating a watch; an empty text if there is none."""
         if end not in (b"", ALL) and key >= end:
             return "mvcc: watcher range is empty"
         if id and id in self._watches:
@@ -112,28 +157,43 @@ class Watches:
         return "etcdserver: too many requests"
 
     async def _create(self, options: Json) -> None:
-        id, key, end = options.get("watch_id", 0), options.get("key") or ALL, options.get("range_end", b"")
+        """Add a watch, confirm it to the client, and begin to send its events."""
+        id = options.get("watch_id", 0)  # With 0 the server chooses one.
+        key = options.get("key") or ALL
+        end = options.get("range_end", b"")
         filters = options.get("filters", ())
-        query = {"op": "watch", "key": key, "range_end": end, "cursor": max(0, options.get("start_revision", 0))}
-        query |= {"no_put": "NOPUT" in filters, "no_delete": "NODELETE" in filters, "fragment": True}
-        revision = (await self._patiently(self._backend.waits.first, {"op": "status"}))["revision"]
+        start_revision = max(0, options.get("start_revision", 0))  # With 0 it begins after the present revision.
+        # A linearizable read, so that such a watch gets no event that preceded its creation.
+        status = await self._retrying(partial(self._backend.waits.first, {"op": "status"}))
+        revision = status["revision"]
+        query = {
+            "op": "watch",
+            "key": key,
+            "range_end": end,
+            "cursor": start_revision or [revision + 1],
+            "no_put": "NOPUT" in filters,
+            "no_delete": "NODELETE" in filters,
+            "fragment": True,
+        }
         async with self._lock:
             if reason := self._refusal(id, key, end):
-                await self._send(revision, -1, created=True, canceled=True, cancel_reason=reason)
+                await self._send(revision, _NO_WATCH, created=True, canceled=True, cancel_reason=reason)
                 return
             if not id:
                 while self._next_id in self._watches:
                     self._next_id += 1
-                id, self._next_id = self._next_id, self._next_id + 1
-            watch = self._watches[id] = _Watch(id, options, {**query, "cursor": query["cursor"] or [revision + 1]})
+                id = self._next_id
+                self._next_id += 1
+            watch = _Watch(id, options, query)
+            self._watches[id] = watch
             self._backend.watches += 1
             await self._send(revision, id, created=True)
-            if self._sink and not query["cursor"]:
+            if self._sink and not start_revision:
                 self._join(watch, self._sink, revision)
             else:
                 self._resume(watch)
         if options.get("progress_notify") and self._ticker is None:
-            self._ticker = self._start(self._tick)
+            self._ticker = self._start(self._notify_progress)
 
     def _remove(self, watch: _Watch) -> None:
         del self._watches[watch.id]
@@ -142,79 +202,93 @@ class Watches:
         if watch.task is not None:
             watch.task.cancel()
 
+    # -- who reads a watch's events --------------------------------------------------------------------------------
+
     def _resume(self, watch: _Watch) -> None:
-        """Let a watch read by itself."""
-        watch.task = self._start(
-            partial(self._catch_up, watch, self._sink) if self._sink else partial(self._follow, watch)
-        )
-
-    async def _catch_up(self, watch: _Watch, sink: Sink) -> None:
-        revision = (await self._patiently(lambda _: self._status(), {}))["revision"]
-        has_more = True
-        while has_more:
-            async with self._lock:
-                has_more = await self._patiently(lambda _: self._deliver(watch, last=revision), {})
-                if not has_more and self._watches.get(watch.id) is watch:
-                    self._join(watch, sink, revision)
-
-    def _join(self, watch: _Watch, sink: Sink, revision: int) -> None:
-        """The watch has had all events up to this revision."""
-        query, cursor = watch.query, watch.query["cursor"]
-
-        def dismissed(first: int, error: Exception | None) -> None:
-            self._moved(watch, first)
-            if error is None or (isinstance(error, Unavailable) and not self._requires_leader):
-                self._resume(watch)
-            else:
-                self._out.put_nowait(error)
-
-        watch.task = None
-        watch.member = Member(
-            (query["key"], query["range_end"]),
-            (not query["no_put"], not query["no_delete"], watch.options.get("prev_kv", False)),
-            max(revision + 1, cursor if type(cursor) is int else cursor[0]),
-            sink.encode({"watch_id": watch.id}),
-            sink,
-            lambda: not self._is_exclusive and sink.has_room(),
-            dismissed,
-            self._requires_leader,
-        )
-        self._backend.fanout.join(watch.member, revision)
-
-    def _leave(self, watch: _Watch) -> None:
-        if watch.member is not None:
-            self._moved(watch, self._backend.fanout.leave(watch.member))
-
-    def _moved(self, watch: _Watch, first: int) -> None:
-        assert watch.member is not None
-        watch.query, watch.is_idle = {**watch.query, "cursor": [first]}, watch.is_idle and watch.member.is_idle
-        watch.member = None
-
-    async def _patiently(self, ask: Callable[[Json], Awaitable[Any]], query: Json) -> Any:
-        while True:
-            try:
-                return await ask(query)
-            except Unavailable:
-                if self._requires_leader:
-                    raise
-                await asyncio.sleep(0.1)
+        """Let a watch read its events by itself."""
+        if self._sink:
+            watch.task = self._start(partial(self._catch_up, watch, self._sink))
+        else:
+            watch.task = self._start(partial(self._follow, watch))
 
     async def _follow(self, watch: _Watch) -> None:
+        """Wait for a watch's events and send them, until it is removed."""
         while self._watches.get(watch.id) is watch:
-            query, answer = watch.query, None
+            query = watch.query
+            answer = None
             try:
-                if (answer := await self._patiently(self._backend.waits.ask, query)) is None:
+                answer = await self._retrying(partial(self._backend.waits.ask, query))
+                if answer is None:  # The wait has timed out.
                     continue
             except QueryFailed:
                 pass  # `_deliver` meets the error again, unless the cursor has moved meanwhile.
             if self._lock.locked() and is_large(answer):
                 answer = None  # Read again later, so that a stalled stream holds one large answer, not one per watch.
             async with self._lock:
-                await self._deliver(watch, answer if watch.query is query else None)
+                has_cursor_moved = watch.query is not query  # `_progress` has sent these events meanwhile.
+                await self._deliver(watch, None if has_cursor_moved else answer)
+
+    async def _catch_up(self, watch: _Watch, sink: Sink) -> None:
+        """Send a watch's events up to the present revision, and then let it join the fanout."""
+        revision = (await self._retrying(self._status))["revision"]
+        has_more = True
+        while has_more:
+            async with self._lock:
+                has_more = await self._retrying(partial(self._deliver, watch, last=revision))
+                if not has_more and self._watches.get(watch.id) is watch:
+                    self._join(watch, sink, revision)
+
+    def _join(self, watch: _Watch, sink: Sink, revision: int) -> None:
+        """Hand a watch that has had all events up to this revision over to the fanout."""
+
+        def dismissed(first: int, error: Exception | None) -> None:
+            self._take_back(watch, first)
+            if error is None or (isinstance(error, Unavailable) and not self._requires_leader):
+                self._resume(watch)
+            else:
+                self._out.put_nowait(error)
+
+        query = watch.query
+        watch.task = None
+        watch.member = Member(
+            range=(query["key"], query["range_end"]),
+            form=(not query["no_put"], not query["no_delete"], watch.options.get("prev_kv", False)),
+            first=max(revision + 1, watch.next_revision()),
+            id=sink.encode({"watch_id": watch.id}),
+            sink=sink,
+            is_ready=lambda: not self._is_sending_fragments and sink.has_room(),
+            dismissed=dismissed,
+            requires_leader=self._requires_leader,
+        )
+        self._backend.fanout.join(watch.member, revision)
+
+    def _leave(self, watch: _Watch) -> None:
+        """Take a watch out of the fanout, if it is there."""
+        if watch.member is not None:
+            self._take_back(watch, self._backend.fanout.leave(watch.member))
+
+    def _take_back(self, watch: _Watch, first: int) -> None:
+        """Move the cursor of a watch that the fanout has given up to `first`, the next revision that it needs."""
+        assert watch.member is not None
+        watch.query = {**watch.query, "cursor": [first]}
+        watch.is_idle = watch.is_idle and watch.member.is_idle
+        watch.member = None
+
+    # -- responses -------------------------------------------------------------------------------------------------
 
     async def _deliver(self, watch: _Watch, answer: Any = None, last: int | None = None) -> bool:
-        """Send the next whole revisions, none beyond `last`.  False if nothing is left to send."""
-        backend, is_open, until = self._backend, False, last
+        """Send a watch's next events, up to the end of a revision.  Return False if nothing is left to send.
+
+        Args:
+            watch: its cursor is moved.  The caller holds the lock.
+            answer: the store's answer to its query, if the caller has that already.
+            last: no later revision is sent.
+        """
+        backend = self._backend
+        wants_fragments = watch.options.get("fragment")
+        wants_previous = watch.options.get("prev_kv", False)
+        is_mid_revision = False
+        until = last
         while True:
             try:
                 answer = answer or await backend.ask(watch.query, is_stale=True)
@@ -223,44 +297,55 @@ class Watches:
                 return False
             if answer is None:
                 return False
-            (cursor, found), answer = answer, None
+            cursor, found = answer
+            answer = None
             if until is not None and found["revision"] > until:
                 cursor = [max(until + 1, watch.options.get("start_revision", 0))]
-                found = {"revision": until, "events": [each for each in found["events"] if each[0][3] <= until]}
+                in_time = (event for event in found["events"] if event[0][_MOD_REVISION] <= until)
+                found = {"revision": until, "events": [*in_time]}
             watch.query = {**watch.query, "cursor": cursor}
-            if found["events"] or is_open:
+            if found["events"] or is_mid_revision:  # A revision that was begun needs its end, even an empty one.
                 await backend.budget.room_for(found)
-                is_open, splits, watch.is_idle = "fragment" in found, watch.options.get("fragment"), False
-                events = (backend.form.event(each, watch.options.get("prev_kv", False)) for each in found["events"])
-                is_part = is_open and not splits
-                self._is_exclusive = self._is_exclusive or (is_open and bool(splits))
-                await self._send(found["revision"], watch.id, is_part, events=[*events], fragment=is_open and splits)
-                self._is_exclusive &= is_open
-            if not is_open:
+                is_mid_revision = "fragment" in found
+                watch.is_idle = False
+                is_fragment = is_mid_revision and wants_fragments
+                if is_fragment:
+                    self._is_sending_fragments = True
+                # A generator, so that no variable here keeps the converted events while they wait for the client.
+                events = (backend.form.event(event, wants_previous) for event in found["events"])
+                is_part = is_mid_revision and not wants_fragments
+                await self._send(found["revision"], watch.id, is_part, events=[*events], fragment=is_fragment)
+                if not is_mid_revision:
+                    self._is_sending_fragments = False
+            if not is_mid_revision:
                 return last is None or cursor[0] <= last
-            until = cursor[0]  # Else a backlog of large revisions would become one response.
+            until = cursor[0]  # Only finish this revision, or a backlog of large ones would become one response.
 
     async def _cancel(self, watch: _Watch, error: QueryFailed) -> None:
-        found, cursor = await self._status(), watch.query["cursor"]
+        """End a watch whose query has failed.  If its events are gone, tell the client where the history begins."""
+        status = await self._status()
         reason: Json = {"cancel_reason": error.message}
         if code_of(error) == OutOfRange.code:
-            oldest = found["compacted"]
-            if (cursor if type(cursor) is int else cursor[0]) >= oldest:  # It may have been lost in a restore.
-                oldest = max(oldest, found.get("restored", 0))
+            oldest = status["compacted"]
+            if watch.next_revision() >= oldest:  # It is not compacted, so it may have been lost in a restore.
+                oldest = max(oldest, status.get("restored", 0))
             reason = {"compact_revision": oldest}
-        await self._send(found["revision"], watch.id, canceled=True, **reason)
-        self._is_exclusive = False
+        await self._send(status["revision"], watch.id, canceled=True, **reason)
+        self._is_sending_fragments = False
         self._remove(watch)
 
     async def _progress(self, watches: list[_Watch], id: int) -> None:
         """Announce a revision after all events up to it, and before any later one: clients resume from it."""
         if self._sink and watches:
-            header, fanout = await self._backend.header(), self._backend.fanout
+            header = await self._backend.header()
+            fanout = self._backend.fanout
             if self._sink.has_room() and all(each.member and not each.member.is_new for each in watches):
+                # The fanout has sent them all that precedes its cursor.  A watch that begins later has no progress yet.
                 if all(each.member and each.member.first <= fanout.cursor for each in watches):
                     response = {"header": {**header, "revision": fanout.cursor - 1}, "watch_id": id}
                     self._sink.send(self._sink.encode(response), b"")
                 return
+        # Bring each watch to the present revision here.  Meanwhile the fanout must not send it later events.
         members = [each for each in watches if each.member]
         for watch in members:
             self._leave(watch)
@@ -271,10 +356,11 @@ class Watches:
         for watch in watches:
             while await self._deliver(watch, last=revision):
                 pass
-        if id == -1 or id in self._watches:
+        if id == _NO_WATCH or id in self._watches:
             await self._send(revision, id)
 
-    async def _tick(self) -> None:
+    async def _notify_progress(self) -> None:
+        """Periodically announce the revision to the watches that have asked for it, and have had no event."""
         while True:
             await asyncio.sleep(self._backend.limits.progress_s or self.progress_s)
             if self._sink and self._watches:
@@ -282,7 +368,8 @@ class Watches:
             for watch in list(self._watches.values()):
                 async with self._lock:
                     if watch.member is not None:
-                        watch.is_idle, watch.member.is_idle = watch.is_idle and watch.member.is_idle, True
+                        watch.is_idle = watch.is_idle and watch.member.is_idle
+                        watch.member.is_idle = True
                     if watch.is_idle and watch.options.get("progress_notify") and self._watches.get(watch.id) is watch:
                         await self._progress([watch], watch.id)
                     watch.is_idle = True

@@ -1,4 +1,10 @@
-"""`Front`: what the beanstalkd connections of a node share."""
+"""`Front`: a node's link between its beanstalkd connections and the replicated queue.
+
+In beanstalkd a reserved job, and a *tube* (a named queue) that is in use, last as long as a connection does.  The state
+machine knows no connections, but *leases*, which end unless they are renewed.  So the node holds one lease for all its
+connections.  It reserves their jobs under it, and *pins* their tubes to it so that these exist while they are empty.
+If the node dies, the lease expires, and the jobs return to their tubes.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +24,10 @@ from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.machine.requests import MAX_BATCH, SECOND
 
-_REQUEST_BYTES: Final = 100
-_REVOKE_S: Final = 2.0
+_REQUEST_BYTES: Final = 100  # An estimate of a request's size without a job's body.
+_REVOKE_S: Final = 2.0  # After that it is left to expire.
+_RENEWALS_PER_TTL: Final = 3
+_DEFAULT_TUBE: Final = "default"  # It always exists, and needs no pin.
 
 
 class Front:
@@ -28,59 +36,80 @@ class Front:
     The lease pins the tubes that connections use or watch.  Changes of those travel with the next request, so `use`
     and `watch` cost no commit.
 
+    Args:
+        node: a running node.
+        group: the group that runs the queue.
+        max_job: the most bytes of a job's body.
+        attempts: the limit of reservations that each new job gets; 0 for none.
+        ttl_us: of the lease.
+
     Attributes:
-        counts: commands, connections, producers and workers, for `stats`.
-        using, watching: the connections of each tube.
+        id, started, counts: for `stats`.  `counts` has the commands, connections, producers and workers.
+        using, watching: the number of connections that put into each tube, and that reserve from it.
         body_bytes: of the large bodies that are being received.
+        tickets: numbers the reservations under the lease, which tells those of different connections apart.
+        waits: runs the queries with which connections wait for a job.
     """
 
     def __init__(self, node: Node, group: str, max_job: int, attempts: int, ttl_us: int) -> None:
-        self.max_job, self.attempts, self._ttl_us = max_job, attempts, ttl_us
-        self.id, self.started = secrets.token_hex(8), time.monotonic()
-        self.counts, self.using, self.watching = Counter[str](), Counter[str](), Counter[str]()
+        self.max_job = max_job
+        self.attempts = attempts
+        self.id = secrets.token_hex(8)
+        self.started = time.monotonic()
+        self.counts: Counter[str] = Counter()
+        self.using: Counter[str] = Counter()
+        self.watching: Counter[str] = Counter()
         self.body_bytes = 0
         self.tickets = itertools.count(1)
         self.waits = batching.Waits(node, group)
         self._propose = partial(node.propose, group=group)
         self._writes = batching.Batcher(self._propose, calls.batch, calls.outcome, max_requests=MAX_BATCH)
         self._reads = batching.reads(node, group)
-        self._lease = 0
-        self._added: set[str] = set()
-        self._dropped: set[str] = set()
-        self._background: asyncio.Future[None] | None = None
+        self._ttl_us = ttl_us
+        self._lease = 0  # There is none.
+        # The changes of pins that have not been sent yet.
+        self._to_pin: set[str] = set()
+        self._to_unpin: set[str] = set()
+        self._last_insisted: asyncio.Future[None] | None = None  # Done once the last attempt of `insist` has ended.
 
     def lease(self) -> int:
-        """The present lease.  The grant of a new one precedes the caller's request."""
+        """Return the id of the lease, and begin a new one if there is none.
+
+        The caller need not wait for the grant: it is proposed before the caller's request.
+        """
         if not self._lease:
             self._lease = calls.new_lease_id()
-            self._added, self._dropped = {*self.using, *self.watching} - {"default"}, set()
+            self._to_pin = {*self.using, *self.watching} - {_DEFAULT_TUBE}
+            self._to_unpin = set()
             self.insist({"op": "grant", "lease": self._lease, "ttl": self._ttl_us})
         return self._lease
 
     def forget(self, lease: int) -> None:
-        """Stop using a lease."""
+        """Stop using a lease that has expired.  The next request that needs one gets a new one."""
         if lease == self._lease:
             self._lease = 0
 
     def refer(self, users: Counter[str], tube: str, change: int) -> None:
-        """Count a connection that starts (1) or stops (-1) using or watching a tube."""
+        """Count a connection that starts (1) or stops (-1) using or watching a tube.  `users` says which of the two."""
         users[tube] += change
         if not users[tube]:
             del users[tube]
-        total = self.using[tube] + self.watching[tube]
-        if tube == "default":
+        if tube == _DEFAULT_TUBE:
             return
-        if total == change:
-            self._added.add(tube)
-        elif not total and tube in self._added:
-            self._added.remove(tube)
-        elif not total:
-            self._dropped.add(tube)
+        references = self.using[tube] + self.watching[tube]
+        is_first = references == change
+        if is_first:
+            self._to_pin.add(tube)
+        elif not references and tube in self._to_pin:
+            self._to_pin.remove(tube)  # The pin was never sent.
+        elif not references:
+            self._to_unpin.add(tube)
 
     def _send_pins(self) -> None:
-        if self._added or self._dropped:
+        """Propose the changes of pins.  Removals come first, since a tube may have been left and then used again."""
+        if self._to_pin or self._to_unpin:
             lease = self.lease()
-            for field, tubes in (("drop", self._dropped), ("add", self._added)):
+            for field, tubes in (("drop", self._to_unpin), ("add", self._to_pin)):
                 for part in calls.chunks(list(tubes)):
                     self.insist({"op": "pin", "lease": lease, field: part})
                 tubes.clear()
@@ -91,23 +120,24 @@ class Front:
         self._writes.submit(request, partial(_translate, ended), _REQUEST_BYTES + size)
 
     async def write(self, request: Request) -> Any:
-        """The result of a transition."""
+        """Propose a transition, and return its result."""
         self._send_pins()
         return await self._writes.ask(request)
 
     async def read(self, op: str, **fields: Any) -> Any:
-        """The answer to a query.  It shows the effects of earlier `use` commands and closed connections."""
+        """Return the answer to a query.  It shows the effects of earlier `use` commands and closed connections."""
         self._send_pins()
-        if self._background is not None:
-            await asyncio.shield(self._background)
+        if self._last_insisted is not None:
+            await asyncio.shield(self._last_insisted)  # Other reads may wait for it too.
         return await self._reads.ask({"op": op, **fields})
 
     def insist(self, request: Request) -> None:
-        """Repeat an idempotent transition until it is answered, or its lease is no longer used."""
+        """Propose an idempotent transition in the background, until it is answered or its lease is no longer used."""
         if request["lease"] != self._lease:
             return
         loop = asyncio.get_running_loop()
-        attempt = self._background = loop.create_future()
+        attempt = loop.create_future()
+        self._last_insisted = attempt
 
         def ended(outcome: Any) -> None:
             attempt.set_result(None)
@@ -117,28 +147,33 @@ class Front:
         self._writes.submit(request, ended, len(repr(request)))
 
     async def keep_lease(self) -> None:
-        """Renew the lease until cancelled."""
-        period = pause = self._ttl_us / SECOND / 3
+        """Renew the lease while the node has connections, and revoke it when it has none.  Runs until cancelled."""
+        period_s = self._ttl_us / SECOND / _RENEWALS_PER_TTL
+        pause_s = period_s
         while True:
-            await asyncio.sleep(pause)
+            await asyncio.sleep(pause_s)
+            pause_s = period_s
             self._send_pins()
-            lease, pause = self._lease, period
+            lease = self._lease
             if lease and not self.counts["connections"]:
                 await self.revoke()
             elif lease:
                 try:
-                    if not await self._propose({"op": "renew", "lease": lease}, timeout=period):
+                    is_renewed = await self._propose({"op": "renew", "lease": lease}, timeout=period_s)
+                    if not is_renewed:
                         self.forget(lease)
                 except RaftplugError:
-                    pause = calls.PAUSE_S
+                    pause_s = calls.PAUSE_S  # Try again soon, before the lease expires.
 
     async def revoke(self) -> None:
         """End the lease, which returns all its jobs."""
-        lease, self._lease = self._lease, 0
+        lease = self._lease
+        self._lease = 0
         if lease:
             with suppress(RaftplugError):
                 await self._propose({"op": "revoke", "lease": lease}, timeout=_REVOKE_S)
 
 
 def _translate(ended: batching.Ended, outcome: Any) -> None:
+    """Pass an outcome on, with a failed transition as the queue's own exception."""
     ended(calls.translated(outcome) if type(outcome) is TransitionFailed else outcome)

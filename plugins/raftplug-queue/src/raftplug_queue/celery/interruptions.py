@@ -1,7 +1,12 @@
 """Keeps Celery's time limits and cancellations from dropping accepted work.
 
-Celery acknowledges a task that it has interrupted, although its retry or successor may not be published yet.  So a
-limit is postponed by the task's stalls, and a cancelled task is left to return to the queue.
+While the queue is unavailable, a task that publishes its retry or its successor has to wait: a *stall*.  If a time
+limit interrupted the task then, Celery would acknowledge it, and that work would be lost.  So each limit is postponed
+by the time that the task has stalled, which stalls.py measures.  Likewise a task that is cancelled at a shutdown is not
+acknowledged, so that it returns to the queue.
+
+Celery has no hook for either, so this module patches its classes.  Each patch first checks with `are_unchanged` that
+the members which it relies on exist.  If they do not, it logs a warning and leaves Celery as it is.
 """
 
 from __future__ import annotations
@@ -36,7 +41,9 @@ def install() -> None:
 
 
 def _begin(task: Any, **_: Any) -> None:
-    if (stalls := _stalls_of(current_process())) and not task.request.is_eager:
+    """Count a task's stalls from zero.  An eager task runs inside another one, whose count must go on."""
+    stalls = _stalls_of(current_process())
+    if stalls and not task.request.is_eager:
         stalls.begin()
 
 
@@ -46,6 +53,7 @@ def _stalls_of(process: Any) -> Stalls | None:
 
 @cache
 def _patch() -> None:
+    """Patch Celery, only once."""
     _keep_cancelled()
     if detect_environment() == "gevent":
         _postpone_in_gevent()
@@ -54,22 +62,28 @@ def _patch() -> None:
 
 
 def _keep_cancelled() -> None:
+    """Keep Celery from acknowledging a running task with `acks_late` when it cancels the task."""
     needed = "cancel(self, pool)", "acknowledged", "message", "time_start"
     if not are_unchanged("celery.worker.request:Request", *needed, otherwise="a cold shutdown may drop running tasks"):
         return
-    kind = import_module("celery.worker.request").Request
-    usual = kind.cancel
+    request_class = import_module("celery.worker.request").Request
+    original_cancel = request_class.cancel
 
-    @wraps(usual)
+    @wraps(original_cancel)
     def cancel(request: Any, *arguments: Any, **options: Any) -> Any:
         if request.time_start and request.task.acks_late and isinstance(request.message.channel, Channel):
-            request.acknowledged = True  # Celery closes the channel next, which returns the task.
-        return usual(request, *arguments, **options)
+            # Celery then sends no acknowledgement.  It closes the channel next, which returns the task.
+            request.acknowledged = True
+        return original_cancel(request, *arguments, **options)
 
-    kind.cancel = cancel
+    request_class.cancel = cancel
 
 
 def _postpone_in_prefork() -> None:
+    """Patch the prefork pool, whose parent process has the timers of the tasks that its children run.
+
+    Each child records its stalls in shared memory.  When a timer fires early by that account, the parent sets it again.
+    """
     of_pool = "_on_soft_timeout(self, job, soft, hard, hub)", "_on_hard_timeout(self, job)", "on_timeout_set", "_cache"
     of_processes = "WorkerProcess(self, worker)", "_process_by_pid(self, pid)"
     of_job = "_worker_pid", "_time_accepted", "_soft_timeout", "_timeout"
@@ -78,57 +92,74 @@ def _postpone_in_prefork() -> None:
         and are_unchanged("billiard.pool:ApplyResult", *of_job, otherwise=_DROPS)
     ):
         return
-    if current_process_index(base=0) is not None:
+    is_child = current_process_index(base=0) is not None
+    if is_child:
         if not _stalls_of(current_process()):
             _logger.warning("raftplug_queue.celery was not imported before the pool forked, so %s", _DROPS)
         return
-    kind = import_module("celery.concurrency.asynpool").AsynPool
-    usual_process, usual_soft, usual_hard = kind.WorkerProcess, kind._on_soft_timeout, kind._on_hard_timeout
+    pool_class = import_module("celery.concurrency.asynpool").AsynPool
+    original_new_process = pool_class.WorkerProcess
+    original_on_soft = pool_class._on_soft_timeout
+    original_on_hard = pool_class._on_hard_timeout
 
     def new_process(self: Any, *arguments: Any, **options: Any) -> Any:
         """A child gets this object however it is started.  A spawned one unpickles it, which imports this package."""
-        process = usual_process(self, *arguments, **options)
+        process = original_new_process(self, *arguments, **options)
         process.raftplug_stalls = Stalls(RawArray("d", 2))
         return process
 
-    def left_of(pool: Any, result: Any, limit: float) -> float:
-        stalls = _stalls_of(pool._process_by_pid(result._worker_pid)[0])
+    def seconds_left(pool: Any, result: Any, limit: float) -> float:
+        """Return for how much longer the task of an `ApplyResult` may run; 0 if it has exceeded the limit."""
+        process, _ = pool._process_by_pid(result._worker_pid)
+        stalls = _stalls_of(process)
         return stalls.left(result._time_accepted + limit) if stalls else 0.0
 
     def on_soft(self: Any, job: int, soft: float, hard: float | None, hub: Any, *more: Any, **options: Any) -> None:
-        if (result := self._cache.get(job)) and (left := left_of(self, result, result._soft_timeout)):
-            self.on_timeout_set(result, left, hard and left + hard - soft)
+        result = self._cache.get(job)
+        left = seconds_left(self, result, result._soft_timeout) if result else 0.0
+        if left:
+            self.on_timeout_set(result, left, hard and left + hard - soft)  # The hard limit keeps its distance.
         else:
-            usual_soft(self, job, soft, hard, hub, *more, **options)
+            original_on_soft(self, job, soft, hard, hub, *more, **options)
 
     def on_hard(self: Any, job: int, *more: Any, **options: Any) -> None:
-        if (result := self._cache.get(job)) and (left := left_of(self, result, result._timeout)):
+        result = self._cache.get(job)
+        left = seconds_left(self, result, result._timeout) if result else 0.0
+        if left:
             self.on_timeout_set(result, None, left)
         else:
-            usual_hard(self, job, *more, **options)
+            original_on_hard(self, job, *more, **options)
 
-    kind.WorkerProcess, kind._on_soft_timeout, kind._on_hard_timeout = new_process, on_soft, on_hard
+    pool_class.WorkerProcess = new_process
+    pool_class._on_soft_timeout = on_soft
+    pool_class._on_hard_timeout = on_hard
 
 
 def _postpone_in_gevent() -> None:
+    """Patch the gevent pool: run each task without Celery's timeout, and with a timer that can be set again."""
     pool: Any = import_module("celery.concurrency.gevent")
     needed = "apply_timeout(target, args, kwargs, callback, accept_callback, _, timeout, timeout_callback)"
     if not are_unchanged(pool.__name__, needed, otherwise=_DROPS):
         return
-    gevent, usual = import_module("gevent"), pool.apply_timeout
+    gevent = import_module("gevent")
+    original_apply_timeout = pool.apply_timeout
 
-    @wraps(usual)
+    @wraps(original_apply_timeout)
     def apply_timeout(*arguments: Any, timeout: float, timeout_callback: Any, **options: Any) -> Any:
-        task, stalls, deadline = gevent.getcurrent(), Stalls([0.0, 0.0]), monotonic() + timeout
+        greenlet = gevent.getcurrent()
+        stalls = Stalls([0.0, 0.0])
+        deadline = monotonic() + timeout
         timer = gevent.get_hub().loop.timer(timeout)
 
         def check() -> None:
             nonlocal timer
             timer.close()
-            if left := stalls.left(deadline):
-                (timer := gevent.get_hub().loop.timer(left)).start(check)
+            left = stalls.left(deadline)
+            if left:
+                timer = gevent.get_hub().loop.timer(left)
+                timer.start(check)
             else:
-                task.throw(gevent.Timeout(timeout))
+                greenlet.throw(gevent.Timeout(timeout))  # Celery catches it, and calls `exceeded`.
 
         def exceeded(soft: bool, _: None) -> Any:
             timer.close()
@@ -138,7 +169,7 @@ def _postpone_in_gevent() -> None:
         stalls.begin()
         timer.start(check)
         try:
-            return usual(*arguments, timeout=None, timeout_callback=exceeded, **options)
+            return original_apply_timeout(*arguments, timeout=None, timeout_callback=exceeded, **options)
         finally:
             timer.close()
 
