@@ -1,7 +1,18 @@
-"""The threads of a node: where its commits and the jobs of its state machines run, and how long they take.
+"""Simulates the threads of a node, in a simulation that has only one thread and a virtual clock.
 
-While the loop's thread is blocked, the events of all other processes run inside the blocking call.  A job that blocks
-for longer than `LoopThread` allows ends the turn with `Superseded`, and finishes in a later event.
+A node's event loop works in *turns*.  A turn starts two kinds of *jobs*: a commit to the disk, and a call of a state
+machine.  A real node runs each in one of three ways (node/loop_thread.py), which have these counterparts here:
+
+    the real node                               the simulation
+    gives the job to another thread             runs it in a later event, and wakes the node
+    runs it in the loop's thread, which blocks  runs the events of all other processes inside the blocking call
+    runs it there, but it takes so long that    ends the turn by raising `Superseded`, as the real thread does, and
+    a watching thread takes the loop over       runs the job in a later event
+
+So turns nest: while one node is blocked, the turn of another may run further up the same stack.
+
+A job's duration is drawn from the seed.  The job itself takes no virtual time, and runs at the *end* of that duration,
+so that a fault can still strike before it has any effect.  All times are in µs.
 """
 
 from __future__ import annotations
@@ -21,19 +32,21 @@ from raftplug.testing.simulation.world import Component, World
 if TYPE_CHECKING:
     from raftplug.testing.simulation.process import NodeProcess
 
-_STALLS = 0.01
+_STALL_CHANCE = 0.01  # Of a job in the loop's thread.
+_SLOW_MACHINE_US = 3_000 * MS
 
 
 class Threads(Component):
-    """The executors and the clock of one incarnation of a process.
+    """The executors and the clock that a simulated node gets, from one start of its process until that ends.
 
     Args:
-        world: its time.
-        process: the node's.
-        check: checks the invariants of an unfinished turn.
+        world: has the virtual time and the queue of events.
+        process: the simulated process.  The faults read and set its attributes, such as `disk_us` and `job`.
+        check: checks the invariants.  It is called before a turn blocks, since others see the node in that state.
 
     Attributes:
-        heard: the incarnations that the node had accepted when its latest commit began.
+        heard: the newest start of each other node that this one knew when its latest commit began.  The checks take
+            that for durable once the commit has ended.
     """
 
     def __init__(self, world: World, process: NodeProcess, check: Callable[[], None]) -> None:
@@ -42,27 +55,33 @@ class Threads(Component):
         self._process = process
         self._check = check
         self._incarnation = process.incarnation
-        self._paths = world.report.paths
-        self._patience_us = self.plan.settings.heartbeat_ms * MS // 2
-        self._job_began: int | None = None
+        self._paths = world.report.paths  # Counts how often each case has occurred, for the report.
+        self._takeover_us = self.plan.settings.heartbeat_ms * MS // 2  # After which the watching thread takes the loop.
+        self._job_began: int | None = None  # See `clock`.
 
     def executors(self) -> Executors:
-        """Those of `Node`, or by the seed those that never block the loop."""
+        """Return executors that act as those of `Node` do.  Some seeds get ones that never block the loop instead."""
         if not self.plan.blocks:
-            return Executors(commit=self._commit_beside, apply=self._apply_without_blocking)
+            return Executors(commit=self._commit_in_thread, apply=self._apply_without_blocking)
         waits = count()
         return Executors(
-            commit=self._commit_beside,
-            commit_here=self._commit_here,
-            apply=self._apply_here,
-            own_thread=lambda group: self._apply_on_own_thread,
-            used=lambda is_exact: (0, next(waits), 0, 0),  # A slow job waits, and uses no CPU time.
+            commit=self._commit_in_thread,
+            commit_here=self._commit_in_loop,
+            apply=self._apply_in_loop,
+            own_thread=lambda group: self._apply_in_thread,
+            # The counters by which a node judges a slow job: no CPU time, and one more wait at each reading.
+            used=lambda is_exact: (0, next(waits), 0, 0),
         )
 
     def clock(self) -> int:
-        """The node's clock.  A job runs at the end of its duration, so its first reading is the time of its start."""
+        """Return the time by the node's clock.
+
+        A job measures its duration by reading the clock twice.  It runs at the end of that duration here, so its first
+        reading gets the time at which it was started.
+        """
         if self._job_began is not None:
-            began, self._job_began = self._job_began, None
+            began = self._job_began
+            self._job_began = None
             return began
         now = self._process.clock()
         if self._process.pauses is not None:
@@ -70,144 +89,162 @@ class Threads(Component):
         return now
 
     def pause_at(self, place: str) -> None:
-        """Block the turn here, if a fault has chosen this place."""
-        process, world = self._process, self.world
+        """Suspend the process within its turn, if a fault has chosen this place: "input", "clock" or "job"."""
+        process = self._process
+        if process.pauses is None or not process.runs:
+            return
+        chosen_place, duration_us = process.pauses
         # Only in the outermost turn: the turns below it in the stack could not go on either.
-        if process.pauses is not None and process.pauses[0] == place and world.turning == [process] and process.runs:
-            (_, time), process.pauses = process.pauses, None
-            if not world.quiet:
-                self._paths["pause_in_turn"] += 1
-                if place == "job":
-                    self._check()
-                self._block(time)
+        if chosen_place != place or self.world.turning != [process]:
+            return
+        process.pauses = None
+        if not self.world.quiet:  # The last phase of a run has no faults.
+            self._paths["pause_in_turn"] += 1
+            if place == "job":
+                self._check()
+            self._block(duration_us)
 
     def _is_alive(self) -> bool:
+        """Return whether the process has neither ended nor restarted since this object was made."""
         return self._process.incarnation == self._incarnation and self._process.node is not None
 
-    def _block(self, time: int) -> None:
-        """Run the other events for at least `time` µs; raises Superseded if one of them kills the process."""
-        over: list[None] = []
-        self.world.after(time, over.append, None)
+    def _block(self, duration_us: int) -> None:
+        """Run the other events for at least so long.  Raise Superseded if one of them kills the process."""
+        elapsed: list[None] = []
+        self.world.after(duration_us, elapsed.append, None)
         self._process.runs = False
-        while not over:
+        while not elapsed:
             self.world.step()
             if not self._is_alive():
                 raise Superseded
         self._process.runs = True
 
-    def _stall_time(self) -> int:
-        """Mostly 0; the time by which a busy host delays a job in the loop, µs."""
-        stalls = not self.world.quiet and self.random.random() < _STALLS
-        return self.random.randint(1, 4 * self._patience_us) if stalls else 0
+    def _stall_us(self) -> int:
+        """Draw the time by which a busy host delays a job in the loop.  It is mostly 0."""
+        stalls = not self.world.quiet and self.random.random() < _STALL_CHANCE
+        return self.random.randint(1, 4 * self._takeover_us) if stalls else 0
 
     def _hand_over(self, path: str) -> None:
-        """End the turn; the watching thread takes the next one when its patience is over."""
+        """End the turn.  The next one begins when the watching thread would have taken the loop over."""
         self._paths[path] += 1
-        self._process.paused_until = max(self._process.paused_until, self.world.now + self._patience_us)
+        self._process.paused_until = max(self._process.paused_until, self.world.now + self._takeover_us)
         raise Superseded
 
     def _hand_back(self, done: Done, error: BaseException | None) -> None:
+        """Have the loop call a job's `done` in a later turn, as a thread does that no longer has the loop."""
         assert self._process.node is not None
         self._process.node.call(None, done, error)
 
     def _timed(self, job: Job) -> Job:
-        """The job, which starts now by its own clock, whenever it runs."""
+        """Wrap a job so that its first reading of the clock gives the present time, whenever it runs."""
         began = self._process.clock()
 
         def timed() -> None:
             self._job_began = began
-            runs, self._process.runs = self._process.runs, False  # No pause inside it.
+            was_running = self._process.runs
+            self._process.runs = False  # So that `pause_at` does not suspend the job.
             try:
                 job()
             finally:
-                self._job_began, self._process.runs = None, runs
+                self._job_began = None
+                self._process.runs = was_running
 
         return timed
 
     # ---------------------------------------------------------------- commits
 
     def _begin_commit(self, job: Job) -> int:
-        """Expose the commit to faults; returns its duration, µs."""
+        """Leave a commit in `process.job`, where faults can interrupt it, and draw its duration."""
         self.heard = dict(self._process.heard_lives)
         self._process.job = self._timed(job)
         return max(1, int(self.random.expovariate(1 / self._process.disk_us)))
 
     def _end_commit(self, done: Done) -> None:
-        job, self._process.job = self._process.job, None
+        """Run the commit that is under way, and report its outcome to the node."""
+        job = self._process.job
+        self._process.job = None
         assert job is not None
         error = outcome_of(job)
-        if isinstance(error, Violation):
+        if isinstance(error, Violation):  # A broken invariant must end the run, not look like a failed write.
             raise error
         self.world.note("synced", self._process.id, type(error).__name__ if error else "")
         done(error)
 
-    def _end_commit_after(self, time: int, done: Done) -> None:
-        process, job = self._process, self._process.job
+    def _end_commit_after(self, duration_us: int, done: Done) -> None:
+        process = self._process
+        job = process.job
 
         def complete() -> None:
             if self._is_alive() and process.job is job:
                 self._end_commit(done)
                 process.wake()
 
-        process.complete = complete
-        self.world.after(time, complete)
+        process.complete = complete  # The last phase of a run calls it early, as if the disk were fast again.
+        self.world.after(duration_us, complete)
 
-    def _commit_beside(self, job: Job, done: Done) -> None:
+    def _commit_in_thread(self, job: Job, done: Done) -> None:
         self._paths["commit_in_thread"] += 1
         self._end_commit_after(self._begin_commit(job), done)
 
-    def _commit_here(self, job: Job, done: Done) -> None:
-        time = self._begin_commit(job) + self._stall_time()
+    def _commit_in_loop(self, job: Job, done: Done) -> None:
+        """Block the turn for the duration of a commit, or hand the loop over if that is too long."""
+        duration_us = self._begin_commit(job) + self._stall_us()
         self.pause_at("job")
-        if time > self._patience_us:
-            self._end_commit_after(time, partial(self._hand_back, done))
-            self._hand_over("handover_in_commit")
+        if duration_us > self._takeover_us:
+            self._end_commit_after(duration_us, partial(self._hand_back, done))
+            self._hand_over("handover_in_commit")  # It raises.
         self._paths["commit_in_loop"] += 1
         self._check()
-        self._block(time)
+        self._block(duration_us)
         self._end_commit(done)
 
     # --------------------------------------------------------- state machines
 
-    def _apply_time(self) -> int:
+    def _apply_us(self) -> int:
+        """Draw the duration of a state machine's job.  It is 0 unless a fault has made the machine slow."""
         return self.random.randint(1, self._process.apply_us) if self._process.apply_us else 0
 
-    def _apply_here(self, job: Job, done: Done) -> None:
-        job, time = self._timed(job), self._apply_time() + self._stall_time()
+    def _apply_in_loop(self, job: Job, done: Done) -> None:
+        """Block the turn for the duration of a machine's job, or hand the loop over if that is too long."""
+        job = self._timed(job)
+        duration_us = self._apply_us() + self._stall_us()
         self.pause_at("job")
-        if time > self._patience_us:
-            self._apply_after(time, job, partial(self._hand_back, done))
-            self._hand_over("handover_in_job")
+        if duration_us > self._takeover_us:
+            self._apply_after(duration_us, job, partial(self._hand_back, done))
+            self._hand_over("handover_in_job")  # It raises.
         self._paths["job_in_loop"] += 1
-        if time:
+        if duration_us:
             self._check()
-            self._block(time)
+            self._block(duration_us)
         run_here(job, done)
 
-    def _apply_on_own_thread(self, job: Job, done: Done) -> None:
+    def _apply_in_thread(self, job: Job, done: Done) -> None:
         self._paths["job_in_thread"] += 1
-        self._apply_after(self._apply_time(), self._timed(job), done)
+        self._apply_after(self._apply_us(), self._timed(job), done)
 
     def _apply_without_blocking(self, job: Job, done: Done) -> None:
         if self._process.apply_us:
-            self._apply_after(self._apply_time(), job, partial(self._hand_back, done))
+            self._apply_after(self._apply_us(), job, partial(self._hand_back, done))
         else:
             run_here(job, done)
 
-    def _apply_after(self, time: int, job: Job, done: Done) -> None:
-        process, world = self._process, self.world
+    def _apply_after(self, duration_us: int, job: Job, done: Done) -> None:
+        """Run a machine's job in a later event, unless the process has ended by then."""
+        process = self._process
+        world = self.world
 
         def finish() -> None:
             if not self._is_alive() or finish not in process.applies:
                 return
-            if world.now < process.paused_until:
+            if world.now < process.paused_until:  # All threads of a suspended process stand still.
                 world.after(process.paused_until - world.now, finish)
                 return
             process.applies.remove(finish)
             run_here(job, done)
             process.wake()
 
-        process.applies.append(finish)
-        world.after(time, finish)
-        if process.apply_us >= 3_000 * MS and world.strikes("isolate"):  # A snapshot arrives while it is busy.
-            world.faults.network.isolate(process.id, 3_000 * MS)
+        process.applies.append(finish)  # The last phase of a run ends these jobs early.
+        world.after(duration_us, finish)
+        # Sometimes cut the node off now.  It then falls behind, and gets a snapshot while its machine is still busy.
+        if process.apply_us >= _SLOW_MACHINE_US and world.strikes("isolate"):
+            world.faults.network.isolate(process.id, _SLOW_MACHINE_US)
