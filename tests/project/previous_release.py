@@ -44,6 +44,10 @@ EXCLUDED = {
         "tests/project/test_packaging.py",
         "tests/proof/",
     ],
+    "expects a warning that HTTP is slower with a newer uvicorn, which it no longer is": [
+        "plugins/raftplug-http/tests/test_access.py::"
+        "test_idle_connections_make_room_and_a_reload_revokes_a_token[False]",
+    ],
 }
 # By file of the release's tests: private names, version numbers and wording that it relies on, and what they are now.
 RENAMED = {
