@@ -122,7 +122,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 | limit | value | beyond it |
 | --- | --- | --- |
-| TTL | 24 h | refused |
+| TTL | 1 s to 24 h | refused |
 | locks, counters, groups and items | `max_state_bytes` | `QuotaExceeded`; none is evicted, and [each can be deleted](../primitives.md#queues-maps-and-counters) |
 | one write beyond `max_transition_bytes` | 250,000 items, 64 MiB | `TooLarge` |
 | unfinished writes in parts | 256 MiB | new ones wait for 60 s, then raise `Overloaded` |

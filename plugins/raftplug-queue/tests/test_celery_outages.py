@@ -127,6 +127,15 @@ def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
     assert jobs.delete_tube() == 1 and jobs.tube not in [row[0] for row in jobs.bindings()]
 
 
+def test_a_consumer_keeps_its_queue_before_it_first_waits_for_a_message(connection, jobs):
+    target = Queue(jobs.tube, expires=600)
+    with connection.Consumer([target]):
+        jobs.put("a job")
+        target(connection).delete(if_unused=True)
+        stats = jobs.stats()
+        assert (stats.consumers, stats.ready, stats.reserved) == (1, 1, 0)
+
+
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize("headers", [{}, {"task": "t"}])
 def test_only_a_message_that_declares_a_deleted_queue_restores_it(connection, jobs, headers, is_batched):

@@ -262,6 +262,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         feed = self._open_feed()
         self._consuming[consumer_tag] = _Consumer(queue, self._tube(queue), no_ack, callback)
         feed.watch(self._tubes())
+        self._flush()  # The consumer counts from now on, and keeps its queue from expiring, also before it first waits.
 
     def basic_cancel(self, consumer_tag: str) -> None:
         consumer = self._consuming.pop(consumer_tag, None)
