@@ -122,6 +122,14 @@ def test_a_read_that_meets_damage_is_answered_by_another_member_while_the_disk_k
     group.assert_whole(1001, repaired=group.leader)
 
 
+def test_a_backup_comes_from_the_next_leader_while_the_disk_keeps_failing(group, tmp_path):
+    machine = group.machines[group.leader]
+    machine.is_stale, machine.can_reset = True, False
+    group.client.backup(tmp_path / "total.backup", timeout=30)
+    assert group.row(group.leader)["role"] != "leader"
+    assert "state_damaged" in group.codes() and (tmp_path / "total.backup").exists()
+
+
 def test_a_read_in_the_nodes_own_process_waits_for_the_rebuilt_state(group):
     group.machines[group.leader].is_unreadable = True
     assert group.cluster.nodes[group.leader].read(lambda machine: machine.query(None)) == 1000

@@ -61,6 +61,7 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
         ids = [id]
         if id is None:  # Witnesses have no state.
             rows = client.status()["nodes"]
+            rows.sort(key=lambda row: bool(row["problems"]))  # A stopped replica may use up the timeout.
             ids = [row["id"] for row in rows if row["role"] not in (None, "witness")]
         else:
             client.info(min(timeout, options.DISCOVERY_S))

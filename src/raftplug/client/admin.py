@@ -40,6 +40,7 @@ _TRANSFER_AGAIN_S: Final = 1.0
 """The first pause between attempts to transfer the leadership."""
 _SURVIVOR_S: Final = 4.0
 _RECORD_S: Final = 5.0
+_SILENT_LEADER_S: Final = 3.0  # Then a backup asks whether another node leads by now.
 _MEMBERS_NOTE: Final = "the change may have been applied, or may be applied later: check the membership"
 
 
@@ -259,7 +260,7 @@ class Admin:
 
         node = self._survivor(until) if stale and id is None else self._node(id, soon())
         index = None if stale else self._submit(self._loop.ask, self._left(soon()), ReadIndex(False)).result()
-        node, snapshot = self._snapshot_at(node, index, until, patience_s)
+        node, snapshot = self._snapshot_at(node, index, until, patience_s, follows_leader=id is None and not stale)
         writer = file.begin(self._group, snapshot)
         download = Download(node, snapshot, self._settings)
         try:
@@ -313,25 +314,34 @@ class Admin:
         return max(indexes, key=indexes.__getitem__)
 
     def _snapshot_at(
-        self, node: Id, index: int | None, until: float, patience_s: float = math.inf
+        self, node: Id, index: int | None, until: float, patience_s: float = math.inf, follows_leader: bool = False
     ) -> tuple[Id, StoredSnapshot]:
-        """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
+        """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there.
+
+        With `follows_leader`, the group's present leader takes the place of a node that falls silent.
+        """
+        answer_by = min(until, self._until(patience_s))
         while True:
             begun = index is not None
-            answer_by = min(until, self._until(patience_s))
+            attempt_ends = min(answer_by, self._until(_SILENT_LEADER_S)) if follows_leader else answer_by
             try:
-                ask = self._submit(self._loop.ask, self._left(answer_by), MakeSnapshot(index), node)
+                ask = self._submit(self._loop.ask, self._left(attempt_ends), MakeSnapshot(index), node)
                 index, fields = ask.result()
             except Unavailable as error:
-                if self._left(answer_by) > _POLL_S:  # The node's own refusal.
+                if self._left(attempt_ends) > _POLL_S:  # The node's own refusal.
                     raise
-                raise type(error)(f"{node} did not answer in time: see `raftplug status`") from error
+                if attempt_ends == answer_by:
+                    raise type(error)(f"{node} did not answer in time: see `raftplug status`") from error
+                with suppress(Unavailable):  # Without a leader, the same node is the best one to ask.
+                    node = self._node(None, min(answer_by, self._until(_SILENT_LEADER_S)))
+                continue
             except InvalidArgument as error:
                 if str(error).startswith(NO_ROOM):
                     raise Unavailable(f"{error}; free space there, or choose another node") from None
                 raise
             if fields is not None:
                 return self._loop.known_id(node), from_fields(fields)
+            answer_by = min(until, self._until(patience_s + _POLL_S))
             if not begun:
                 continue
             if self._clock.monotonic() >= until:
