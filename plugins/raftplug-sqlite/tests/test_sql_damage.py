@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -74,6 +75,13 @@ def test_a_deleted_file_is_damage(newest, suffix):
     snapshot = USES["snapshot"](newest)
     for use in ("query", "snapshot", "verify"):
         accounts(newest, suffix).unlink()
+        assert_found_and_repaired(newest, USES[use], snapshot)
+
+
+def test_a_deleted_directory_is_damage(newest):
+    snapshot = USES["snapshot"](newest)
+    for use in ("query", "snapshot", "verify"):
+        shutil.rmtree(accounts(newest).parent)
         assert_found_and_repaired(newest, USES[use], snapshot)
 
 

@@ -118,6 +118,7 @@ class RowFile:
         self._delete_files()
         self.row_sum = self._committed_sum = 0
         if self.path is not None:
+            self.path.parent.mkdir(0o700, parents=True, exist_ok=True)  # The damage may have been its loss.
             self.filters = {table: KeyFilter() for table in TABLES}
         db = self._connect(_LAYOUT)
         db.executescript(f"BEGIN; {_SCHEMA} {_SCHEMA_ADDITIONS} COMMIT; BEGIN;")
@@ -220,7 +221,7 @@ class RowFile:
         text = f"{self.path or 'a table in memory'}: {cause}"
         if self._lacks_space(cause):
             self._failure = StoreOutOfSpace(text, self._reset_if_room)
-        elif self.path is not None and is_damage(cause):
+        elif self.path is not None and (is_damage(cause) or not self.path.parent.is_dir()):
             self._failure = StateDamaged(text, self._reset)
         else:
             self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")

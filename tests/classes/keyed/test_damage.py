@@ -1,6 +1,7 @@
 """A damaged file of rows gives the right answers, or is found out."""
 
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -248,3 +249,16 @@ def test_verification_leaves_other_processes_locked_out(rows):
     program = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM saved')"
     done = subprocess.run([sys.executable, "-c", program, rows.path], capture_output=True, text=True, check=False)
     assert "database is locked" in done.stderr
+
+
+def test_a_lost_directory_is_damage_and_is_made_again(tmp_path):
+    path = tmp_path / "machines/group" / FILE
+    lost = RowFile(path)
+    lost.open()
+    lost.commit(b"")
+    shutil.rmtree(tmp_path / "machines")
+    with pytest.raises(StateDamaged):
+        lost.read_committed("SELECT * FROM saved")
+    lost.close()
+    with closing(RowFile(path)) as new:
+        assert new.run("SELECT * FROM saved") == [] and path.exists()

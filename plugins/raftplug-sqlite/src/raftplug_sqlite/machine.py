@@ -217,6 +217,7 @@ class Machine:
 
     def _reset(self, needed: int) -> bool:
         """Become an empty database, which the replica then rebuilds.  Return False unless `needed` bytes are free."""
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)  # The damage may have been its loss.
         if not has_room(self._directory, needed):
             return False
         self._readers.close()  # Their connections would keep the space of the old file.
