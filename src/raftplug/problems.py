@@ -23,16 +23,17 @@ _KEEP_BOTH: Final = (
     "Each side may hold acknowledged writes that the other lacks, so delete no data directory. Stop the writers and "
     'the nodes, copy the directories, and follow "Two logs of one group" in docs/recovery.md.'
 )
+_IF_IT_RUNS: Final = " If it does run, compare the cluster keys with `raftplug doctor`."
 
 CODES: Final = {
     "node_down": _Code(
         "The node does not answer, and no other node hears it.",
         "Restart it on its data directory, or start it if it has never run. If its data or its host is lost, use "
-        "`raftplug members replace`.",
+        "`raftplug members replace`." + _IF_IT_RUNS,
     ),
     "node_silent": _Code(
         "The node does not answer, and no other node can tell whether it runs.",
-        "Check that it runs, and its network connection.",
+        "Check that it runs, and its network connection." + _IF_IT_RUNS,
     ),
     "node_unreachable": _Code(
         "The node runs, but this client or the other nodes do not hear it.", "Check its network connection."
@@ -274,7 +275,7 @@ _REMEDIES: Final = {
     f"and {_ON_EMPTY}.",
     ("not_member", "auto_join"): "Start the other members. If this node was removed, use `raftplug members add`.",
     ("directory_empty", "auto_join"): "It joins by itself while a quorum runs. Check that its data_dir is right.",
-    ("node_silent", "redis"): "Check that it runs and reaches Redis.",
+    ("node_silent", "redis"): "Check that it runs and reaches Redis." + _IF_IT_RUNS,
     ("node_unreachable", "redis"): "Check its connection to Redis.",
     ("node_unreachable", "tcp"): "Check its listen and advertise options, its firewall, and its limit of open files.",
 }

@@ -461,3 +461,10 @@ def test_doctor_says_that_a_key_is_missing() -> None:
     done = run("doctor", "--redis", "redis://192.0.2.1", offline=True)
     assert done.returncode == 1
     assert "needs a cluster key" in done.stdout
+
+
+def test_the_name_of_a_key_file_in_place_of_the_key_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
+    file = tmp_path / "cluster.key"
+    assert cluster_keys(environ={VARIABLE: str(file)}) and not caplog.records
+    file.write_text("0123456789abcdef")
+    assert cluster_keys(environ={VARIABLE: str(file)}) and "the name of a file" in caplog.text

@@ -185,6 +185,8 @@ def _key(given: bytes | str, where: str) -> Key:
         _logger.warning("%s; this one only signs", advice)  # Earlier releases accepted any bytes as a signing key.
     if isinstance(given, str):
         _refuse_separators(given.strip(), where)
+        if os.path.isfile(given):  # Earlier releases accepted it, so it is no error.
+            _logger.warning("%s: the key is the name of a file, which is easy to guess; give the file's content", where)
     size = len(data.removeprefix(ENCRYPT.encode()))
     if size < LEAST_BYTES:
         after = f" after {ENCRYPT!r}" if encrypts else ""

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
+from typing import Final
 
 from raftplug._base.ids import Id
 from raftplug.replica.environment import Context
 
 _logger = logging.getLogger("raftplug")
+LOST_SNAPSHOT: Final = "its snapshot is damaged"
+"""A cause that is treated as an edit is, since the remedy is the same: the replica copies a state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +36,8 @@ class Divergence:
     is_edit: bool = False
 
     def __str__(self) -> str:
+        if self.cause == LOST_SNAPSHOT:
+            return f"{self.replica} copies another member's state: {self.cause}"
         if self.is_edit:
             return f"{self.replica} runs other code: {self.cause}"
         if self.cause:

@@ -28,7 +28,7 @@ from raftplug._machine.failures import stops
 from raftplug._machine.fingerprint import Code
 from raftplug._util.foreign import described
 from raftplug.errors import Diverged, LocalFailure, MachineFailed, StorageError
-from raftplug.replica.agreement.divergences import Divergence, Divergences
+from raftplug.replica.agreement.divergences import LOST_SNAPSHOT, Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
@@ -232,7 +232,7 @@ class Resync:
             reason = described(failed.error.__cause__ or failed.error)
             cause = f"this code cannot load the state at entry {index} ({reason})"
             if self.has_lost_snapshot:
-                cause = f"the snapshot at entry {index} is damaged"
+                cause = LOST_SNAPSHOT
             self._divergences.add(Divergence(self._raft.id, index, b"", b"", cause, is_edit=True))
             self._verifier.differ(index + 1, index + 1, failed.author)
             if self.has_lost_snapshot:
