@@ -52,14 +52,15 @@ from raftplug.plugins import default
 from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.redis import connections
+from raftplug.transport.redis import connections, send_queue
 from raftplug.transport.redis import streams as redis_streams
 
 IDS = ("n1", "n2", "n3")
 ROLES = ("leader", "followers", "client")
 INTERVALS = (
     (disk, "_CHECK_INTERVAL_S"),
-    (redis_streams, "_OWED_S"),
+    (send_queue, "SHORT_REPLY_DELAY_S"),
+    (redis_streams, "SHORT_REPLY_DELAY_S"),
     (redis_streams, "TEND_S"),
     (connections, "TEND_S"),
 )

@@ -12,31 +12,32 @@ def decode_run(log: Log, lo: int, hi: int) -> list[Any] | None: ...
 class Channel:
     cursor: bytes
     unsent: bytes
-    rest: bytes
-    asked: int
-    asked_at: float
-    until: float
-    packed: int
-    received: int
+    unparsed: bytes
+    reads_in_flight: int
+    read_sent_at: float
+    housekeep_at: float
+    packed_bytes: int
+    received_bytes: int
     def __init__(
         self,
-        writer: int,
-        reader: int,
-        signal: int,
+        *,
+        writer_fd: int,
+        reader_fd: int,
+        wake_fd: int,
         waker: Waker,
         out: bytearray,
-        words: bytes,
-        cursor: bytes,
-        targets: dict[Any, Any],
         expected: Any,
-        kind: object,
-        room: int,
-        until: float,
+        frame_kind: object,
+        room_bytes: int,
+        targets: dict[Any, Any],
+        read_command: bytes,
+        read_depth: int,
+        cursor: bytes,
+        housekeep_at: float,
         clock: Callable[[], float],
-        depth: int = 0,
     ) -> None: ...
-    def send(self, id: int | str, message: bytes) -> bool: ...
-    def ask(self) -> bool: ...
+    def queue_frame(self, to_id: int | str, message: bytes) -> bool: ...
+    def flush(self) -> bool: ...
     def wait(self, timeout_s: float, frames: list[bytes]) -> int: ...
 
 class Tail:

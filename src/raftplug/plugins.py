@@ -42,7 +42,7 @@ from raftplug._util.imports import import_thread_pool, is_being_imported, unfini
 from raftplug._util.reserved_stdout import keeping_reserved_stdout
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
-from raftplug.transport.cluster import room_in_messages
+from raftplug.transport.message_size import room_in_messages
 from raftplug.transport.redundant import Redundant
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raftplug.testing.kits import transport
-from raftplug.transport.cluster import transport_url
 from raftplug.transport.redis import reads
+from raftplug.transport.servers import transport_url
 from support import shapes
 from support.failovers import IDS, counting, node_on
 

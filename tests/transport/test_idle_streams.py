@@ -27,7 +27,7 @@ class Site:
         for seconds in steps:
             self.now += seconds
             self.end.wait(0)
-            writer = self.end._connections.only[0]
+            writer = self.end._connections.single_writer[0]
             wait_until(lambda: not writer.expected, "all is answered", lambda: (self.end.problems(), self.end.wait(0)))  # noqa: B023
 
     def close(self):
@@ -56,7 +56,7 @@ def test_a_node_notices_a_flush_within_half_an_election_timeout_by_one_command(s
 
 @pytest.mark.parametrize("site", ["~client"], indirect=True)
 def test_an_idle_client_sleeps_through_its_read_and_notices_a_flush_before_its_first_retry(site):
-    assert site.end._look_at > site.now + 50
+    assert site.end._housekeep_at > site.now + 50
     site.control.flushall()
     site.pass_time(20)
     site.end.send_message("n1", b"request")

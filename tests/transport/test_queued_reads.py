@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from raftplug.transport.redis import reads
-from raftplug.transport.redis.link import Reply
+from raftplug.transport.redis.command_kinds import Command
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
 from support.waiting import wait_until
@@ -148,9 +148,9 @@ def test_the_reported_round_trip_is_the_last_one_and_not_the_shortest(site):
     end = site.open()
     site.until(end.round_trips)
     link = end._connections.writer(end._directory.key)
-    site.until(lambda: not link.controls)
-    link.command(Reply.TIMED, b"", 0.0, b"PING")
-    link.count_control(60.0)
-    assert end.round_trips() == {link.address: 60.0} and link.round_trip_s < 60.0
-    link.forget()
+    site.until(lambda: not link.awaited)
+    link.command(Command.PING, b"", 0.0, b"PING")
+    link.count_awaited_reply(60.0)
+    assert end.round_trips() == {link.address: 60.0} and link.shortest_round_trip_s < 60.0
+    link.forget_commands()
     assert end.round_trips() == {}

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from raftplug.transport.redis.link import Reply
+from raftplug.transport.redis.command_kinds import Command
 from raftplug.transport.redis.streams import RedisStreams
 from support import shapes
 from support.waiting import wait_until
@@ -17,7 +17,9 @@ def test_a_refused_read_of_the_directory_is_repeated_over_a_connection_that_is_o
         wait_until(lambda: client.directory() or client.wait(0.01) or client.directory_is_complete(), "it is read")
         directory, later = client._directory, client._clock() + 1
         link = client._connections.writer(directory.key)
-        directory._ask(link, later)
-        link.expected.clear()  # As `_read` has done when it finds the error.
-        client._refused(link, Reply.LISTED, directory.key, "CLUSTERDOWN The cluster is down", later)
-        assert not directory._is_asked, "only a new connection would ask again"
+        directory._read_next(link, later)
+        link.expected.clear()  # As `Dispatcher.read` has done when it finds the error.
+        client._dispatcher._handle_error(
+            link, Command.READ_DIRECTORY, directory.key, "CLUSTERDOWN The cluster is down", later
+        )
+        assert not directory._is_reading, "only a new connection would ask again"

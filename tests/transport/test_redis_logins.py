@@ -12,8 +12,8 @@ import redis
 from raftplug import Client, Node
 from raftplug.cli import options
 from raftplug.transport.redis import login
-from raftplug.transport.redis.connection import route
 from raftplug.transport.redis.errors import REFUSED, Lost, reply_text
+from raftplug.transport.redis.routes import route
 from raftplug.transport.redis.url import parse
 from support import servers, shapes
 

@@ -12,11 +12,12 @@ import fakeredis
 import pytest
 
 from raftplug.problems import Problem
-from raftplug.transport.cluster import Cluster, transport_url
+from raftplug.transport.cluster import Cluster
 from raftplug.transport.redis import presence
 from raftplug.transport.redis.presence import Sightings
 from raftplug.transport.redis.streams import RedisStreams
 from raftplug.transport.redundant import Redundant
+from raftplug.transport.servers import transport_url
 from support import shapes
 from support.waiting import wait_until
 

@@ -12,9 +12,9 @@ import redis.asyncio
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument, TransportError
-from raftplug.transport.cluster import transport_url
-from raftplug.transport.redis.connection import route
+from raftplug.transport.redis.routes import route
 from raftplug.transport.redis.streams import RedisStreams
+from raftplug.transport.servers import transport_url
 from support import servers, shapes
 from support.failovers import fail_over_under_load, node_on
 from support.ports import REFUSED
@@ -104,7 +104,7 @@ def test_a_redis_cluster_is_usable_with_a_dead_seed_and_a_migrating_slot(tmp_pat
 @pytest.mark.parametrize(("named", "address"), [("::1:7", "[::1]:7"), (":7", "seed:7"), ("?:7", "seed:1")])
 def test_every_form_of_a_redirection_is_read(named, address):
     found = route("redis+cluster://seed:1")
-    found.moved(b"key", f"MOVED 5 {named}")
+    found.redirect(b"key", f"MOVED 5 {named}")
     assert found.address(b"key") == address
 
 

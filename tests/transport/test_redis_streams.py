@@ -23,9 +23,9 @@ import redis
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.key_policy import require_key
-from raftplug.transport.redis import connection as redis_connection
 from raftplug.transport.redis import errors as redis_errors
-from raftplug.transport.redis.answers import Answers
+from raftplug.transport.redis import routes as redis_routes
+from raftplug.transport.redis.reply_budget import ReplyBudget
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
 from support.ports import REFUSED, REFUSED_URL
@@ -417,13 +417,13 @@ def test_a_server_that_stands_still_blocks_nobody_costs_no_memory_and_comes_back
     valkey_server: EmbeddedServer, open_streams: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connecting: set[threading.Thread] = set()
-    connect = redis_connection.Route.connect
+    connect = redis_routes.Route.connect
 
-    def watched(route: redis_connection.Route, address: str) -> Any:
+    def watched(route: redis_routes.Route, address: str) -> Any:
         connecting.add(threading.current_thread())
         return connect(route, address)
 
-    monkeypatch.setattr(redis_connection.Route, "connect", watched)
+    monkeypatch.setattr(redis_routes.Route, "connect", watched)
     first, second = open_streams(valkey_server.url, "n1"), open_streams(valkey_server.url, "n2")
     flow(first, second, "n2")
     before = resident_bytes()
@@ -533,7 +533,7 @@ def test_dead_clients_share_one_budget_and_their_answers_expire(redis_server, co
 
 
 def test_a_busy_client_does_not_push_out_the_answer_of_a_slow_one() -> None:
-    answers = Answers()
+    answers = ReplyBudget()
     answers.add(b"slow", b"0-1", 1 << 20, 0.0)
     trimmed = set()
     for number in range(300):
@@ -546,7 +546,9 @@ def test_a_large_frame_gets_time_to_cross_a_slow_link(valkey_server, open_stream
     ahead = 0
     node = open_streams(valkey_server.url, "n1", idle_s=1000, clock=lambda: time.monotonic() + ahead)
     flow(node, node, "n1")
-    wait_until(lambda: not node.problems() and not node._connections.only[0].expected, "no reply is owed", pump(node))
+    wait_until(
+        lambda: not node.problems() and not node._connections.single_writer[0].expected, "no reply is owed", pump(node)
+    )
     valkey_server.pause()  # To the sender, this is a frame in the buffers of the network.
     try:
         node.send_message("n1", bytes(900_000))
@@ -918,7 +920,7 @@ def test_a_url_whose_password_is_not_percent_encoded_is_refused_and_no_part_of_i
             with pytest.raises(InvalidArgument, match="percent-encode it"):
                 require_key(url, ())
     quoted = quote("s3cret @:/?#%[]w0rd", safe="")
-    assert redis_connection.route(f"{scheme}://me:{quoted}@{where}").has_password
+    assert redis_routes.route(f"{scheme}://me:{quoted}@{where}").has_password
 
 
 @pytest.mark.parametrize(
@@ -935,7 +937,7 @@ def test_a_url_whose_password_is_not_percent_encoded_is_refused_and_no_part_of_i
     ],
 )
 def test_a_url_that_is_encoded_as_it_should_be_is_taken(url: str) -> None:
-    assert redis_connection.route(url)
+    assert redis_routes.route(url)
 
 
 def test_without_a_key_a_sentinel_or_a_redis_cluster_leads_to_no_other_machine(
@@ -957,9 +959,9 @@ def test_without_a_key_a_sentinel_or_a_redis_cluster_leads_to_no_other_machine(
     try:
         url = f"redis+sentinel://127.0.0.1:{sentinel.port}/service?protocol=2"
         refused(open_streams(url, "n1", signed=False), "names 192.0.2.1, which other machines can reach")
-        route = redis_connection.route(f"redis+cluster://127.0.0.1:{cluster.port}")
+        route = redis_routes.route(f"redis+cluster://127.0.0.1:{cluster.port}")
         route.only_local = True
-        assert route.moved(b"key", "MOVED 1 192.0.2.1:6379")
+        assert route.redirect(b"key", "MOVED 1 192.0.2.1:6379")
         with pytest.raises(redis_errors.Lost, match=r"names 192.0.2.1, which other machines can reach"):
             route.connect(route.address(b"key"))
     finally:

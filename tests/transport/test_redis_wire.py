@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.errors import Lost
+from raftplug.transport.redis.routes import Route
 from raftplug.transport.redis.url import parse
 from raftplug.transport.redis.wire import Wire, pack
 from support import shapes

@@ -13,7 +13,7 @@ def remaining(*entries):
     directory.is_believed = lambda record: record["key"] == "old"
     for second, id, key, fields in entries:
         record = {"cluster": "names", "founded": "ours", "id": id, "key": key, **fields}
-        directory._learn([(b"%d-0" % (second * 1000), [b"r", msgpack.packb(record)])], True, 0)
+        directory._add_entries([(b"%d-0" % (second * 1000), [b"r", msgpack.packb(record)])], True, 0)
     return {(record["id"], record["key"]) for record in directory.records()}
 
 

@@ -18,7 +18,7 @@ from raftplug import Client
 from raftplug.cli.status import command
 from raftplug.errors import DiskFull, RaftplugError
 from raftplug.storage.records import RecordStorage
-from raftplug.transport.redis import entrance
+from raftplug.transport.redis import connect_probe
 from support.servers import start_server  # noqa: F401
 from support.waiting import wait_until
 
@@ -141,7 +141,7 @@ def scrape(url):
 def site(tmp_path, start_server, monkeypatch):  # noqa: F811
     if not shutil.which("promtool"):
         pytest.skip("promtool is not installed")
-    monkeypatch.setattr(entrance, "_EVERY_S", 1.0)
+    monkeypatch.setattr(connect_probe, "_EVERY_S", 1.0)
     found = Site(tmp_path, start_server, monkeypatch)
     yield found
     for id in list(found.cluster.nodes):

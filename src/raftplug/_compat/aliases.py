@@ -52,6 +52,7 @@ _FOLDERS: Final = {
     ("replica.agreement", "replica.agreement"): "healing=resync",
     ("replica.snapshots", "replica.snapshots"): "donor=patch_source",
     ("storage", "_compat"): "format2 migration",
+    ("transport.redis", "transport.redis"): "answers=reply_budget connection=routes entrance=connect_probe",
 }
 MODULES: Final = {
     f"raftplug.{old}.{name.partition('=')[0]}".replace("..", "."): (

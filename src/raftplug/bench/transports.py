@@ -16,8 +16,8 @@ from raftplug.bench.record import Report, present_cores
 from raftplug.bench.servers import name_of
 from raftplug.errors import RaftplugError, TransportError
 from raftplug.plugins import default
-from raftplug.transport.cluster import transport_url
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.servers import transport_url
 from raftplug.urls import REDIS_SCHEMES, scheme_of
 
 _LOADS: Final = {"client_p50": ("us", 1), "loop_p50": ("us", 1), "throughput": ("entries/s", WINDOW)}

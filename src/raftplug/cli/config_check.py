@@ -23,8 +23,9 @@ from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.plugins import default, without_secrets
 from raftplug.storage.filesystem import missing, os_errors, path_of
 from raftplug.storage.owner import refuse_planted
-from raftplug.transport.cluster import room_in_messages, transport_url
 from raftplug.transport.key_policy import unsigned
+from raftplug.transport.message_size import room_in_messages
+from raftplug.transport.servers import transport_url
 from raftplug.wire.cluster_key import Key, cluster_keys, read_key_file
 
 _NO_ID: Final = "id-of-the-node"  # Stands for an id that is not given; an error that contains it depends on the id.

@@ -25,7 +25,8 @@ from raftplug.errors import InvalidArgument, RaftplugError, StorageError, Transp
 from raftplug.problems import Problem
 from raftplug.storage.owner import refuse_planted
 from raftplug.system import require_posix, sync_data
-from raftplug.transport.cluster import Cluster, transport_url, trust, with_defaults
+from raftplug.transport.cluster import Cluster, trust, with_defaults
+from raftplug.transport.servers import transport_url
 from raftplug.urls import REDIS_SCHEMES, FromFiles, each_of, scheme_of
 from raftplug.wire.cluster_key import VARIABLE, Key, cluster_keys
 from raftplug.wire.directory_record import is_authentic

@@ -77,8 +77,8 @@ class ManyGroups:
 
     def each(self, groups: Collection[str], step: Callable[[Client], _T], *, changes: bool) -> dict[str, _T]:
         """Take a step in each group, and return the results.  After an error no further group begins it."""
-        from raftplug.transport.cluster import transport_url
         from raftplug.transport.memory import clock_of
+        from raftplug.transport.servers import transport_url
 
         clock, done, errors = clock_of(transport_url(self.url, None, None), None), {}, dict[str, Exception]()
         ended, left, running = clock.queue(), deque(groups), 0

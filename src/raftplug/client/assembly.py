@@ -15,7 +15,8 @@ from raftplug.client.loop import ClientLoop
 from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
-from raftplug.transport.cluster import Cluster, frame_bytes, room_in_one_message, trust
+from raftplug.transport.cluster import Cluster, trust
+from raftplug.transport.message_size import frame_bytes, room_in_one_message
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.frames import decode_frame
 from raftplug.wire.lanes import Lanes

@@ -29,9 +29,11 @@ from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.problems import Problem, coded
-from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
+from raftplug.transport.cluster import Cluster
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of
+from raftplug.transport.message_size import room_in_messages
+from raftplug.transport.servers import Servers, transport_url
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.description import cluster_name
 

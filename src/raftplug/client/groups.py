@@ -10,9 +10,10 @@ from raftplug._base.ids import NO_CLUSTER, Id, listed
 from raftplug._base.settings import Settings, settings_of
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.plugins import default
-from raftplug.transport.cluster import Servers, transport_url, trust, with_defaults
+from raftplug.transport.cluster import trust, with_defaults
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of
+from raftplug.transport.servers import Servers, transport_url
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.directory_record import NodeRecord, read_nodes
 

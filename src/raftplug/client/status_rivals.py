@@ -13,7 +13,8 @@ from raftplug._base.ids import Id, listed
 from raftplug.client.client import Client
 from raftplug.client.status_conflicts import conflict
 from raftplug.plugins import default
-from raftplug.transport.cluster import Cluster, Servers, with_defaults
+from raftplug.transport.cluster import Cluster, with_defaults
+from raftplug.transport.servers import Servers
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.directory_record import read_nodes
 

@@ -54,7 +54,8 @@ from raftplug.replica.members.cluster_identity import ClusterIdentity
 from raftplug.storage.interface import SnapshotDamaged, Storage, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.storage.rows import without_remedy
-from raftplug.transport.cluster import frame_bytes, room_in_messages, room_in_one_message, trust
+from raftplug.transport.cluster import trust
+from raftplug.transport.message_size import frame_bytes, room_in_messages, room_in_one_message
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.description import MachineName
 from raftplug.wire.lanes import Lanes

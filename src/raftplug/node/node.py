@@ -55,9 +55,10 @@ from raftplug.replica.apply.applier import Query
 from raftplug.replica.driver import Driver
 from raftplug.storage.filesystem import path_of
 from raftplug.storage.interface import Storage
-from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
+from raftplug.transport.cluster import Cluster, with_defaults
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
+from raftplug.transport.servers import Servers, transport_url
 from raftplug.urls import Several
 from raftplug.wire.cluster_key import KeyInput, cluster_keys, warn_of_rotation
 from raftplug.wire.description import cluster_name

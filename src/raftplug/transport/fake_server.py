@@ -16,6 +16,8 @@ from typing import Any
 
 
 class _Connection(socket.socket):
+    """The server's end of a client's connection."""
+
     def sendall(self, data: Any, flags: int = 0, /) -> None:
         """Wait for room: fakeredis makes the descriptor non-blocking, which would cut off a large reply."""
         was_blocking = os.get_blocking(self.fileno())
@@ -27,22 +29,22 @@ class _Connection(socket.socket):
 
 
 def _server(family: socket.AddressFamily, address: Any) -> Any:
-    from fakeredis import (
-        TcpFakeServer,  # Imported here, so that a failure is in the log.
-    )
+    """Return a fakeredis server that listens at `address`.  The import is here, so that its failure is in the log."""
+    from fakeredis import TcpFakeServer
 
-    numbers = itertools.count()
+    client_numbers = itertools.count()
 
     class Server(TcpFakeServer):
         address_family = family
-        request_queue_size = 511
+        request_queue_size = 511  # The backlog of a real Redis.
 
         def get_request(self) -> tuple[socket.socket, Any]:
-            connection = _Connection(fileno=self.socket.accept()[0].detach())
+            accepted, _ = self.socket.accept()
+            connection = _Connection(fileno=accepted.detach())
             if family == socket.AF_INET:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # fakeredis tells clients apart by address, and those of a unix socket have none.
-            return connection, ("client", next(numbers))
+            return connection, ("client", next(client_numbers))
 
     return Server(address)
 
@@ -58,5 +60,6 @@ def serve(port: int, path: str) -> None:
 
 
 if __name__ == "__main__":
-    os.dup2(os.open(sys.argv[3], os.O_WRONLY | os.O_CREAT, 0o600), sys.stderr.fileno())
-    serve(int(sys.argv[1]), sys.argv[2])
+    _, port_text, socket_path, log_path = sys.argv
+    os.dup2(os.open(log_path, os.O_WRONLY | os.O_CREAT, 0o600), sys.stderr.fileno())
+    serve(int(port_text), socket_path)

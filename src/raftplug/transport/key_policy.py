@@ -1,4 +1,9 @@
-"""Which transports need a cluster key."""
+"""Which transports need a cluster key.
+
+Without a key, frames are not signed, so whoever can write to the transport can act as any node or client.  That is
+tolerated, with a warning, on a Redis that only this machine can reach, and refused on any other Redis.  Other
+transports get only the warning, because they may authenticate their peers by themselves.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +28,12 @@ def require_key(url: str, keys: Sequence[Key]) -> bool:
         InvalidArgument: a key is required, or the URL is invalid.
     """
     if isinstance(url, urls.Several):
-        return False not in [require_key(each, keys) for each in url.urls]
+        are_keyless = [require_key(each, keys) for each in url.urls]  # A list, so that every server is checked.
+        return all(are_keyless)
     if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return False
     import_thread_pool()
-    from raftplug.transport.redis.connection import route  # Other transports do not need redis-py, 100 ms to import.
+    from raftplug.transport.redis.routes import route  # Other transports do not need redis-py, 100 ms to import.
 
     if not route(url).is_local:
         raise InvalidArgument(
@@ -48,9 +54,13 @@ def unsigned(url: str, keys: Sequence[Key]) -> str | None:
         InvalidArgument: as `require_key`.
     """
     if isinstance(url, urls.Several):
-        return max(unsigned(each, keys) or "" for each in url.urls) or None
+        warnings = [unsigned(each, keys) or "" for each in url.urls]
+        return max(warnings) or None  # One is enough; `max` chooses the same for any order of the URLs.
     scheme = urls.scheme_of(url)
     if keys or scheme == "memory":
         return None
-    to = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
-    return f"no cluster key: frames are not signed, and any process that {to} is trusted; {HINT}; give it as {VARIABLE}"
+    has_access = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
+    return (
+        f"no cluster key: frames are not signed, and any process that {has_access} is trusted; {HINT}; "
+        f"give it as {VARIABLE}"
+    )

@@ -1,4 +1,8 @@
-"""The transport within one process, `memory://NAME`, for tests and for trying things out."""
+"""The transport within one process, `memory://NAME`, for tests and for trying things out.
+
+Each node or client has a `MemoryCluster`, which holds its inbox.  Those that share a `MemoryHub` reach each other: a
+sender finds the target on the hub, appends to its inbox, and wakes it.  The hub also holds the directory.
+"""
 
 from __future__ import annotations
 
@@ -70,10 +74,10 @@ class MemoryCluster(Cluster):
         self._id = own_id
         self._cluster = cluster
         self._inbox: deque[bytes] = deque()
-        self._bytes = 0
-        self._lock = threading.Lock()
-        self._event = hub.clock.bell()
-        self._announced: tuple[Any, Any] | None = None
+        self._inbox_bytes = 0
+        self._lock = threading.Lock()  # Guards the inbox: senders append to it in their own threads.
+        self._wake_event = hub.clock.bell()
+        self._record_key: tuple[Any, Any] | None = None
         self._address = self._address_of(own_id)
         with hub.lock:
             hub.members[self._address] = self
@@ -82,14 +86,14 @@ class MemoryCluster(Cluster):
         """Append `message` to the inbox of `to_id`; it is lost if that inbox does not exist or is full."""
         hub = self._hub
         target = hub.members.get(self._address_of(to_id))
-        if target is None or len(target._inbox) >= hub.inbox_messages or target._bytes >= hub.inbox_bytes:
+        if target is None or len(target._inbox) >= hub.inbox_messages or target._inbox_bytes >= hub.inbox_bytes:
             return
         if hub.drop is not None and hub.drop(self._id, to_id, message):
             return
         with target._lock:
             target._inbox.append(bytes(message))
-            target._bytes += len(message)
-        target._event.set()
+            target._inbox_bytes += len(message)
+        target._wake_event.set()
 
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first."""
@@ -98,7 +102,7 @@ class MemoryCluster(Cluster):
         with self._lock:
             messages = list(self._inbox)
             self._inbox.clear()
-            self._bytes = 0
+            self._inbox_bytes = 0
         return messages
 
     def set_cluster(self, cluster: bytes) -> None:
@@ -108,18 +112,18 @@ class MemoryCluster(Cluster):
     def wait(self, timeout_s: float) -> None:
         """Return when something arrived, `wake` was called, or `timeout_s` seconds passed."""
         if not self._inbox:
-            self._event.wait(max(timeout_s, 0.0))
-        self._event.clear()
+            self._wake_event.wait(max(timeout_s, 0.0))
+        self._wake_event.clear()
 
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Any thread."""
-        self._event.set()
+        self._wake_event.set()
 
     def announce(self, record: dict[str, Any]) -> None:
         """Publish this process's record on the hub."""
         with self._hub.lock:
-            self._announced = (record.get("cluster"), record.get("id"))
-            self._hub.records[self._announced] = dict(record)
+            self._record_key = (record.get("cluster"), record.get("id"))
+            self._hub.records[self._record_key] = dict(record)
 
     def directory(self) -> list[dict[str, Any]]:
         """Return the record of each process on the hub."""
@@ -131,15 +135,16 @@ class MemoryCluster(Cluster):
         with self._hub.lock:
             if self._hub.members.get(self._address) is self:
                 del self._hub.members[self._address]
-                if self._announced is not None:
-                    self._hub.records.pop(self._announced, None)
+                if self._record_key is not None:
+                    self._hub.records.pop(self._record_key, None)
 
     def _address_of(self, id: Id) -> _Address:
+        """Return the key of a process on the hub.  The id of a client is unique without a cluster."""
         return (b"" if is_client(id) else self._cluster, id)
 
 
 def clock_of(url: str | None, cluster: Cluster | None) -> Clock:
-    """The clock of a node or client on this URL or open transport: that of the hub for `memory://`, else real time."""
+    """Return the clock of a node or client on this URL or transport: the hub's for `memory://`, else real time."""
     if isinstance(cluster, MemoryCluster):
         return cluster._hub.clock
     scheme, _, name = (url or "").partition("://")

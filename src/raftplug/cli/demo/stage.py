@@ -23,7 +23,8 @@ from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError, Unavailable
 from raftplug.plugins import default
-from raftplug.transport.cluster import transport_url, with_defaults
+from raftplug.transport.cluster import with_defaults
+from raftplug.transport.servers import transport_url
 from raftplug.urls import REDIS_SCHEMES, scheme_of
 
 if TYPE_CHECKING:

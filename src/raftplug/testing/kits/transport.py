@@ -31,7 +31,8 @@ from raftplug.errors import RaftplugError
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
 from raftplug.testing.kits import Check, CheckFailed, Seen
-from raftplug.transport.cluster import Cluster, Servers, transport_url, trust, with_defaults
+from raftplug.transport.cluster import Cluster, trust, with_defaults
+from raftplug.transport.servers import Servers, transport_url
 from raftplug.wire.cluster_key import cluster_keys
 from raftplug.wire.directory_record import sign_record
 

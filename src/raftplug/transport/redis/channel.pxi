@@ -1,10 +1,20 @@
-"""The compiled socket I/O of `RedisStreams`, which alone uses it: a part of `_core.pyx`."""
+"""The fast path of the Redis transport: sends frames and reads the inbox with system calls, not Python's sockets.
+
+`Channel` handles only the common case: one server, no TLS, small frames, and replies that are complete and hold nothing
+but frames.  It stops at anything else, and `RedisStreams` (streams.py) continues from the channel's attributes.  So
+reconnects and error replies are handled in one place, in Python.  fast_path.py calls the channel.
+
+The file also has the compiled versions of the two functions in commands.py.  It is included in `_core.pyx`.
+"""
 
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from libc.math cimport ceil
 
 cdef extern from *:
     """
+    /* The bits in the result of raftplug_poll. */
+    enum { RAFTPLUG_READER_READY = 1, RAFTPLUG_WRITER_FAILED = 2, RAFTPLUG_WAKE_SOCKET_READY = 4 };
+
     #ifndef _WIN32
     #include <poll.h>
     #include <sys/socket.h>
@@ -16,319 +26,394 @@ cdef extern from *:
         return send(fd, data, size, MSG_DONTWAIT | MSG_NOSIGNAL);
     }
     static Py_ssize_t raftplug_receive(int fd, void *data, size_t size) { return recv(fd, data, size, MSG_DONTWAIT); }
-    static int raftplug_poll(int reader, int writer, int waker, int timeout_ms) {
-        struct pollfd found[3] = {{reader, POLLIN, 0}, {writer, 0, 0}, {waker, POLLIN, 0}};
-        if (poll(found, 3, timeout_ms) <= 0) return 0;
-        return (found[0].revents ? 1 : 0) | (found[1].revents ? 2 : 0) | (found[2].revents ? 4 : 0);
+    static int raftplug_poll(int reader_fd, int writer_fd, int wake_fd, int timeout_ms) {
+        /* No event is asked of the writer, so poll reports only its errors: replies to frames end no wait. */
+        struct pollfd fds[3] = {{reader_fd, POLLIN, 0}, {writer_fd, 0, 0}, {wake_fd, POLLIN, 0}};
+        if (poll(fds, 3, timeout_ms) <= 0) return 0;
+        return (fds[0].revents ? RAFTPLUG_READER_READY : 0)
+            | (fds[1].revents ? RAFTPLUG_WRITER_FAILED : 0)
+            | (fds[2].revents ? RAFTPLUG_WAKE_SOCKET_READY : 0);
     }
-    static int raftplug_wait_for_wake(int waker, int timeout_us) {
+    static int raftplug_poll_wake_socket(int wake_fd, int timeout_us) {
     #ifdef __linux__
-        struct pollfd found = {waker, POLLIN, 0};
-        struct timespec time = {0, 1000L * timeout_us};
-        return ppoll(&found, 1, &time, NULL) > 0;
+        struct pollfd wake = {wake_fd, POLLIN, 0};
+        struct timespec timeout = {0, 1000L * timeout_us};
+        return ppoll(&wake, 1, &timeout, NULL) > 0;
     #else
-        return 0;
+        return 0;  /* The wait is optional, and poll cannot wait for less than a millisecond. */
     #endif
     }
     #else
+    /* On Windows every call fails, which leaves all traffic to the slow path. */
     static Py_ssize_t raftplug_send(int fd, const void *data, size_t size) { return -1; }
     static Py_ssize_t raftplug_receive(int fd, void *data, size_t size) { return -1; }
-    static int raftplug_poll(int reader, int writer, int waker, int timeout_ms) { return 2; }
-    static int raftplug_wait_for_wake(int waker, int timeout_us) { return 0; }
+    static int raftplug_poll(int reader_fd, int writer_fd, int wake_fd, int ms) { return RAFTPLUG_WRITER_FAILED; }
+    static int raftplug_poll_wake_socket(int wake_fd, int timeout_us) { return 0; }
     #endif
     """
+    enum:
+        READER_READY "RAFTPLUG_READER_READY"
+        WRITER_FAILED "RAFTPLUG_WRITER_FAILED"
+        WAKE_SOCKET_READY "RAFTPLUG_WAKE_SOCKET_READY"
     Py_ssize_t send_now "raftplug_send"(int fd, const void *data, size_t size) nogil
     Py_ssize_t receive_now "raftplug_receive"(int fd, void *data, size_t size) nogil
-    int wait_for "raftplug_poll"(int reader, int writer, int waker, int timeout_ms) nogil
-    int wait_for_wake "raftplug_wait_for_wake"(int waker, int timeout_us) nogil
+    int poll_sockets "raftplug_poll"(int reader_fd, int writer_fd, int wake_fd, int timeout_ms) nogil
+    bint poll_wake_socket "raftplug_poll_wake_socket"(int wake_fd, int timeout_us) nogil
+
+# The bits in the result of `Channel.wait`.
+cdef enum:
+    CHANNEL_RECEIVED = 1  # Frames have arrived.
+    CHANNEL_WOKEN = 2  # `wake` was called.
+    CHANNEL_NEEDS_SLOW_PATH = 4  # Something happened that only `RedisStreams` can handle.
 
 cdef enum:
-    CHANNEL_BYTES = 65536
+    CHANNEL_BUFFER_BYTES = 65536  # A longer reply is left to the slow path.
 
+# In RESP, the protocol of Redis, a value begins with a header line: a type byte, a length in decimal digits, and CR LF.
+cdef enum:
+    RESP_STRING = 36  # $
+    RESP_MAP = 37  # %
+    RESP_ARRAY = 42  # *
+    RESP_SHORTEST_HEADER = 4
+    RESP_LINE_END_BYTES = 2
+
+# Declared first, so that the import stores them in C variables.
 cdef Py_ssize_t COMMAND_BYTES, SMALL_BYTES
 from raftplug._base.constants import COMMAND_BYTES, SMALL_BYTES
 
 
-cdef inline Py_ssize_t resp_number(const u8 **at, const u8 *end, u8 mark) noexcept nogil:
-    """Read a line of a reply that consists of a mark and a length; -1 if it is another one."""
-    cdef const u8 *p = at[0]
-    cdef Py_ssize_t number = 0
-    if end - p < 4 or p[0] != mark or not 48 <= p[1] <= 57:
-        return -1
-    p += 1
-    while p < end and 48 <= p[0] <= 57 and number < CHANNEL_BYTES:
-        number = 10 * number + p[0] - 48
-        p += 1
-    if end - p < 2 or p[0] != 13 or p[1] != 10:
-        return -1
-    at[0] = p + 2
-    return number
-
-
-cdef inline const u8 *resp_text(const u8 **at, const u8 *end, Py_ssize_t *length) noexcept nogil:
-    """Read a string of a reply; NULL if it is another part, or not all of it is here."""
-    cdef const u8 *text
-    length[0] = resp_number(at, end, 36)  # $
-    text = at[0]
-    if length[0] < 0 or end - text < length[0] + 2:
-        return NULL
-    at[0] = text + length[0] + 2
-    return text
-
-
-def take_sent(list replies not None, expected, sent):
-    """Match the first replies, as far as they answer commands of kinds up to `sent`, and are no errors."""
-    cdef Py_ssize_t count = 0
-    cdef Py_ssize_t size = 0
-    while count < len(replies) and (type(replies[count]) is bytes or type(replies[count]) is int) and expected:
-        command = expected[0]
-        if (<tuple?>command)[0] > sent:
-            break
-        size += (<tuple>command)[2]
-        expected.popleft()
-        count += 1
-    return count, size
-
-
-cpdef pack_command(bytearray out, bytes head, bytes last):
-    """Append a command to `out`: its beginning, and its last word, which is not packed."""
-    cdef Py_ssize_t at = len(out)
-    cdef Py_ssize_t length = PyBytes_GET_SIZE(last)
-    cdef Py_ssize_t left = length
-    cdef Py_ssize_t start = PyBytes_GET_SIZE(head)
-    cdef Py_ssize_t digits = 1
-    cdef char *p
-    while left > 9:
-        left //= 10
-        digits += 1
-    PyByteArray_Resize(out, at + start + digits + length + 5)
-    p = PyByteArray_AS_STRING(out) + at
-    memcpy(p, PyBytes_AS_STRING(head), start)
-    p += start
-    p[0] = 36  # $
-    left = length
-    for at in range(digits, 0, -1):
-        p[at] = <char>(48 + left % 10)
-        left //= 10
-    p += digits + 1
-    p[0], p[1] = 13, 10
-    memcpy(p + 2, PyBytes_AS_STRING(last), length)
-    p += length + 2
-    p[0], p[1] = 13, 10
-
-
 @cython.final
 cdef class Channel:
-    """Sends frames to a Redis, and waits for an XREAD, over two plain sockets: the usual case of `RedisStreams`.
+    """Sends frames over one connection to a Redis, and reads the own inbox over another.
+
+    `RedisStreams` makes a new channel each time that it enters the fast path, and copies the attributes back when it
+    leaves.  The channel does not read the replies to the frames that it sends: it only appends to `expected`.
 
     Args:
-        writer, reader, signal: file descriptors: of the connection for frames, of that for the XREAD, and of a socket
-            that ends a `wait`.
-        waker: makes that socket readable.
-        out: the commands to send.
-        words: the XREAD without the id after which it reads.
-        cursor: that id.
-        targets: by the id of a process, what has the `key` and the packed beginning, `small`, of a command for it.
-        expected: gets kind, key and size for the reply to each command.
-        kind: of the reply to a frame.
-        room: how many bytes may wait for replies.
-        until: when the owner has something else to do; seconds of `clock`.
-        clock: monotonic time.
-        depth: how many reads to keep under way, if `words` is a whole XREADGROUP; else 0.
+        writer_fd: the connection that carries the frames.
+        reader_fd: the connection that carries the blocking reads.
+        wake_fd: a socket that ends a wait when it becomes readable.
+        waker: makes that socket readable, from any thread.
+        out: the writer's buffer of unsent commands.
+        expected: the writer's queue of owed replies, each as (kind, key, size).
+        frame_kind: the kind of a command that sends a frame.
+        room_bytes: the total size of the commands that this channel may add to `expected`.
+        targets: the `Target` of each known process, by id.
+        read_command: a whole XREADGROUP; or an XREAD without its last word, the cursor.
+        read_depth: how many XREADGROUPs to keep in flight; 0 for one XREAD.
+        cursor: the id of the last entry that was read from the inbox.
+        housekeep_at: when `RedisStreams` must run again, by `clock`; 0 means before anything else is sent.
+        clock: returns monotonic seconds.
 
     Attributes:
-        packed: the size of the commands in `expected` that this object has added.
-        received: bytes of the replies whose frames it took.
-        until: as given.
-        cursor: as given, then that of the last entry that arrived.
-        asked: how many reads are under way.
-        asked_at: when the last one was sent.
-        unsent: the end of an XREAD that the socket did not take.
-        rest: bytes that arrived, and are no usual reply.
+        cursor, housekeep_at: as above, kept up to date.
+        packed_bytes: the total size of the commands that this channel has added to `expected`.
+        received_bytes: the total size of the replies that it has parsed.
+        reads_in_flight: how many reads the server has not answered.
+        read_sent_at: when the last read was sent.
+        unsent: the end of a read command that the socket did not take.
+        unparsed: received bytes that the channel could not parse.
     """
 
-    cdef int writer, reader, signal
+    cdef int writer_fd, reader_fd, wake_fd
     cdef Waker waker
     cdef dict targets
-    cdef object expected, kind, clock
-    cdef Py_ssize_t room, depth
+    cdef object expected, frame_kind, clock
+    cdef Py_ssize_t room_bytes, read_depth
     cdef bytearray out
-    cdef bytes words
-    cdef readonly bytes cursor, unsent, rest
-    cdef public Py_ssize_t asked
-    cdef public double asked_at, until
-    cdef readonly Py_ssize_t packed, received
-    cdef u8[CHANNEL_BYTES] buffer
+    cdef bytes read_command
+    cdef readonly bytes cursor, unsent, unparsed
+    cdef public Py_ssize_t reads_in_flight
+    cdef public double read_sent_at, housekeep_at
+    cdef readonly Py_ssize_t packed_bytes, received_bytes
+    cdef u8[CHANNEL_BUFFER_BYTES] buffer
 
     def __cinit__(
-        self, int writer, int reader, int signal, Waker waker not None, bytearray out not None, bytes words not None,
-        bytes cursor not None, dict targets not None, expected, kind, Py_ssize_t room, double until, clock,
-        Py_ssize_t depth=0,
+        self,
+        *,
+        int writer_fd,
+        int reader_fd,
+        int wake_fd,
+        Waker waker not None,
+        bytearray out not None,
+        expected,
+        frame_kind,
+        Py_ssize_t room_bytes,
+        dict targets not None,
+        bytes read_command not None,
+        Py_ssize_t read_depth,
+        bytes cursor not None,
+        double housekeep_at,
+        clock,
     ):
-        self.writer, self.reader, self.signal, self.waker = writer, reader, signal, waker
-        self.out, self.words, self.cursor = out, words, cursor
-        self.targets, self.expected, self.kind, self.room = targets, expected, kind, room
-        self.until, self.clock, self.depth = until, clock, depth
-        self.unsent = self.rest = b""
+        self.writer_fd = writer_fd
+        self.reader_fd = reader_fd
+        self.wake_fd = wake_fd
+        self.waker = waker
+        self.out = out
+        self.expected = expected
+        self.frame_kind = frame_kind
+        self.room_bytes = room_bytes
+        self.targets = targets
+        self.read_command = read_command
+        self.read_depth = read_depth
+        self.cursor = cursor
+        self.housekeep_at = housekeep_at
+        self.clock = clock
+        self.unsent = b""
+        self.unparsed = b""
 
     def __reduce__(self):
         raise refusals.copied(self)
 
-    cpdef bint send(self, id, bytes message) except -1:
-        """Queue a frame for a process; return False if the owner must."""
+    # ------------------------------------------------------------------------ send
+
+    cpdef bint queue_frame(self, to_id, bytes message) except -1:
+        """Append the command that sends a frame to `out`.  Returns False if the slow path must queue the frame."""
         cdef Py_ssize_t size = PyBytes_GET_SIZE(message) + COMMAND_BYTES
-        target = self.targets.get(id)
-        if target is None or not self.expected or size > SMALL_BYTES + COMMAND_BYTES or self.packed + size > self.room:
+        target = self.targets.get(to_id)
+        if target is None or size > SMALL_BYTES + COMMAND_BYTES or self.packed_bytes + size > self.room_bytes:
             return False
-        if not self.until:
-            return False  # The owner has frames that are older.
-        pack_command(self.out, target.small, message)
-        self.expected.append((self.kind, target.key, size))
-        self.packed += size
+        if not self.expected:
+            return False  # With the first owed reply, the slow path schedules the reading of replies.
+        if not self.housekeep_at:
+            return False  # The slow path may hold older frames, which this one must not overtake.
+        pack_command(self.out, target.small_command, message)
+        self.expected.append((self.frame_kind, target.key, size))
+        self.packed_bytes += size
         return True
 
-    cdef bint flush(self) except -1:
-        """Send the commands of `out`.  Returns whether the socket took all of them."""
+    cpdef bint flush(self) except -1:
+        """Send the queued frames, and then the missing reads, so that the server handles the frames first.
+
+        Returns: whether the sockets took all bytes.  If not, the slow path must send the rest.
+        """
+        return self.send_frames() and self.send_reads()
+
+    cdef inline bint send_frames(self) except -1:
+        """Send `out`.  Returns whether the socket took all of it."""
         cdef Py_ssize_t size = len(self.out)
         cdef Py_ssize_t sent
         if size:
-            sent = send_now(self.writer, PyByteArray_AS_STRING(self.out), size)
+            sent = send_now(self.writer_fd, PyByteArray_AS_STRING(self.out), size)
             if sent != size:
                 del self.out[:max(sent, 0)]
                 return False
             self.out.clear()
         return True
 
-    cpdef bint ask(self) except -1:
-        """Send the commands of `out`; then the reads that are missing: the server handles the frames first.
-
-        Returns: whether the sockets took all of it; if not, the owner takes over.
-        """
+    cdef inline bint send_reads(self) except -1:
+        """Replace the reads that were answered.  Returns whether the socket took all of them."""
+        cdef Py_ssize_t wanted = max(self.read_depth, 1)
         cdef Py_ssize_t size, sent
-        cdef bytearray command
-        cdef const char *text
-        if not self.flush():
+        cdef bytearray commands
+        cdef const char *data
+        if self.reads_in_flight >= wanted:
+            return True
+        commands = bytearray()
+        if self.read_depth:
+            commands += self.read_command * (wanted - self.reads_in_flight)
+        else:
+            pack_command(commands, self.read_command, self.cursor)
+        size = len(commands)
+        data = PyByteArray_AS_STRING(commands)
+        with nogil:  # This turn has nothing urgent left, so threads whose calls were answered may run.
+            sent = send_now(self.reader_fd, data, size)
+        self.reads_in_flight = wanted
+        self.read_sent_at = self.clock()
+        if sent != size:
+            self.unsent = bytes(commands[max(sent, 0):])
             return False
-        if self.asked < max(self.depth, 1):
-            command = bytearray()
-            if self.depth:
-                command += self.words * (self.depth - self.asked)
-            else:
-                pack_command(command, self.words, self.cursor)
-            size, text = len(command), PyByteArray_AS_STRING(command)
-            with nogil:  # Nothing of this turn waits for it, but threads with answers may run.
-                sent = send_now(self.reader, text, size)
-            self.asked, self.asked_at = max(self.depth, 1), self.clock()
-            if sent != size:
-                self.unsent = bytes(command[max(sent, 0):])
-                return False
         return True
 
-    cdef double left_s(self) except? -1:
-        """Seconds until the owner has something else to do."""
-        return self.until - <double>self.clock()
+    # ------------------------------------------------------------------------ wait
+
+    cdef double seconds_to_housekeeping(self) except? -1:
+        return self.housekeep_at - <double>self.clock()
+
+    cpdef int wait(self, double timeout_s, list frames) except -1:
+        """Flush; then wait for frames or for `wake`.  Frames that arrive are appended to `frames`.
+
+        Returns: a combination of CHANNEL_RECEIVED, CHANNEL_WOKEN and CHANNEL_NEEDS_SLOW_PATH; 0 after a timeout.
+        """
+        cdef int ready, received
+        cdef int result = 0
+        cdef int timeout_ms = <int>ceil(1e3 * min(max(timeout_s, 0), 1e3))  # The limit keeps it within an int.
+        if not self.flush():
+            return CHANNEL_NEEDS_SLOW_PATH
+        if not self.waker.begin():  # `wake` was called before the wait.
+            timeout_ms = 0
+        with nogil:
+            ready = poll_sockets(self.reader_fd, self.writer_fd, self.wake_fd, timeout_ms)
+        if ready & WAKE_SOCKET_READY:
+            self.drain_wake_socket()
+        if self.waker.end():
+            result = CHANNEL_WOKEN
+        if ready & WRITER_FAILED:  # Only `RedisStreams` can reconnect.
+            return result | CHANNEL_NEEDS_SLOW_PATH
+        if ready & READER_READY:
+            received = self.receive(frames)
+            if not received:  # A readable socket without data is closed or broken.
+                return result | CHANNEL_NEEDS_SLOW_PATH
+            result |= received
+        return result
 
     cdef int wait_for_wake(self, double timeout_s, list frames) except -1:
-        """Ask for frames, but wait for `wake` only, less than a second.
-
-        Returns: as `wait`.
-        """
-        cdef int found
+        """As `wait`, but frames do not end the wait, and it lasts less than a second."""
+        cdef bint is_readable
         cdef int timeout_us = <int>(1e6 * min(max(timeout_s, 0), 0.999999))
-        if not self.ask():
-            return 4
+        if not self.flush():
+            return CHANNEL_NEEDS_SLOW_PATH
         if not self.waker.begin():
             timeout_us = 0
         with nogil:
-            found = wait_for_wake(self.signal, timeout_us)
-        if found:
-            self.hear()
-        # Late answers join the next proposals: else they would take a turn, and a round trip.
-        return 2 | self.receive(frames) if self.waker.end() else 0
+            is_readable = poll_wake_socket(self.wake_fd, timeout_us)
+        if is_readable:
+            self.drain_wake_socket()
+        if not self.waker.end():
+            return 0
+        # Frames that came meanwhile are handled with the new calls.  Else they would cost a turn and a round trip.
+        return CHANNEL_WOKEN | self.receive(frames)
 
-    cdef int hear(self) except -1:
-        """Take the sign that ended a poll."""
-        receive_now(self.signal, self.buffer, CHANNEL_BYTES)
+    cdef int drain_wake_socket(self) except -1:
+        """Discard the bytes that `wake` has sent, so that the next poll can block."""
+        receive_now(self.wake_fd, self.buffer, CHANNEL_BUFFER_BYTES)
         self.waker.nudged = False
         return 0
 
-    cpdef int wait(self, double timeout_s, list frames) except -1:
-        """Send what is to be sent; then wait for frames, or for `wake`.
-
-        Args:
-            timeout_s: seconds.
-            frames: those that arrive are appended to it.
-
-        Returns: 1 if frames arrived, plus 2 if `wake` was called, plus 4 if something else happened: then the owner
-            takes over, with `asked`, `unsent` and `rest`.
-        """
-        cdef int found
-        cdef int result = 0
-        cdef int timeout_ms = <int>ceil(1e3 * min(max(timeout_s, 0), 1e3))
-        if not self.ask():
-            return 4
-        if not self.waker.begin():
-            timeout_ms = 0
-        with nogil:
-            found = wait_for(self.reader, self.writer, self.signal, timeout_ms)
-        if found & 4:
-            self.hear()
-        if self.waker.end():
-            result = 2
-        if found & 2:
-            return result | 4
-        if found & 1:
-            result |= self.receive(frames) or 4
-        return result
+    # --------------------------------------------------------------------- receive
 
     cdef int receive(self, list frames) except -1:
-        """Take the frames that are here; return as `wait`."""
-        cdef Py_ssize_t size = receive_now(self.reader, self.buffer, CHANNEL_BYTES)
+        """Read the reader's socket once, and append the frames of its replies to `frames`.
+
+        Returns: CHANNEL_RECEIVED; CHANNEL_NEEDS_SLOW_PATH if bytes are left in `unparsed`; 0 if there was no data.
+        """
+        cdef Py_ssize_t size = receive_now(self.reader_fd, self.buffer, CHANNEL_BUFFER_BYTES)
         cdef const u8 *at = self.buffer
-        cdef Py_ssize_t taken = 0
+        cdef Py_ssize_t parsed = 0
         if size <= 0:
             return 0
-        while taken < size and self.asked and self.parse(&at, self.buffer + size, frames):
-            self.asked -= 1
-            taken = at - self.buffer
-        self.received += taken
-        if taken < size:
-            self.rest = PyBytes_FromStringAndSize(<const char *>at, size - taken)
-            return 4
-        return 1
+        while parsed < size and self.reads_in_flight and self.parse_reply(&at, self.buffer + size, frames):
+            self.reads_in_flight -= 1
+            parsed = at - self.buffer
+        self.received_bytes += parsed
+        if parsed < size:
+            self.unparsed = PyBytes_FromStringAndSize(<const char *>at, size - parsed)
+            return CHANNEL_NEEDS_SLOW_PATH
+        return CHANNEL_RECEIVED
 
-    cdef bint parse(self, const u8 **at, const u8 *end, list frames) except -1:
-        """Take the next reply if it consists of frames only, and all of it is here."""
+    cdef bint parse_reply(self, const u8 **at, const u8 *end, list frames) except -1:
+        """Parse the reply to a read: append its frames to `frames`, and advance `at` and the cursor.
+
+        The reply is {key: entries} in RESP3, and [[key, entries]] in RESP2.  An entry is [id, ["f", frame]].
+
+        Returns: False, with nothing changed, if the reply is incomplete or has any other form.
+        """
         cdef const u8 *p = at[0]
-        cdef const u8 *last = NULL
-        cdef const u8 *text
-        cdef Py_ssize_t count, length, last_length = 0
+        cdef const u8 *entry_id = NULL
+        cdef const u8 *field
+        cdef const u8 *frame
+        cdef Py_ssize_t entries, length
+        cdef Py_ssize_t id_length = 0
         cdef list found = []
-        if p[0] == 37:  # %, a map, as RESP3 has it.
-            if resp_number(&p, end, 37) != 1:
+        if p[0] == RESP_MAP:
+            if read_resp_header(&p, end, RESP_MAP) != 1:
                 return False
-        elif resp_number(&p, end, 42) != 1 or resp_number(&p, end, 42) != 2:
+        elif read_resp_header(&p, end, RESP_ARRAY) != 1 or read_resp_header(&p, end, RESP_ARRAY) != 2:
             return False
-        if resp_text(&p, end, &length) == NULL:
+        if read_resp_string(&p, end, &length) == NULL:  # The key.
             return False
-        count = resp_number(&p, end, 42)
-        if count < 1:
+        entries = read_resp_header(&p, end, RESP_ARRAY)
+        if entries < 1:
             return False
-        while count > 0:
-            if resp_number(&p, end, 42) != 2:
+        while entries > 0:
+            if read_resp_header(&p, end, RESP_ARRAY) != 2:
                 return False
-            last = resp_text(&p, end, &last_length)
-            if last == NULL or resp_number(&p, end, 42) != 2:
+            entry_id = read_resp_string(&p, end, &id_length)
+            if entry_id == NULL or read_resp_header(&p, end, RESP_ARRAY) != 2:
                 return False
-            text = resp_text(&p, end, &length)
-            if text == NULL or length != 1 or text[0] != 102:  # f
+            field = read_resp_string(&p, end, &length)
+            if field == NULL or length != 1 or field[0] != c"f":
                 return False
-            text = resp_text(&p, end, &length)
-            if text == NULL:
+            frame = read_resp_string(&p, end, &length)
+            if frame == NULL:
                 return False
-            found.append(PyBytes_FromStringAndSize(<const char *>text, length))
-            count -= 1
+            found.append(PyBytes_FromStringAndSize(<const char *>frame, length))
+            entries -= 1
         at[0] = p
-        self.cursor = PyBytes_FromStringAndSize(<const char *>last, last_length)
+        self.cursor = PyBytes_FromStringAndSize(<const char *>entry_id, id_length)
         frames += found
         return True
+
+
+cdef inline Py_ssize_t read_resp_header(const u8 **at, const u8 *end, u8 type_byte) noexcept nogil:
+    """Return the length in a header line, and advance `at`.  Returns -1 for another type or an incomplete line."""
+    cdef const u8 *p = at[0]
+    cdef Py_ssize_t length = 0
+    if end - p < RESP_SHORTEST_HEADER or p[0] != type_byte or not c"0" <= p[1] <= c"9":
+        return -1
+    p += 1
+    while p < end and c"0" <= p[0] <= c"9" and length < CHANNEL_BUFFER_BYTES:  # The limit prevents an overflow.
+        length = 10 * length + p[0] - c"0"
+        p += 1
+    if end - p < RESP_LINE_END_BYTES or p[0] != c"\r" or p[1] != c"\n":
+        return -1
+    at[0] = p + RESP_LINE_END_BYTES
+    return length
+
+
+cdef inline const u8 *read_resp_string(const u8 **at, const u8 *end, Py_ssize_t *length) noexcept nogil:
+    """Return the bytes of a string, set `length`, and advance `at`.  Returns NULL for another type or a partial one."""
+    cdef const u8 *data
+    length[0] = read_resp_header(at, end, RESP_STRING)
+    data = at[0]
+    if length[0] < 0 or end - data < length[0] + RESP_LINE_END_BYTES:
+        return NULL
+    at[0] = data + length[0] + RESP_LINE_END_BYTES
+    return data
+
+
+cdef inline char *write_line_end(char *p) noexcept nogil:
+    p[0] = c"\r"
+    p[1] = c"\n"
+    return p + RESP_LINE_END_BYTES
+
+
+cpdef pack_command(bytearray out, bytes head, bytes last):
+    """Append a command to `out`: `head`, which is encoded already, and then `last` as a RESP string."""
+    cdef Py_ssize_t old_size = len(out)
+    cdef Py_ssize_t head_size = PyBytes_GET_SIZE(head)
+    cdef Py_ssize_t last_size = PyBytes_GET_SIZE(last)
+    cdef Py_ssize_t left = last_size
+    cdef Py_ssize_t digits = 1
+    cdef Py_ssize_t place
+    cdef char *p
+    while left > 9:
+        left //= 10
+        digits += 1
+    PyByteArray_Resize(out, old_size + head_size + 1 + digits + last_size + 2 * RESP_LINE_END_BYTES)
+    p = PyByteArray_AS_STRING(out) + old_size
+    memcpy(p, PyBytes_AS_STRING(head), head_size)
+    p += head_size
+    p[0] = RESP_STRING
+    left = last_size
+    for place in range(digits, 0, -1):
+        p[place] = <char>(c"0" + left % 10)
+        left //= 10
+    p = write_line_end(p + 1 + digits)
+    memcpy(p, PyBytes_AS_STRING(last), last_size)
+    write_line_end(p + last_size)
+
+
+def take_sent(list replies not None, expected, frozenset unawaited not None):
+    """Match the leading replies that need no handling with their commands.  See `take_sent` in commands.py."""
+    cdef Py_ssize_t count = 0
+    cdef Py_ssize_t total_size = 0
+    while count < len(replies) and (type(replies[count]) is bytes or type(replies[count]) is int) and expected:
+        command = expected[0]  # (kind, key, size)
+        if (<tuple?>command)[0] not in unawaited:
+            break
+        total_size += (<tuple>command)[2]
+        expected.popleft()
+        count += 1
+    return count, total_size

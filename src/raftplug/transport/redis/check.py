@@ -1,4 +1,9 @@
-"""Examines a Redis over a connection of its own: is it usable, which server is it, and what is wrong with it."""
+"""Examines a Redis over blocking connections of its own, without changing any key.
+
+`examine` tries the commands that the transport requires, before a node starts and for `raftplug doctor`.  It tells an
+error that only an operator can end, such as a missing right, from one that may pass, such as a full server.
+`missing_commands` tries the optional commands, so that `raftplug doctor` can say what their absence costs.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +17,30 @@ import hiredis
 from raftplug._base.settings import Settings
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import server_version
-from raftplug.transport.redis.connection import Route
-from raftplug.transport.redis.errors import ANSWER_S, TOO_OLD, Lost, as_text, connect_text, may_pass, reply_text
-from raftplug.transport.redis.stream_ids import START
+from raftplug.transport.redis.errors import (
+    ANSWER_S,
+    TOO_OLD,
+    Lost,
+    as_text,
+    at_server,
+    connect_text,
+    may_pass,
+    reply_text,
+)
+from raftplug.transport.redis.routes import Route
+from raftplug.transport.redis.stream_ids import START, TTL_S
 from raftplug.transport.redis.wire import PARTIAL, READ_BYTES, pack
 
 # Error replies that may end without an operator: they are problems, and the server is usable.
-_PASSING: Final = frozenset(
+_TRANSIENT: Final = frozenset(
     ("OOM", "READONLY", "LOADING", "MISCONF", "NOREPLICAS", "MASTERDOWN", "CLUSTERDOWN", "ASK", "BUSY", "TRYAGAIN")
 )
 _PINGS: Final = 5
 # Parts of the errors of a command that is permitted, about a key that is absent or elsewhere.
 _ABOUT_THE_KEY: Final = re.compile(r"^(NOGROUP|MOVED|ASK) |no such key|key to exist")
 _BLOCK_MS: Final = 100
+_BEFORE_6_2: Final = re.compile(r"redis ([1-5]|6\.[01])\.")
+_MAX_REPORTED_SERVERS: Final = 3
 _SLOW_FAILOVER: Final = "a failover takes an election timeout"
 
 
@@ -36,7 +52,7 @@ class Missing(NamedTuple):
     cost: str
 
 
-# The name of each command, then its arguments.
+# Each command is written as NAME: ARGUMENTS.  KEY stands for a key that does not exist.
 _OPTIONAL: Final = (
     Missing(
         "queued reads",
@@ -50,20 +66,19 @@ _OPTIONAL: Final = (
     ),
     Missing("quick failover", ["SUBSCRIBE: KEY", "PUBSUB NUMSUB: KEY"], _SLOW_FAILOVER),
 )
-_OF_A_CLUSTER: Final = (
+_OPTIONAL_IN_CLUSTER: Final = (
     Missing("slot migration", ["ASKING:"], "messages pause while the slot of their inbox moves"),
     Missing("server list", ["CLUSTER NODES:"], "only the servers in the URL and in redirects are known"),
 )
 
 
-def examine(route: Route, streams: Sequence[bytes], unused: bytes, ttl_s: int) -> dict[str, Any]:
+def examine(route: Route, streams: Sequence[bytes], absent_key: bytes) -> dict[str, Any]:
     """Try every command of the transport.  Blocks, for up to three seconds at each step.
 
     Args:
         route: to the server.
         streams: keys of the transport, the inbox first; they are only read.
-        unused: the key of a stream that does not exist: XADD with NOMKSTREAM, XREAD and EXPIRE change nothing there.
-        ttl_s: the time to live that the transport gives its keys, seconds.
+        absent_key: a key that does not exist, so that XADD with NOMKSTREAM and EXPIRE change nothing.
 
     Returns: the same as `RedisStreams.check`.
 
@@ -71,26 +86,31 @@ def examine(route: Route, streams: Sequence[bytes], unused: bytes, ttl_s: int) -
         TransportError: the server is not usable; one line with the reason and the remedy.  Its `may_pass` says whether
             waiting may help.
     """
-    found: dict[str, Any] = _on_any_server(route, lambda server: server.run(streams, unused, ttl_s))
+    found: dict[str, Any] = _on_any_server(route, lambda server: server.run(streams, absent_key))
     return found
 
 
 def missing_commands(route: Route, prefix: str) -> list[Missing]:
-    """Try the optional commands on a key that does not exist.  Each gets a connection, since a proxy may close it."""
-    unused = f"{prefix}:{{~check}}:inbox".encode()
+    """Return the optional features that the server does not allow.
+
+    Each command gets a connection of its own, since a proxy may refuse a command by closing the connection.
+    """
+    absent_key = f"{prefix}:{{~check}}:inbox".encode()
 
     def passes(test: Callable[..., bool], *arguments: Any) -> bool:
         try:
-            return bool(_on_any_server(route, lambda server: test(server, unused, *arguments)))
+            return bool(_on_any_server(route, lambda server: test(server, absent_key, *arguments)))
         except TransportError:
             return False
 
     found = []
-    for each in (*_OPTIONAL, *(_OF_A_CLUSTER if route.clustered else ())):
-        if refused := [text.partition(":")[0] for text in each.commands if not passes(_Examination.permits, text)]:
-            # A server that refuses the command does not say whether it would permit the channel.
+    features = _OPTIONAL + _OPTIONAL_IN_CLUSTER if route.clustered else _OPTIONAL
+    for feature in features:
+        refused = [text.partition(":")[0] for text in feature.commands if not passes(_Examination.permits, text)]
+        if refused:
+            # SUBSCRIBE also needs a right to the channels, and a refusal of the command does not reveal that one.
             named = [f"{name} to the channels &{prefix}:*" if name == "SUBSCRIBE" else name for name in refused]
-            found.append(each._replace(commands=named))
+            found.append(feature._replace(commands=named))
     if not passes(_Examination.blocks):
         found.append(Missing("blocking reads", ["XREAD BLOCK"], "every process polls the server without a pause"))
     size = Settings().max_transition_bytes
@@ -102,6 +122,7 @@ def missing_commands(route: Route, prefix: str) -> list[Missing]:
 
 
 def _on_any_server(route: Route, work: Callable[[_Examination], Any]) -> Any:
+    """Return the result of `work` on the first server that answers.  Raises TransportError if none does."""
     texts = []
     for address in route.candidates():
         try:
@@ -112,63 +133,78 @@ def _on_any_server(route: Route, work: Callable[[_Examination], Any]) -> Any:
             finally:
                 connection.disconnect()
         except Lost as error:
-            texts.append(f"redis {address}: {error}")
+            texts.append(at_server(address, str(error)))
         except (OSError, hiredis.HiredisError) as error:
-            texts.append(f"redis {address}: {connect_text(error, route.has_password)}")
-    refusal = TransportError("; ".join(texts[:3]))
+            texts.append(at_server(address, connect_text(error, route.has_password)))
+    refusal = TransportError("; ".join(texts[:_MAX_REPORTED_SERVERS]))
     refusal.may_pass = any(map(may_pass, texts))
     raise refusal
 
 
 class _Examination:
+    """Sends commands over one blocking socket, one at a time."""
+
     def __init__(self, route: Route, address: str, socket: Any) -> None:
         self._route = route
         self._address = address
         self._socket = socket
         self._reader = hiredis.Reader(notEnoughData=PARTIAL)
 
-    def run(self, streams: Sequence[bytes], unused: bytes, ttl_s: int) -> dict[str, Any]:
-        times, problems = [], []
-        for _ in range(_PINGS):
-            before = time.perf_counter()
-            self._problem_of(streams[0], self._ask(b"PING"))
-            times.append(time.perf_counter() - before)
-        info = self._ask(b"INFO", b"server")
-        server = server_version(info) if isinstance(info, bytes) else ""
-        if re.match(r"redis ([1-5]|6\.[01])\.", server):
+    def run(self, streams: Sequence[bytes], absent_key: bytes) -> dict[str, Any]:
+        """Do the work of `examine`."""
+        latency_s = self._median_latency_s(streams[0])
+        info = self._call(b"INFO", b"server")
+        server = server_version(info) if isinstance(info, bytes) else ""  # The user may lack the right to INFO.
+        if _BEFORE_6_2.match(server):
             raise Lost(f"{TOO_OLD}; this is {server}")
-        for key in streams:
-            self._problem_of(key, self._ask(b"XINFO", b"STREAM", key))
+        for key in streams:  # This raises if another program uses the key, or the user may not read it.
+            self._check_reply(key, self._call(b"XINFO", b"STREAM", key))
+        problems = []
         for words in (
-            (b"XADD", unused, b"NOMKSTREAM", b"*", b"o", b""),
-            (b"XREAD", b"COUNT", b"1", b"STREAMS", unused, START),
-            (b"EXPIRE", unused, b"%d" % ttl_s),
+            (b"XADD", absent_key, b"NOMKSTREAM", b"*", b"o", b""),
+            (b"XREAD", b"COUNT", b"1", b"STREAMS", absent_key, START),
+            (b"EXPIRE", absent_key, b"%d" % TTL_S),
         ):
-            problem = self._problem_of(unused, self._ask(*words))
+            problem = self._check_reply(absent_key, self._call(*words))
             if problem and problem not in problems:
                 problems.append(problem)
-        config = self._ask(b"CONFIG", b"GET", b"maxmemory-policy")
-        if isinstance(config, dict):
-            config = [word for pair in config.items() for word in pair]
-        policy = as_text(config[1]) if isinstance(config, list) and len(config) == 2 else None
         return {
             "reachable": True,
-            "latency_ms": round(sorted(times)[len(times) // 2] * 1000, 3),
+            "latency_ms": round(latency_s * 1000, 3),
             "server": server or None,
-            "maxmemory_policy": policy,
+            "maxmemory_policy": self._maxmemory_policy(),
             "problems": problems,
         }
 
-    def permits(self, unused: bytes, command: str) -> bool:
-        reply = self._ask(*command.replace(":", "").encode().replace(b"KEY", unused).split())
+    def permits(self, absent_key: bytes, command: str) -> bool:
+        """Return whether the server accepts a command, which is written as in `_OPTIONAL`."""
+        words = command.replace(":", "").encode().replace(b"KEY", absent_key).split()
+        reply = self._call(*words)
         return not isinstance(reply, hiredis.ReplyError) or bool(_ABOUT_THE_KEY.search(str(reply)))
 
-    def blocks(self, unused: bytes) -> bool:
-        before = time.monotonic()
-        is_permitted = self.permits(unused, f"XREAD: BLOCK {_BLOCK_MS} STREAMS KEY 0")
-        return is_permitted and (self._route.clustered or time.monotonic() - before >= _BLOCK_MS / 2000)
+    def blocks(self, absent_key: bytes) -> bool:
+        """Return whether XREAD BLOCK is permitted, and really waits."""
+        began = time.monotonic()
+        is_permitted = self.permits(absent_key, f"XREAD: BLOCK {_BLOCK_MS} STREAMS KEY 0")
+        has_waited = (time.monotonic() - began) * 1000 >= _BLOCK_MS / 2
+        return is_permitted and (has_waited or self._route.clustered)  # A Redis Cluster may redirect at once.
 
-    def _ask(self, *words: bytes) -> Any:
+    def _median_latency_s(self, key: bytes) -> float:
+        times = []
+        for _ in range(_PINGS):
+            began = time.perf_counter()
+            self._check_reply(key, self._call(b"PING"))
+            times.append(time.perf_counter() - began)
+        return sorted(times)[_PINGS // 2]
+
+    def _maxmemory_policy(self) -> str | None:
+        """Return the server's policy of eviction; None if it does not tell."""
+        reply = self._call(b"CONFIG", b"GET", b"maxmemory-policy")
+        if isinstance(reply, dict):  # RESP3 has a map where RESP2 has a flat list.
+            reply = [word for pair in reply.items() for word in pair]
+        return as_text(reply[1]) if isinstance(reply, list) and len(reply) == 2 else None
+
+    def _call(self, *words: bytes) -> Any:
         self._socket.sendall(pack(*words))
         while (reply := self._reader.gets()) is PARTIAL:
             data = self._socket.recv(READ_BYTES)
@@ -177,10 +213,11 @@ class _Examination:
             self._reader.feed(data)
         return reply
 
-    def _problem_of(self, key: bytes, reply: Any) -> str | None:
+    def _check_reply(self, key: bytes, reply: Any) -> str | None:
         """Return the text of an error reply that may pass, None for a good reply.
 
         Raises:
+            Lost: the server is at its limit of clients.
             TransportError: the error lasts until an operator acts.
         """
         if not isinstance(reply, hiredis.ReplyError):
@@ -191,7 +228,7 @@ class _Examination:
             return None
         if "max number of clients" in text:
             raise Lost(reply_text(text))
-        line = f"redis {self._address}: {reply_text(text, key)}"
-        if word in _PASSING:
+        line = at_server(self._address, reply_text(text, key))
+        if word in _TRANSIENT:
             return line
         raise TransportError(line)

@@ -1,4 +1,13 @@
-"""The connections of `RedisStreams`: it opens them, notices their loss, and follows keys to other servers."""
+"""Keeps a Redis transport connected: opens its connections, notices their loss, and follows keys to other servers.
+
+A blocking read occupies its connection, so there are two kinds.  The *reader* carries only the reads of the own inbox.
+A *writer* carries all other commands; there is one for each server, so just one unless there is a Redis Cluster.
+
+Name lookups and handshakes block, so each attempt to connect runs in a short-lived thread, and `maintain` adopts its
+result.  A dead server or network often closes nothing, so `maintain` also drops a connection whose reply is overdue.
+Commands in flight on a lost connection are not repeated here: Raft resends frames, and the inbox and the directory are
+told to check their streams.
+"""
 
 from __future__ import annotations
 
@@ -11,48 +20,44 @@ from raftplug import system
 from raftplug._base.constants import TEND_S
 from raftplug._util import threads
 from raftplug.errors import Unavailable
-from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.directory import Directory
-from raftplug.transport.redis.errors import ANSWER_S
+from raftplug.transport.redis.errors import ANSWER_S, at_server
 from raftplug.transport.redis.inbox import Inbox, State
-from raftplug.transport.redis.link import (
-    Link,
-    Problems,
-)
+from raftplug.transport.redis.link import Link
+from raftplug.transport.redis.problem_list import Fault, ProblemList
+from raftplug.transport.redis.routes import Route
 from raftplug.transport.redis.survey import Survey
 from raftplug.transport.redis.wire import Wire
 
 _logger = logging.getLogger("raftplug")
 
-_SLOWEST_RATE: Final = 32 << 10  # Bytes per second at which a frame may drain from the buffers of the network.
+_SLOWEST_BYTES_PER_S: Final = 32 << 10  # The least rate at which a frame must drain from the buffers of the network.
 _LONGEST_BACKOFF_S: Final = 0.2  # Below an election timeout, so that a restart of the server costs no election.
-
-
-def at_server(address: str, text: str) -> str:
-    """Return the text of a problem, with the server that has it."""
-    return f"redis {address}: {text}"
+_AT_ONCE: Final = 0.0  # A time that has always passed.
+_NO_ANSWER: Final = "the server does not answer"
 
 
 class Connections:
-    """One reader, and a writer for each server.  Only the thread of the transport's owner calls it.
+    """The reader and the writers of one transport.  Only the transport's loop calls it.
 
     Args:
         route: says which server holds a key.
         inbox, directory: are told when their connection is opened or lost.
         problems: gets the reasons for missing connections.
-        is_client: whether the owner is a client.
-        block_s: how long an XREAD blocks.
-        read: reads the replies that have arrived on a link.
+        is_client: whether the transport is a client's.
+        block_s: how long a read of the inbox blocks on the server.
+        read_replies: handles the replies that have arrived on a link.
         before_loss: called before a connection is closed.
-        on_change: called when `tend` has become due at once.
-        nudge: ends the owner's poll; any thread.
+        on_link_missing: called when `maintain` has become due at once.
+        end_poll: ends the transport's poll; called from a thread that has finished connecting.
 
     Attributes:
-        reader: carries XREAD BLOCK.
-        writers: carry all other commands, by address.
-        only: the writer while it is open, unless there is a Redis Cluster.
-        poll, by_fd: the open connections.
-        tend_at: when `tend` is due, seconds; at once while a connection is missing.
+        reader: the link for blocking reads.
+        writers: the other links, by address.
+        single_writer: the writer and its connection while that is open; always None in a Redis Cluster.
+        poll: watches the open connections.
+        by_fd: their links.
+        maintain_at: when `maintain` is due; at once while a connection is missing.
     """
 
     def __init__(
@@ -60,176 +65,216 @@ class Connections:
         route: Route,
         inbox: Inbox,
         directory: Directory,
-        problems: Problems,
+        problems: ProblemList,
         *,
         is_client: bool,
         block_s: float,
-        read: Callable[[Link, float], None],
+        read_replies: Callable[[Link, float], None],
         before_loss: Callable[[], None],
-        on_change: Callable[[], None],
-        nudge: Callable[[], None],
+        on_link_missing: Callable[[], None],
+        end_poll: Callable[[], None],
     ) -> None:
-        self._route, self._inbox, self._directory, self._problems = route, inbox, directory, problems
-        self._is_client, self._block_s = is_client, block_s
-        self._read, self._before_loss, self._on_change, self._nudge = read, before_loss, on_change, nudge
+        self._route = route
+        self._inbox = inbox
+        self._directory = directory
+        self._problems = problems
+        self._is_client = is_client
+        self._block_s = block_s
+        self._read_replies = read_replies
+        self._before_loss = before_loss
+        self._on_link_missing = on_link_missing
+        self._end_poll = end_poll
         self._survey = Survey(route)
-        self.reader = Link(route.address(inbox.key), route.asking)
+        self.reader = Link(route.address(inbox.key), route.migrating_keys)
         self.writers: dict[str, Link] = {}
-        self.only: tuple[Link, Wire] | None = None
+        self.single_writer: tuple[Link, Wire] | None = None
         self.poll = system.poll()
         self.by_fd: dict[int, Link] = {}
-        self.tend_at = 0.0
+        self.maintain_at = _AT_ONCE
 
     def writer(self, key: bytes) -> Link:
-        """Return the link to the server that holds `key`, for all commands but XREAD BLOCK."""
+        """Return the writer of the server that holds `key`.  A new one is connected by the next `maintain`."""
         address = self._route.address(key)
         link = self.writers.get(address)
         if link is None:
-            link = self.writers[address] = Link(address, self._route.asking)
-            self._tend_at_once()
+            link = Link(address, self._route.migrating_keys)
+            self.writers[address] = link
+            self._maintain_at_once()
         return link
 
-    def tend(self, now: float) -> None:
-        """Take over connections that their threads have opened, open missing ones, and close silent ones."""
-        self.tend_at = now + TEND_S
-        links = [self.reader, *self.writers.values()]
+    def update_poll_masks(self) -> None:
+        """Make `poll` watch each connection for the events that matter now."""
+        for link in self.by_fd.values():
+            wire = link.wire
+            if wire is not None and (link.awaited != link.mask_is_for or wire.out):
+                link.update_poll_mask(self.poll, wire, is_reader=link is self.reader)
+
+    def maintain(self, now: float) -> None:
+        """Open the missing connections, and drop those that are silent or lead to a former primary."""
+        self.maintain_at = now + TEND_S
+        links = self._links()
         for link in self._survey.outdated(links, now):
             self.lose(link, "another server is the primary now", now)
         for link in links:
             if link.wire is None:
-                if link.results:
-                    self._adopt(link, link.results.popleft(), now)
-                elif not link.connecting and now >= link.retry_at:
-                    if link is self.reader:
-                        link.address = self._route.address(self._inbox.key)  # It may have moved.
-                    self._begin_to_connect(link, now)
-            elif link.expected and now - link.since > self._patience(link):
-                self._read(link, now)  # The reply may have arrived while this process was suspended.
-                if link.wire is not None and link.expected and link.since < now:
-                    self.lose(link, "the server does not answer", now)
-                    is_doubtful = self._is_client or now - self.reader.since > ANSWER_S - TEND_S
-                    if is_doubtful and link.address == self.reader.address:
-                        self.lose(self.reader, "the server does not answer", now)
+                self._continue_connecting(link, now)
+            elif link.expected and now - link.silent_since > self._reply_timeout_s(link):
+                self._drop_if_silent(link, now)
             if link.wire is None:
-                self.tend_at = 0.0
-        if self._is_client and self.tend_at:
-            self._inbox.look_for_answers(self.writer(self._inbox.key), now)
+                self.maintain_at = _AT_ONCE
+        if self._is_client and self.maintain_at != _AT_ONCE:
+            self._inbox.check_if_unanswered(self.writer(self._inbox.key), now)
 
-    def due(self) -> float:
-        """Return when to wake up for `tend`.  An idle client does so only for a survey, or when its read is overdue."""
-        is_idle = self._is_client and self.tend_at and self._inbox.is_idle()
-        if not is_idle or self._problems.causes or any(link.expected for link in self.writers.values()):
-            return self.tend_at
-        due = self.reader.since + self._patience(self.reader)
-        if self._route.survey_s:  # One call begins it, and the next takes its result.
-            due = min(due, self.tend_at - TEND_S + self._route.survey_s / 2)
-        return max(due, self.tend_at)
+    def next_wakeup(self) -> float:
+        """Return when the loop must wake up for `maintain`.
 
-    def _tend_at_once(self) -> None:
-        self.tend_at = 0.0
-        self._on_change()
+        That is `maintain_at`, except for an idle client: it sleeps until a survey is due, or its read is overdue.
+        """
+        is_idle_client = self._is_client and self.maintain_at != _AT_ONCE and self._inbox.is_idle()
+        if not is_idle_client or self._problems.causes or any(link.expected for link in self.writers.values()):
+            return self.maintain_at
+        wakeup = self.reader.silent_since + self._reply_timeout_s(self.reader)
+        if self._route.survey_s:  # A survey takes two calls: one starts it, and the next takes its result.
+            last_maintained_at = self.maintain_at - TEND_S
+            wakeup = min(wakeup, last_maintained_at + self._route.survey_s / 2)
+        return max(wakeup, self.maintain_at)
 
-    def _patience(self, link: Link) -> float:
-        """Return for how many seconds a connection that owes a reply may be silent."""
-        reader = self.reader
-        if link is reader:
-            return ANSWER_S + self._block_s
-        if link.large and reader.wire is not None and reader.opened_at <= link.since:
-            # A frame moves unseen once the socket has taken it.  Meanwhile the reader notices a dead server.
-            return ANSWER_S + link.expected[0][2] / _SLOWEST_RATE
-        return ANSWER_S
-
-    def _begin_to_connect(self, link: Link, now: float) -> None:
-        link.connecting, link.since = True, now
-        try:
-            threads.start(f"raftplug-connect-{link.address}", link.connect, self._route, self._nudge)
-        except Unavailable as error:  # Other threads may end, and the next attempt succeed.
-            link.connecting = False
-            if not link.is_starved:
-                _logger.error("%s", at_server(link.address, str(error)))
-            link.is_starved = True
-            self._back_off(link, str(error), now)
-        else:
-            link.is_starved = False
-
-    def _adopt(self, link: Link, result: Wire | str, now: float) -> None:
-        """Take over what the connecting thread returned."""
-        link.connecting = False
-        if isinstance(result, str):
-            self._route.failed(link.address)
-            self._back_off(link, result, now)
-            needed = (self._route.address(self._inbox.key), self._route.address(self._directory.key))
-            if link is not self.reader and link.address not in needed:
-                del self.writers[link.address]  # Perhaps a server that has left the Redis Cluster.
-            return
-        self._problems.solved("connection", link.address)
-        link.wire = result
-        link.mask, link.watched = system.POLLIN, -1
-        link.since = link.opened_at = now
-        self.by_fd[result.fd] = link
-        self.poll.register(result.fd, link.mask)
-        if link is not self.reader and not self._route.clustered:
-            self.only = link, result
-        if link is self.writers.get(self._route.address(self._directory.key)):
-            self._directory.connected()
-
-    def lose(self, link: Link, text: str, now: float) -> None:
-        """Close a connection that is of no more use, and have another opened.  Its replies never come."""
+    def lose(self, link: Link, reason: str, now: float) -> None:
+        """Close a connection that is of no more use, and arrange for another.  Its replies never come."""
         self._before_loss()
-        wire, link.wire = link.wire, None
+        wire = link.wire
         if wire is None:
             return
+        link.wire = None
         with contextlib.suppress(KeyError):
             self.poll.unregister(wire.fd)
         self.by_fd.pop(wire.fd, None)
         wire.close()
-        self._tend_at_once()
+        self._maintain_at_once()
         if link is not self.reader:
-            self.only = None
-        asked = link.forget()
+            self.single_writer = None
+        unanswered_keys = link.forget_commands()
         inbox = self._inbox
-        if link is self.reader or inbox.key in asked or link.address == self._route.address(inbox.key):
-            inbox.state = State.UNKNOWN
-        if self._directory.key in asked:
-            self._directory.unanswered()
-        self._back_off(link, text, now)
+        if link is self.reader or inbox.key in unanswered_keys or link.address == self._route.address(inbox.key):
+            inbox.state = State.UNKNOWN  # The server may have restarted without its data.
+        if self._directory.key in unanswered_keys:
+            self._directory.read_failed()
+        self._back_off(link, reason, now)
 
-    def _back_off(self, link: Link, text: str, now: float) -> None:
-        link.retry_at = now + link.backoff
-        link.backoff = min(link.backoff * 2, _LONGEST_BACKOFF_S)
-        self._problems.add("connection", link.address, at_server(link.address, text))
-
-    def follow(self, key: bytes, now: float) -> None:
-        """Handle that another server of the Redis Cluster holds `key`."""
+    def follow_key(self, key: bytes, now: float) -> None:
+        """Connect to the server to which a Redis Cluster has redirected `key`.  The route knows it already."""
         if key == self._inbox.key:
             self._inbox.state = State.UNKNOWN
-            old, address = self.reader, self._route.address(key)
-            if address != old.address:
-                self.lose(old, "", now)
-                self._problems.solved("connection", old.address)
-                old.close()
-                self.reader = Link(address, self._route.asking)
-                self._tend_at_once()
+            address = self._route.address(key)
+            if address != self.reader.address:
+                self._replace_reader(address, now)
         elif key == self._directory.key:
             self._directory.moved()
         self.writer(key)
 
-    def watch(self) -> None:
-        """Set the events to poll for.  Replies to frames are none: a later turn reads them."""
-        for link in self.by_fd.values():
-            wire = link.wire
-            if wire is not None and (link.controls != link.watched or wire.out):
-                link.watch(self.poll, wire, is_reader=link is self.reader)
-
     def forked(self) -> None:
-        """In a child: close its copies of the sockets."""
-        for link in [self.reader, *self.writers.values()]:
-            for wire in (link.wire, *link.results):
+        """In a forked child: close its copies of the sockets."""
+        for link in self._links():
+            for wire in (link.wire, *link.connect_results):
                 if isinstance(wire, Wire):
                     wire.forked()
 
     def close(self) -> None:
-        """Disconnect."""
-        for link in [self.reader, *self.writers.values()]:
+        """Disconnect for good."""
+        for link in self._links():
             link.close()
         self._route.close()
+
+    def _links(self) -> list[Link]:
+        return [self.reader, *self.writers.values()]
+
+    def _maintain_at_once(self) -> None:
+        self.maintain_at = _AT_ONCE
+        self._on_link_missing()
+
+    # ------------------------------------------------------------------ connecting
+
+    def _continue_connecting(self, link: Link, now: float) -> None:
+        if link.connect_results:
+            link.is_connecting = False
+            result = link.connect_results.popleft()
+            if isinstance(result, str):
+                self._on_connect_failed(link, result, now)
+            else:
+                self._on_connected(link, result, now)
+        elif not link.is_connecting and now >= link.retry_at:
+            if link is self.reader:
+                link.address = self._route.address(self._inbox.key)  # The inbox may have moved.
+            self._start_connecting(link, now)
+
+    def _start_connecting(self, link: Link, now: float) -> None:
+        link.is_connecting = True
+        link.silent_since = now
+        try:
+            threads.start(f"raftplug-connect-{link.address}", link.connect, self._route, self._end_poll)
+        except Unavailable as error:  # No thread can be started.  Others may end, so that the next attempt succeeds.
+            link.is_connecting = False
+            if not link.lacks_thread:  # Log it once, not at every attempt.
+                _logger.error("%s", at_server(link.address, str(error)))
+            link.lacks_thread = True
+            self._back_off(link, str(error), now)
+        else:
+            link.lacks_thread = False
+
+    def _on_connected(self, link: Link, wire: Wire, now: float) -> None:
+        self._problems.solved(Fault.NO_CONNECTION, link.address)
+        link.wire = wire
+        link.opened_at = now
+        link.silent_since = now
+        link.poll_mask = system.POLLIN
+        link.mask_is_for = None
+        self.by_fd[wire.fd] = link
+        self.poll.register(wire.fd, link.poll_mask)
+        if link is not self.reader and not self._route.clustered:
+            self.single_writer = (link, wire)
+        if link is self.writers.get(self._route.address(self._directory.key)):
+            self._directory.connected()
+
+    def _on_connect_failed(self, link: Link, reason: str, now: float) -> None:
+        self._route.failed(link.address)
+        self._back_off(link, reason, now)
+        needed = (self._route.address(self._inbox.key), self._route.address(self._directory.key))
+        if link is not self.reader and link.address not in needed:
+            del self.writers[link.address]  # The server may have left the Redis Cluster, so do not try for ever.
+
+    def _back_off(self, link: Link, reason: str, now: float) -> None:
+        link.retry_at = now + link.backoff_s
+        link.backoff_s = min(link.backoff_s * 2, _LONGEST_BACKOFF_S)
+        self._problems.add(Fault.NO_CONNECTION, link.address, at_server(link.address, reason))
+
+    def _replace_reader(self, address: str, now: float) -> None:
+        old = self.reader
+        self.lose(old, "", now)
+        self._problems.solved(Fault.NO_CONNECTION, old.address)  # `lose` has noted a problem, but a move is none.
+        old.close()
+        self.reader = Link(address, self._route.migrating_keys)
+        self._maintain_at_once()
+
+    # -------------------------------------------------------------------- timeouts
+
+    def _reply_timeout_s(self, link: Link) -> float:
+        """Return for how long a connection that owes a reply may be silent."""
+        reader = self.reader
+        if link is reader:
+            return ANSWER_S + self._block_s
+        if link.large_frames and reader.wire is not None and reader.opened_at <= link.silent_since:
+            # Once the socket has taken a frame, its progress is invisible.  Meanwhile the reader notices a dead server.
+            _, _, size = link.expected[0]
+            return ANSWER_S + size / _SLOWEST_BYTES_PER_S
+        return ANSWER_S
+
+    def _drop_if_silent(self, link: Link, now: float) -> None:
+        """Drop a connection whose reply is overdue, unless it shows a sign of life now."""
+        self._read_replies(link, now)  # The reply may have arrived while this process was suspended.
+        if link.wire is None or not link.expected or link.silent_since >= now:
+            return
+        self.lose(link, _NO_ANSWER, now)
+        # The reader's timeout is longer, since its read blocks.  Do not wait for that if it is probably dead as well.
+        is_reader_suspect = self._is_client or now - self.reader.silent_since > ANSWER_S - TEND_S
+        if is_reader_suspect and link.address == self.reader.address:
+            self.lose(self.reader, _NO_ANSWER, now)

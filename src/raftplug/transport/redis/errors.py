@@ -1,6 +1,8 @@
 """Explains errors of a Redis, of redis-py and of the network: cause and remedy, in one line.
 
-The texts never repeat a URL, since it may hold a password.
+An error crosses threads and reaches the user as text alone.  So the first functions here turn errors into texts, and
+those at the end classify such a text by the fixed parts that it contains.  No text repeats a URL, which may hold a
+password.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ CONNECT_S: Final = 1.0
 """Seconds until an attempt to connect ends without an answer."""
 ANSWER_S: Final = 3.0
 """A connection that owes a reply for longer is closed."""
+_MAX_CAUSES: Final = 8  # A chain of exceptions may be a circle.
 
 TOO_OLD: Final = "the server is too old: raftplug needs Redis 6.2 or later, or Valkey"
 NO_REDIS: Final = "the server does not speak the Redis protocol: check host and port"
@@ -53,13 +56,15 @@ _REPLIES: Final = {
 }
 # Error replies whose first word is a general one, by a part of their text.
 _REPLIES_BY_PART: Final = {
-    "Invalid stream ID specified": TOO_OLD,  # It takes NOMKSTREAM for an id.
+    "Invalid stream ID specified": TOO_OLD,  # Before 6.2, XADD takes NOMKSTREAM for an id.
     "unknown command `HELLO`": TOO_OLD,
     "DB index is out of range": _NO_DATABASE,
     "max number of clients": "the server has reached its connection limit: close some clients, or raise its maxclients",
     "exhausted the last possible ID": "{key} has an entry ID in the far future and accepts no more entries: "
     "its owner recreates it when running",
 }
+# The fixed beginnings of the texts for a refused login or a missing right.
+_ACCESS_DENIED: Final = tuple(_REPLIES[word].partition("{")[0] for word in ("NOAUTH", "WRONGPASS", "NOPERM"))
 # Errors that last until an operator acts, by a part of their text.
 _LASTING: Final = (
     NO_REDIS,
@@ -70,12 +75,17 @@ _LASTING: Final = (
     OTHER_MACHINE.partition("{host}")[2],
     _TLS,
     _NOT_TRUSTED,
-    *(_REPLIES[word].partition("{")[0] for word in ("NOAUTH", "WRONGPASS", "NOPERM")),
+    *_ACCESS_DENIED,
 )
 
 
 class Lost(Exception):
     """A connection ended or was not made; the text is the reason."""
+
+
+def at_server(address: str, text: str) -> str:
+    """Return the text of a problem, with the server that has it."""
+    return f"redis {address}: {text}"
 
 
 def reply_text(text: str, key: bytes = b"the key") -> str:
@@ -103,7 +113,7 @@ def os_text(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return _CLIENT_CERTIFICATE if "CERTIFICATE_REQUIRED" in str(error) or "UNKNOWN_CA" in str(error) else _TLS
     if isinstance(error, socket.gaierror):
-        return "cannot resolve the host name"
+        return "cannot resolve the host name: check it in the URL"
     if isinstance(error, ConnectionResetError | BrokenPipeError):
         return "the server closed the connection"
     if isinstance(error, TimeoutError):
@@ -122,13 +132,9 @@ def connect_text(error: BaseException, has_password: bool) -> str:
         error: raised by redis-py, hiredis or a socket.
         has_password: whether the URL has one.
     """
-    cause: BaseException | None = error
-    for _ in range(8):
-        if isinstance(cause, OSError) and not isinstance(cause, redis.RedisError):
-            return os_text(cause)
-        if cause is None:
-            break
-        cause = cause.__cause__ or cause.__context__
+    socket_error = _socket_error_behind(error)
+    if socket_error is not None:
+        return os_text(socket_error)
     text = str(error)
     if isinstance(error, redis.AuthenticationError):
         return _REPLIES["WRONGPASS" if has_password else "NOAUTH"]
@@ -147,6 +153,16 @@ def connect_text(error: BaseException, has_password: bool) -> str:
     return _CLOSED if isinstance(error, redis.RedisError) else f"cannot connect ({type(error).__name__})"
 
 
+def _socket_error_behind(error: BaseException) -> OSError | None:
+    """Return the error of a socket that redis-py has wrapped in one of its own, which says less."""
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if cause is None or (isinstance(cause, OSError) and not isinstance(cause, redis.RedisError)):
+            return cause
+        cause = cause.__cause__ or cause.__context__
+    return None
+
+
 def sentinel_text(text: str) -> str:
     """Return the text of an error for a sentinel, whose credentials are not those of the server."""
     return _SENTINEL_AUTH if text in (_REPLIES["NOAUTH"], _REPLIES["WRONGPASS"]) else text
@@ -154,8 +170,7 @@ def sentinel_text(text: str) -> str:
 
 def is_refused_login(text: str) -> bool:
     """Return whether this result of `connect_text` is a server's refusal of the handshake."""
-    refusals = (_REPLIES[word].partition("{")[0] for word in ("NOAUTH", "WRONGPASS", "NOPERM"))
-    return text.startswith((*refusals, "the server says: "))
+    return text.startswith((*_ACCESS_DENIED, "the server says: "))
 
 
 def is_about_credentials(text: str) -> bool:

@@ -1,4 +1,8 @@
-"""Gives a connection of fakeredis the socket that the transport polls."""
+"""Lets the transport use a fakeredis server inside this process, as an application's tests do.
+
+The transport polls sockets, but a connection of fakeredis has no real one.  So a `Bridge` makes a socket pair, and a
+thread at its other end plays the server: it parses each command, runs it on fakeredis, and encodes the reply.
+"""
 
 from __future__ import annotations
 
@@ -19,33 +23,36 @@ def is_fake(connection_class: Any) -> bool:
 
 
 class Bridge:
-    """Stands for a redis-py connection.  A thread executes the commands from its socket on the given connection."""
+    """Wraps a connection of fakeredis.  It has the two members of a redis-py connection that `Wire` uses."""
 
     def __init__(self, connection: Any) -> None:
-        self._sock, inner = socket.socketpair()
-        threads.start("raftplug-fakeredis", _serve, inner, connection)
+        self._sock, server_end = socket.socketpair()
+        threads.start("raftplug-fakeredis", _serve, server_end, connection)
 
     def disconnect(self) -> None:
         """Close the socket; the thread ends after its current command."""
         self._sock.close()
 
 
-def _serve(inner: socket.socket, connection: Any) -> None:
+def _serve(server_end: socket.socket, connection: Any) -> None:
+    """Execute the commands from the socket on `connection`, until either is closed."""
     commands = hiredis.Reader()
-    with inner, contextlib.suppress(OSError, redis.RedisError):
-        while data := inner.recv(READ_BYTES):
+    with server_end, contextlib.suppress(OSError, redis.RedisError):
+        while data := server_end.recv(READ_BYTES):
             commands.feed(data)
             while words := commands.gets():
                 try:
                     connection.send_command(*words)
                     reply = _encode(connection.read_response(disable_decoding=True))
                 except redis.ResponseError as error:
-                    reply = b"-%b\r\n" % " ".join(str(error).split()).encode()
-                inner.sendall(reply)
+                    one_line = " ".join(str(error).split())
+                    reply = b"-%b\r\n" % one_line.encode()
+                server_end.sendall(reply)
     connection.disconnect()
 
 
 def _encode(reply: Any) -> bytes:
+    """Encode a reply in RESP3, the protocol of Redis."""
     if reply is None:
         return b"_\r\n"
     if isinstance(reply, int):

@@ -1,8 +1,10 @@
 """Chooses the credentials of each new connection, and spaces out the logins that a server refuses.
 
-Credentials may come from files, which are read again for each connection: a password can then change without a restart.
+The URL may come from files, which are read again for each connection, so a password can change without a restart.  The
+files and the server do not change at the same instant, so the credentials that worked last are the fallback.
 
-The pause belongs to one server and one set of credentials, so it delays neither a new password nor another server.
+After a refused login there is a growing pause, which spares the server.  It applies to one server and one set of
+credentials, so it delays neither a new password nor another server.
 """
 
 from __future__ import annotations
@@ -23,13 +25,14 @@ _LONGEST_PAUSE_S: Final = 5.0
 _REFUSALS_REMEMBERED: Final = 256
 _CREDENTIALS: Final = ("username", "password", "ssl_password")
 _INCOMPLETE: Final = "the Redis credentials in {files} are empty or missing, so the last ones stay in use"
-_ELSEWHERE: Final = (
+_OTHER_SERVER: Final = (
     "the configuration no longer has credentials for this Redis server, so the last ones stay in use; "
     "another address needs a restart"
 )
-_JITTER: Final = random.SystemRandom()  # Programs may seed the shared generator alike.
+_JITTER: Final = random.SystemRandom()  # Not the shared generator, which programs may seed alike.
 
 Connect = Callable[[dict[str, Any]], Any]
+"""Opens a connection with these arguments of redis-py, or raises `Lost`."""
 
 
 class _Refusal(NamedTuple):
@@ -47,64 +50,65 @@ class Login:
 
     Args:
         url: as it was at the start.
-        part: the field of `url` with the credentials: those of the servers, or of the sentinels.
+        field: that of `url` which has the credentials: for the servers, or for the sentinels.
     """
 
-    def __init__(self, url: RedisURL, part: Literal["arguments", "sentinel_arguments"]) -> None:
+    def __init__(self, url: RedisURL, field: Literal["arguments", "sentinel_arguments"]) -> None:
         self._url = url
-        self._part = part
-        # The credentials that worked last, by part.  All users of one source share them.
+        self._field = field
+        # The credentials that worked last, by field.  All transports whose URL comes from the same files share them.
         self._accepted = {} if url.source is None else url.source.accepted
-        self._accepted.setdefault(part, self._credentials(url))
+        self._accepted.setdefault(field, self._credentials(url))
         self._is_complete = True  # Whether the files were complete at their last reading.
         self._refusals: dict[object, _Refusal] = {}
 
-    def open(self, place: object, connect: Connect) -> Any:
+    def open(self, server: object, connect: Connect) -> Any:
         """Call `connect` with redis-py's arguments: first with the file's credentials, then the last accepted ones.
 
-        The file may be half-written, or ahead of the server.
+        The file may be half-written, or the server may not have the new password yet.
 
         Raises:
-            Lost: connecting failed, or the server at `place` refused these credentials a moment ago.
+            Lost: connecting failed, or `server` refused these credentials a moment ago.
         """
-        accepted = self._accepted[self._part]
-        current, warning = self._reread()
+        accepted = self._accepted[self._field]
+        current, warning = self._credentials_in_files()
         # With a missing name or password, the login might succeed as the server's default user.
         is_complete = current.keys() >= accepted.keys()
         was_complete = self._is_complete
         self._is_complete = is_complete
-        if was_complete and not is_complete and self._url.source is not None:
+        if was_complete and not is_complete and self._url.source is not None:  # Warn once, not at each attempt.
             logging.getLogger("raftplug").warning(warning.format(files=self._url.source.files))
         if is_complete and current != accepted:
             try:
-                connection = self._attempt(place, connect, current)
+                connection = self._attempt(server, connect, current)
             except Lost as error:
                 if may_pass(str(error)) and not is_refused_login(str(error)):
                     raise  # The fault is temporary, and not in the credentials: the old ones would fail too.
             else:
-                self._accepted[self._part] = current
+                self._accepted[self._field] = current
                 return connection
-        return self._attempt(place, connect, accepted)
+        return self._attempt(server, connect, accepted)
 
-    def _attempt(self, place: object, connect: Connect, credentials: dict[str, Any]) -> Any:
+    def _attempt(self, server: object, connect: Connect, credentials: dict[str, Any]) -> Any:
         """Connect once.  During the pause after a refusal, repeat that refusal without asking the server."""
-        key = place, repr(credentials)
+        key = (server, repr(credentials))
         last = self._refusals.get(key)
         if last is not None and monotonic() < last.until:
             raise Lost(last.text)
         try:
-            connection = connect({**getattr(self._url, self._part), **credentials})
+            connection = connect({**getattr(self._url, self._field), **credentials})
         except Lost as error:
             if len(self._refusals) >= _REFUSALS_REMEMBERED:
                 self._refusals.clear()
             if is_refused_login(str(error)):
                 pause_s = _FIRST_PAUSE_S if last is None else min(2 * last.pause_s, _LONGEST_PAUSE_S)
-                self._refusals[key] = _Refusal(str(error), pause_s, monotonic() + _JITTER.uniform(pause_s / 2, pause_s))
+                until = monotonic() + _JITTER.uniform(pause_s / 2, pause_s)
+                self._refusals[key] = _Refusal(str(error), pause_s, until)
             raise
         self._refusals.pop(key, None)
         return connection
 
-    def _reread(self) -> tuple[dict[str, Any], str]:
+    def _credentials_in_files(self) -> tuple[dict[str, Any], str]:
         """Return the credentials that the files have for this server now, and the warning in case they are incomplete.
 
         Those for another server must not be sent to this one.
@@ -117,11 +121,11 @@ class Login:
                 url = parse(text)
                 if _is_same_server(url, self._url):
                     return self._credentials(url), _INCOMPLETE
-                warning = _ELSEWHERE
+                warning = _OTHER_SERVER
         return {}, warning
 
     def _credentials(self, url: RedisURL) -> dict[str, Any]:
-        arguments = getattr(url, self._part)
+        arguments = getattr(url, self._field)
         return {name: arguments[name] for name in _CREDENTIALS if arguments.get(name)}
 
 
@@ -132,4 +136,5 @@ def _is_same_server(url: RedisURL, other: RedisURL) -> bool:
 
 
 def _destination(url: RedisURL) -> tuple[object, ...]:
+    """Return what identifies the URL's database, apart from the hosts."""
     return url.scheme, url.connection, url.service, url.arguments.get("path"), url.arguments.get("db", 0)

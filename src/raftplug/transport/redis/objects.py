@@ -1,6 +1,8 @@
-"""Reads the connection settings of a program's own redis-py client or pool.
+"""Lets a program pass its own redis-py client or pool in place of a URL.
 
-The transport opens connections of its own with them: it would hold the pool's for ever, and changes their sockets.
+Only the object's settings are used.  The transport opens connections of its own with them, because it would hold the
+pool's for ever, and makes their sockets non-blocking.  The rest of raftplug passes a URL around, so the settings travel
+inside a `ParsedURL`: a string that shows the address, and carries the settings as an attribute.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ from raftplug import urls
 from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
 from raftplug.transport.redis.fake import is_fake
-from raftplug.transport.redis.url import ParsedURL, RedisURL, own_arguments
+from raftplug.transport.redis.url import DEFAULT_PORT, ParsedURL, RedisURL, own_arguments
 
-_FIRST_FAKE: Final = threading.Lock()
+_FAKE_SERVER_LOCK: Final = threading.Lock()
 # Beginnings of the arguments that tie a connection to its pool.
-_OF_THE_POOL: Final = ("connection_pool", "cache", "maint", "orig_", "oss_", "himport", "event_dispatcher")
+_POOL_ARGUMENTS: Final = ("connection_pool", "cache", "maint", "orig_", "oss_", "himport", "event_dispatcher")
 
 
 def url_of(given: Any) -> str:
@@ -28,27 +30,7 @@ def url_of(given: Any) -> str:
     Raises:
         InvalidArgument: `given` is not a synchronous client or pool of redis-py.
     """
-    pool = getattr(given, "connection_pool", given)
-    if isinstance(given, redis.RedisCluster):
-        cluster: Any = given
-        kind, arguments = _settings(cluster.get_redis_connection(cluster.get_default_node()).connection_pool)
-        arguments["redis_connect_func"] = cluster.user_on_connect_func
-        hosts = [(node.host, int(node.port)) for node in cluster.get_nodes()]
-        parsed = RedisURL("redis+cluster", hosts, "", kind, arguments, kind, {})
-    elif isinstance(pool, SentinelConnectionPool):
-        sentinels = [_settings(each.connection_pool) for each in pool.sentinel_manager.sentinels]
-        if not sentinels:
-            raise InvalidArgument("the Sentinel client has no sentinels")
-        hosts = [_place(arguments) for _, arguments in sentinels]
-        parsed = RedisURL("redis+sentinel", hosts, pool.service_name, *_settings(pool), *sentinels[0])
-    elif isinstance(pool, redis.ConnectionPool):
-        kind, arguments = _settings(pool)
-        parsed = RedisURL("redis", [_place(arguments)], "", kind, arguments, kind, {})
-    else:
-        raise InvalidArgument(
-            "invalid transport URL: expected a URL such as redis://localhost:6379, or a synchronous redis.Redis, "
-            f"RedisCluster or ConnectionPool, not {type(given).__module__}.{type_name(given)}"
-        )
+    parsed = _parse(given)
     if path := parsed.arguments.get("path"):
         url = ParsedURL(urls.build("unix", path=str(path)))
     else:
@@ -57,17 +39,58 @@ def url_of(given: Any) -> str:
     return url
 
 
+def _parse(given: Any) -> RedisURL:
+    if isinstance(given, redis.RedisCluster):
+        return _parse_cluster(given)
+    pool = getattr(given, "connection_pool", given)
+    if isinstance(pool, SentinelConnectionPool):
+        return _parse_sentinel_pool(pool)
+    if isinstance(pool, redis.ConnectionPool):
+        connection, arguments = _settings(pool)
+        return RedisURL(scheme="redis", hosts=[_endpoint(arguments)], connection=connection, arguments=arguments)
+    raise InvalidArgument(
+        "invalid transport URL: expected a URL such as redis://localhost:6379, or a synchronous redis.Redis, "
+        f"RedisCluster or ConnectionPool, not {type(given).__module__}.{type_name(given)}"
+    )
+
+
+def _parse_cluster(cluster: Any) -> RedisURL:
+    connection, arguments = _settings(cluster.get_redis_connection(cluster.get_default_node()).connection_pool)
+    arguments["redis_connect_func"] = cluster.user_on_connect_func  # The program's hook, not the client's own.
+    hosts = [(node.host, int(node.port)) for node in cluster.get_nodes()]
+    return RedisURL(scheme="redis+cluster", hosts=hosts, connection=connection, arguments=arguments)
+
+
+def _parse_sentinel_pool(pool: Any) -> RedisURL:
+    sentinels = [_settings(each.connection_pool) for each in pool.sentinel_manager.sentinels]
+    if not sentinels:
+        raise InvalidArgument("the Sentinel client has no sentinels: give it the address of at least one")
+    connection, arguments = _settings(pool)
+    sentinel_connection, sentinel_arguments = sentinels[0]  # They differ only in their addresses.
+    return RedisURL(
+        scheme="redis+sentinel",
+        hosts=[_endpoint(each) for _, each in sentinels],
+        connection=connection,
+        arguments=arguments,
+        service=pool.service_name,
+        sentinel_connection=sentinel_connection,
+        sentinel_arguments=sentinel_arguments,
+    )
+
+
 def _settings(pool: Any) -> tuple[Any, dict[str, Any]]:
-    kind = pool.connection_class
-    if issubclass(kind, SentinelManagedConnection):
-        kind = redis.SSLConnection if issubclass(kind, redis.SSLConnection) else redis.Connection
-    arguments = {name: value for name, value in pool.connection_kwargs.items() if not name.startswith(_OF_THE_POOL)}
+    """Return the class and the arguments for a connection that is like the pool's, but independent of it."""
+    connection = pool.connection_class
+    if issubclass(connection, SentinelManagedConnection):  # That class asks its pool for the address.
+        connection = redis.SSLConnection if issubclass(connection, redis.SSLConnection) else redis.Connection
+    arguments = {name: value for name, value in pool.connection_kwargs.items() if not name.startswith(_POOL_ARGUMENTS)}
     arguments = own_arguments(arguments)
-    if is_fake(kind):
-        with _FIRST_FAKE:  # It creates its server with the first connection object; two at once would get one each.
-            kind(**arguments)
-    return kind, arguments
+    if is_fake(connection):
+        # fakeredis creates its server with the first connection object; two at once would get one server each.
+        with _FAKE_SERVER_LOCK:
+            connection(**arguments)
+    return connection, arguments
 
 
-def _place(arguments: dict[str, Any]) -> tuple[str, int]:
-    return arguments.get("host", "localhost"), int(arguments.get("port", 6379))
+def _endpoint(arguments: dict[str, Any]) -> tuple[str, int]:
+    return arguments.get("host", "localhost"), int(arguments.get("port", DEFAULT_PORT))

@@ -1,11 +1,12 @@
-"""The blocking reads of the own inbox.
+"""Chooses and sends the blocking reads of the own inbox: one XREAD at a time, or several queued XREADGROUPs.
 
 An XREAD names the cursor, so the next one can only follow its reply, and frames wait on the server for up to a round
-trip.  A consumer group keeps the cursor there, so several XREADGROUPs can be queued on the connection.  They count as
-writes and batch less, so only a distant server gets them.
+trip.  A consumer group keeps the cursor on the server, so several XREADGROUPs can be queued on the connection.  But
+those count as writes and form smaller batches, so only a distant server gets them.
 
-A group has a random name and serves one connection: neither a twin nor a dead connection can take its frames.  The own
-cursor stays the truth.  After any error, XREAD goes on from there, and meets the cause in its usual way.
+A group has a random name and serves one connection, so neither a dead connection nor another process with the same id
+can take its frames.  The inbox's own cursor stays authoritative.  So after any error the group is simply abandoned, and
+XREAD continues from that cursor; if the cause lasts, XREAD meets it too, and it is reported then.
 """
 
 from __future__ import annotations
@@ -14,131 +15,165 @@ import os
 import re
 from typing import Any, Final
 
+from raftplug.transport.redis.command_kinds import FOR_QUEUED_READS, Command
 from raftplug.transport.redis.inbox import Inbox, State
-from raftplug.transport.redis.link import Link, Reply
+from raftplug.transport.redis.link import Link
 from raftplug.transport.redis.stream_ids import START, fields_of
 from raftplug.transport.redis.wire import Wire, pack, pack_beginning, pack_last
 
 DISTANT_S = 0.0005
-"""The round trip from which reads are queued."""
-_SAMPLES: Final = 4  # Of the round trip.  The shortest counts, since this process may have been busy.
-_LEAST, _MOST = 4, 16  # Queued reads, in proportion to the round trip.
-_ENTRIES: Final = b"1000"
-_AGAIN_S: Final = 1.0  # Between two groups …
-_DENIED_S: Final = 60.0  # … after a missing right, which may be granted …
-_REFUSED_S: Final = 600.0  # … and after any other refusal.
-_PASSING: Final = ("MOVED", "ASK", "UNBLOCKED", "READONLY", "OOM", "LOADING", "CLUSTERDOWN", "ERR The XGROUP")
-_READ: Final = Reply.READ
+"""A server is distant if its shortest round trip is this long.  Longer ones may be due to a busy process."""
+_ROUND_TRIPS: Final = 4  # So many are measured before a server counts as distant.
+_MIN_DEPTH: Final = 4  # Queued reads at `DISTANT_S`.  The number grows in proportion to the round trip.
+_MAX_DEPTH: Final = 16
+_ENTRIES_PER_READ: Final = b"1000"
 
+# The pause before the next group is created.
+_AGAIN_S: Final = 1.0  # After a transient error, or a group that has worked.
+_DENIED_S: Final = 60.0  # After a missing right, which an operator may grant.
+_REFUSED_S: Final = 600.0  # After any other refusal.
+_BACKOFF_FACTOR: Final = 8
 
-def _may_crash(wire: Wire, clustered: bool) -> bool:
-    """Whether the server may fail an assertion when the slot of a blocked XREADGROUP migrates.
-
-    Those of a Redis Cluster do from the previews of 7.2 until 7.2.6, and perhaps the previews of 7.4.
-    """
-    if not (clustered or wire.greeting("mode") == "cluster"):
-        return False
-    version = tuple(map(int, re.findall(r"[0-9]{1,9}", wire.greeting("version"))))
-    return len(version) < 3 or (7, 1) <= version < (7, 2, 7) or version[:2] == (7, 3)
+# Beginnings of error replies that say nothing about the server's support for groups.  The last: the stream is missing.
+_TRANSIENT: Final = ("MOVED", "ASK", "UNBLOCKED", "READONLY", "OOM", "LOADING", "CLUSTERDOWN", "ERR The XGROUP")
+_READ_INBOX: Final = Command.READ_INBOX  # On Python 3.11 each lookup of a member in its enum takes 0.3 µs.
 
 
 class Reads:
-    """Only the thread of the transport's owner calls it.
+    """Keeps reads in flight on the reader's connection.  Only the transport's loop calls it.
+
+    Methods take two links: `reader` carries the reads, and `writer` other commands about the inbox.
+
+    Args:
+        block_ms: how long a read blocks on the server.
+        is_clustered: whether the server is part of a Redis Cluster.
 
     Attributes:
-        depth: how many XREADGROUPs are kept under way; 0 means one XREAD.
-        words: that command, packed; an XREAD lacks its cursor.
-        is_settled: whether `ask` has nothing to do but to repeat that command.
+        depth: how many XREADGROUPs are kept in flight; 0 means one XREAD.
+        command: that command, encoded; an XREAD lacks its last word, the cursor.
+        is_steady: whether `command` only needs repeating, so that the fast path can take over.
     """
 
-    def __init__(self, inbox: Inbox, block_ms: int, clustered: bool) -> None:
-        self._inbox, self._clustered = inbox, clustered
-        self._options = b"COUNT", _ENTRIES, b"BLOCK", b"%d" % block_ms, b"STREAMS", inbox.key
-        self.depth = self._wanted = 0
-        self.words = self._plain = pack_beginning(b"XREAD", *self._options)
-        self.is_settled = True
-        self._wire: Wire | None = None  # The connection of the last group.
-        self._group = self._first = b""  # Its name, and its first cursor.
-        self._owed = 0  # Replies still to come about it, after it was given up.
-        self._retry_at = 0.0
-        self._pause_s = (
-            0.0  # Grows with each group until a read succeeds: a proxy may refuse by closing the connection.
-        )
+    def __init__(self, inbox: Inbox, block_ms: int, *, is_clustered: bool) -> None:
+        self._inbox = inbox
+        self._is_clustered = is_clustered
+        self._options = (b"COUNT", _ENTRIES_PER_READ, b"BLOCK", b"%d" % block_ms, b"STREAMS", inbox.key)
+        self._xread = pack_beginning(b"XREAD", *self._options)
+        self.depth = 0
+        self.command = self._xread
+        self.is_steady = True
+        self._wanted_depth = 0
 
-    def keep(self, reader: Link, writer: Link, now: float) -> None:
-        """Measure the distance, and give up a group that is of no more use."""
-        inbox, is_distant = self._inbox, writer.round_trip_s >= DISTANT_S
-        if is_distant and writer.samples < _SAMPLES and not writer.controls and inbox.state is State.READY:
-            writer.command(Reply.TIMED, b"", now, b"PING")
-        self._wanted = 0
-        if is_distant and writer.samples >= _SAMPLES and reader.wire and not _may_crash(reader.wire, self._clustered):
-            self._wanted = min(_MOST, int(_LEAST * writer.round_trip_s / DISTANT_S))
-        is_rewound = inbox.cursor.id == START != self._first
-        if self.depth and (is_rewound or not is_distant or reader.wire is not self._wire):
-            self._destroy(self._group, writer, now)  # Which ends its reads.
-            self._give_up(reader)
-        is_due = not self.depth and self._wanted and now >= self._retry_at
-        is_unproven = self.depth and self._pause_s
-        self.is_settled = not (is_due or is_unproven or self._is_ending(reader))
+        # The present group, or the last one.
+        self._group = b""
+        self._group_wire: Wire | None = None  # The connection that it serves.
+        self._group_start = b""  # The cursor at which it was created.
+        self._stale_replies = 0  # Still to come for its commands, after it was abandoned.
 
-    def ask(self, reader: Link, writer: Link, now: float) -> None:
-        """Queue the reads that are missing."""
+        self._retry_at = 0.0  # No group is created before.
+        # Grows with each group, and is 0 once a read has succeeded: a proxy may refuse by closing the connection.
+        self._backoff_s = 0.0
+
+    def maintain(self, reader: Link, writer: Link, now: float) -> None:
+        """Measure the round trip, choose the depth, and abandon a group that is of no more use."""
+        inbox = self._inbox
+        is_distant = writer.shortest_round_trip_s >= DISTANT_S
+        is_measured = writer.round_trips >= _ROUND_TRIPS
+        if is_distant and not is_measured and not writer.awaited and inbox.state is State.READY:
+            writer.command(Command.PING, b"", now, b"PING")
+        self._wanted_depth = 0
+        if is_distant and is_measured and reader.wire and not _may_crash(reader.wire, self._is_clustered):
+            self._wanted_depth = min(_MAX_DEPTH, int(_MIN_DEPTH * writer.shortest_round_trip_s / DISTANT_S))
+
+        was_rewound = inbox.cursor.id == START and self._group_start != START  # The group's cursor is ahead then.
+        if self.depth and (was_rewound or not is_distant or reader.wire is not self._group_wire):
+            self._destroy_group(self._group, writer, now)  # This ends its blocked reads.
+            self._abandon_group(reader)
+
+        is_group_due = not self.depth and self._wanted_depth and now >= self._retry_at
+        is_group_unproven = self.depth and self._backoff_s
+        self.is_steady = not (is_group_due or is_group_unproven or self._has_stale_replies(reader))
+
+    def queue_missing(self, reader: Link, writer: Link, now: float) -> None:
+        """Queue reads until the right number is in flight.  A due group is created once no XREAD is."""
         key = self._inbox.key
-        if self.depth and reader.wire is not self._wire:
-            self._give_up(reader)
+        if self.depth and reader.wire is not self._group_wire:
+            self._abandon_group(reader)
         if not (self.depth or reader.expected):
-            if not self._wanted or now < self._retry_at:
-                reader.ask(_READ, key, now, self.words + pack_last(self._inbox.cursor.id or START))
+            if not self._wanted_depth or now < self._retry_at:
+                reader.packed_command(_READ_INBOX, key, now, self.command + pack_last(self._inbox.cursor.id or START))
                 return
-            self._begin(reader, writer, now)
-        for _ in range(self.depth - reader.controls):
-            reader.ask(_READ, key, now, self.words)
+            self._create_group(reader, writer, now)
+        for _ in range(self.depth - reader.awaited):
+            reader.packed_command(_READ_INBOX, key, now, self.command)
 
-    def _begin(self, reader: Link, writer: Link, now: float) -> None:
-        key = self._inbox.key
-        if reader.wire is self._wire:
-            self._destroy(self._group, writer, now)
-        else:  # Once for each connection: twins must not remove each other's groups for ever.
-            writer.command(Reply.GROUPS, key, now, b"XINFO", b"GROUPS", key)
-        self._wire, self._group, self._first = reader.wire, os.urandom(8).hex().encode(), self._inbox.cursor.id or START
-        reader.command(Reply.GROUPED, key, now, b"XGROUP", b"CREATE", key, self._group, self._first)
-        self.words = pack(b"XREADGROUP", b"GROUP", self._group, b"r", b"NOACK", *self._options, b">")
-        self._pause_s = min(8 * self._pause_s or _AGAIN_S, _REFUSED_S)
-        self.depth, self._retry_at = self._wanted, now + self._pause_s
+    def answered(self, kind: Command, reply: Any, link: Link, now: float) -> None:
+        """Handle the success of a read, or of a command in `FOR_QUEUED_READS`."""
+        if kind is _READ_INBOX and self.depth:  # Groups work on this server.
+            self._retry_at = min(self._retry_at, now + _AGAIN_S)
+            self._backoff_s = 0.0
+        elif kind is Command.LIST_GROUPS:
+            for left_over in {fields_of(each)[b"name"] for each in reply} - {self._group}:
+                self._destroy_group(left_over, link, now)
+        elif self._has_stale_replies(link):
+            self._stale_replies -= 1
 
-    def _give_up(self, reader: Link) -> None:
-        self.depth, self.words = 0, self._plain
-        self._owed = reader.controls if reader.wire is self._wire else 0
-
-    def _is_ending(self, reader: Link) -> bool:
-        return self._owed > 0 and reader.wire is self._wire
-
-    def _destroy(self, group: bytes, writer: Link, now: float) -> None:
-        writer.command(Reply.UNGROUPED, self._inbox.key, now, b"XGROUP", b"DESTROY", self._inbox.key, group)
-
-    def answered(self, kind: int, reply: Any, link: Link, now: float) -> None:
-        """Handle the reply to a read, or to another command of this class."""
-        if kind == _READ and self.depth:
-            self._retry_at, self._pause_s = min(self._retry_at, now + _AGAIN_S), 0.0
-        elif kind == Reply.GROUPS:
-            for name in {fields_of(each)[b"name"] for each in reply} - {self._group}:
-                self._destroy(name, link, now)
-        elif self._is_ending(link):
-            self._owed -= 1
-
-    def refused(self, kind: int, text: str, link: Link, writer: Link, now: float) -> bool:
-        """Handle an error reply.  Returns whether it answers an optional command, and so is no problem."""
-        if kind not in (_READ, Reply.GROUPED):
-            return kind >= Reply.TIMED
-        if self._is_ending(link):
-            self._owed -= 1
+    def refused(self, kind: Command, text: str, link: Link, writer: Link, now: float) -> bool:
+        """Handle an error reply.  Returns whether it concerns only queued reads, and so is no problem."""
+        if kind not in (_READ_INBOX, Command.CREATE_GROUP):
+            return kind in FOR_QUEUED_READS
+        if self._has_stale_replies(link):
+            self._stale_replies -= 1
             return True
-        if not self.depth:
+        if not self.depth:  # It answers an XREAD.
             return False
-        self._give_up(link)
-        if text.startswith(_PASSING) or (kind == _READ and text.startswith("NOGROUP")):
-            self._retry_at, self._pause_s = now + _AGAIN_S, 0.0
-            self._inbox.advance([], False, writer, now)  # The stream may be gone.
-        elif self._pause_s:
+        self._abandon_group(link)
+        if text.startswith(_TRANSIENT) or (kind is _READ_INBOX and text.startswith("NOGROUP")):
+            self._retry_at = now + _AGAIN_S
+            self._backoff_s = 0.0
+            self._inbox.check_stream(writer, now)  # The stream may be gone.
+        elif self._backoff_s:  # The group has never worked.
             self._retry_at = now + (_DENIED_S if text.startswith("NOPERM") else _REFUSED_S)
         return True
+
+    def _create_group(self, reader: Link, writer: Link, now: float) -> None:
+        key = self._inbox.key
+        if reader.wire is self._group_wire:
+            self._destroy_group(self._group, writer, now)
+        else:
+            # Remove the groups of earlier connections and processes.  Only once for each connection, or two processes
+            # with the same id would remove each other's groups for ever.
+            writer.command(Command.LIST_GROUPS, key, now, b"XINFO", b"GROUPS", key)
+        self._group = os.urandom(8).hex().encode()
+        self._group_wire = reader.wire
+        self._group_start = self._inbox.cursor.id or START
+        reader.command(Command.CREATE_GROUP, key, now, b"XGROUP", b"CREATE", key, self._group, self._group_start)
+        # "r" names the only consumer.  With NOACK the server keeps no list of pending entries.
+        self.command = pack(b"XREADGROUP", b"GROUP", self._group, b"r", b"NOACK", *self._options, b">")
+        self.depth = self._wanted_depth
+        self._backoff_s = min(_BACKOFF_FACTOR * self._backoff_s or _AGAIN_S, _REFUSED_S)
+        self._retry_at = now + self._backoff_s
+
+    def _abandon_group(self, reader: Link) -> None:
+        self.depth = 0
+        self.command = self._xread
+        self._stale_replies = reader.awaited if reader.wire is self._group_wire else 0
+
+    def _destroy_group(self, group: bytes, writer: Link, now: float) -> None:
+        writer.command(Command.DESTROY_GROUP, self._inbox.key, now, b"XGROUP", b"DESTROY", self._inbox.key, group)
+
+    def _has_stale_replies(self, link: Link) -> bool:
+        """Return whether the next reply on this link answers a command of an abandoned group."""
+        return self._stale_replies > 0 and link.wire is self._group_wire
+
+
+def _may_crash(wire: Wire, is_clustered: bool) -> bool:
+    """Return whether the server may fail an assertion when the slot of a blocked XREADGROUP migrates.
+
+    The servers of a Redis Cluster do, from the previews of 7.2 (numbered 7.1) until 7.2.6, and perhaps the previews of
+    7.4 (numbered 7.3).  A server of unknown version is taken for one of them.
+    """
+    if not (is_clustered or wire.greeting("mode") == "cluster"):
+        return False
+    version = tuple(map(int, re.findall(r"[0-9]{1,9}", wire.greeting("version"))))
+    return len(version) < 3 or (7, 1) <= version < (7, 2, 7) or version[:2] == (7, 3)

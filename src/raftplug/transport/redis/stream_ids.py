@@ -1,4 +1,9 @@
-"""Ids of the entries of a Redis stream: parsed, compared and judged."""
+"""The ids of a Redis stream's entries, and the replies that carry them.
+
+An id is b"MILLISECONDS-SEQUENCE".  The server normally takes the first part from its clock, and ids only grow within a
+stream.  A reader relies on that, so this module detects the two cases in which ids mislead it: a new stream whose ids
+are below the reader's cursor (`Cursor`), and an id that a writer has chosen far in the future (`FarFuture`).
+"""
 
 from __future__ import annotations
 
@@ -6,8 +11,13 @@ from collections.abc import Callable
 from typing import Any, Final
 
 START: Final = b"0-0"
-_AHEAD_MS: Final = 3_600_000  # Clocks of one cluster differ by less.
-_NO_CLOCK_MS: Final = 1 << 53  # 285,000 years after 1970.
+"""The id before all entries."""
+TTL_S: Final = 600
+"""The time to live of every stream.  The processes that use it renew that while they run."""
+
+_MAX_SKEW_MS: Final = 3_600_000  # The clocks of a server and its clients differ by less.
+_BEYOND_ANY_CLOCK_MS: Final = 1 << 53  # 285,000 years after 1970.
+_MAX_SEQUENCE: Final = (1 << 64) - 1
 _RECREATE_S: Final = 1.0
 
 
@@ -40,27 +50,28 @@ class FarFuture:
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._trusts_clock = True
-        self._near = b""  # Ids of as many digits are below it, if a clock gave them.
+        self._limit = b""  # The latest plausible time at the last reading of the clock, in decimal digits.
         self._recreate_at: dict[bytes, float] = {}
 
     def holds(self, entry_id: bytes) -> bool:
         """Return whether an id is of the far future."""
-        near = self._near
-        if entry_id < near and entry_id.find(b"-") == len(near):
-            return False
-        at_ms = number(entry_id)[0]
-        latest = self._wall_ms() + _AHEAD_MS
-        if at_ms >= _NO_CLOCK_MS or (self._trusts_clock and at_ms > latest):
+        limit = self._limit
+        if entry_id < limit and entry_id.find(b"-") == len(limit):
+            return False  # The common case needs no parsing: numbers of equal length compare as their digits do.
+        entry_ms = time_ms(entry_id)
+        limit_ms = self._wall_ms() + _MAX_SKEW_MS
+        if entry_ms >= _BEYOND_ANY_CLOCK_MS or (self._trusts_clock and entry_ms > limit_ms):
             return True
-        self._near = b"%d" % latest
+        self._limit = b"%d" % limit_ms
         return False
 
-    def learn(self, entry_id: bytes) -> None:
-        """Take in the id that the server gave the first entry of a stream that was created again.
+    def check_clock(self, first_id: bytes) -> None:
+        """Compare the local clock with the id that the server gave the first entry of a stream that was created again.
 
-        If that id is of the far future as well, the clock of this machine is wrong, and it is not used any more.
+        If that id is of the far future as well, the local clock is wrong.  It is not used any more, or the stream would
+        be created again for ever.
         """
-        self._trusts_clock = self._trusts_clock and not self.holds(entry_id)
+        self._trusts_clock = self._trusts_clock and not self.holds(first_id)
 
     def may_recreate(self, key: bytes, now: float) -> bool:
         """Return whether the stream `key` may be created again now: once a second, `now` being monotonic seconds."""
@@ -76,10 +87,16 @@ def number(entry_id: bytes) -> tuple[int, int]:
     return int(milliseconds), int(sequence)
 
 
+def time_ms(entry_id: bytes) -> int:
+    """Return when an entry was added, in milliseconds of the server's clock."""
+    milliseconds, _ = number(entry_id)
+    return milliseconds
+
+
 def after(entry_id: bytes) -> bytes:
     """Return the next id of the same millisecond; `entry_id` itself if there is none."""
     milliseconds, sequence = number(entry_id)
-    return b"%d-%d" % (milliseconds, min(sequence + 1, (1 << 64) - 1))
+    return b"%d-%d" % (milliseconds, min(sequence + 1, _MAX_SEQUENCE))
 
 
 def entries_of(reply: Any) -> list[Any]:
@@ -91,7 +108,7 @@ def entries_of(reply: Any) -> list[Any]:
 
 
 def fields_of(reply: Any) -> dict[bytes, Any]:
-    """Return the fields in a reply of XINFO: a map in RESP3, a flat list in RESP2."""
+    """Return the pairs in a reply such as that of XINFO: a map in RESP3, a flat list in RESP2."""
     return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
 
 

@@ -1,12 +1,18 @@
-"""Checks a Redis URL, and turns it into the arguments of a redis-py connection."""
+"""Checks a Redis URL, and turns it into the class and the arguments of a redis-py connection.
+
+An application should be able to share its URL with raftplug.  So a URL means what it means to redis-py, and oddities
+that redis-py ignores get only a warning.  The options for timeouts, retries and pools are accepted and ignored, because
+the transport has its own timeouts and retries, and no pool.  No message quotes a value, which may be a password.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache, lru_cache
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -17,14 +23,17 @@ from raftplug._util.foreign import is_interrupt, short
 from raftplug.errors import InvalidArgument
 from raftplug.transport.redis.errors import CONNECT_S
 
+DEFAULT_PORT: Final = 6379
+_DEFAULT_SENTINEL_PORT: Final = 26379
+_MAX_DATABASE_DIGITS: Final = 9
 _FORMS: Final = (
     "expected redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "
     "redis+sentinel://HOST:26379/SERVICE or redis+cluster://HOST:6379"
 )
-# An application may share its URL with raftplug, which has its own timeouts and retries, and no pool.
 _OVERRIDDEN: Final = {"socket_timeout": CONNECT_S, "socket_connect_timeout": CONNECT_S, "retry_on_timeout": False}
 _IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval", *_OVERRIDDEN)
-_OF_SENTINELS: Final = ("sentinel_username", "sentinel_password")
+_SENTINEL_OPTIONS: Final = ("sentinel_username", "sentinel_password")
+_WITH_SEVERAL_HOSTS: Final = ("redis+sentinel", "redis+cluster")
 
 
 class RedisURL(NamedTuple):
@@ -33,20 +42,20 @@ class RedisURL(NamedTuple):
     Args:
         scheme: the canonical one, without the s of TLS.
         hosts: the server, the sentinels, or the seed nodes of a Redis Cluster.
-        service: the name under which sentinels know the primary.
         connection: redis-py's connection class.
         arguments: of that class.
-        sentinel_connection, sentinel_arguments: the same for a sentinel.
+        service: the name under which sentinels know the primary.
+        sentinel_connection, sentinel_arguments: as `connection` and `arguments`, for a sentinel.
         source: the URL, if it was read from files.
     """
 
     scheme: str
     hosts: list[tuple[str, int]]
-    service: str
     connection: Callable[..., Any]
     arguments: dict[str, Any]
-    sentinel_connection: Callable[..., Any]
-    sentinel_arguments: dict[str, Any]
+    service: str = ""
+    sentinel_connection: Callable[..., Any] = Connection
+    sentinel_arguments: Mapping[str, Any] = MappingProxyType({})
     source: urls.FromFiles | None = None
 
 
@@ -62,9 +71,10 @@ class ParsedURL(str):
 
 def own_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a connection with raftplug's timeouts, and without retries or CLIENT SETINFO."""
-    unnamed = ("driver_info",) if "driver_info" in _parameters(Connection) else ("lib_name", "lib_version")
+    # None in these suppresses CLIENT SETINFO.  Their names depend on the release of redis-py.
+    setinfo = ("driver_info",) if "driver_info" in _parameters(Connection) else ("lib_name", "lib_version")
     kept = {name: value for name, value in arguments.items() if name not in _IGNORED}
-    return {**kept, **_OVERRIDDEN, **dict.fromkeys(unnamed)}
+    return {**kept, **_OVERRIDDEN, **dict.fromkeys(setinfo)}
 
 
 def parse(text: str) -> RedisURL:
@@ -75,76 +85,103 @@ def parse(text: str) -> RedisURL:
     """
     if isinstance(text, ParsedURL):
         return text.parsed
-    scheme = urls.REDIS_SCHEMES.get(urls.scheme_of(text))
-    if scheme is None:
+    given_scheme = urls.REDIS_SCHEMES.get(urls.scheme_of(text))
+    if given_scheme is None:
         raise _invalid(_FORMS)
-    needs_tls, scheme = scheme.startswith("rediss"), scheme.replace("rediss", "redis")
-    is_unix, has_sentinels = scheme == "unix", scheme == "redis+sentinel"
-    known = _parameters(UnixDomainSocketConnection) if is_unix else {*_parameters(SSLConnection), "ssl"}
-    names = sorted({*known, *_IGNORED, *(_OF_SENTINELS if has_sentinels else ())})
-    unset = _unknown_and_unset(text, names)
-    url = urls.parse(text, options=[*names, *unset], what="Redis URL", several_hosts="+" in scheme, strict=True)
-    for name in unset:
-        _warn(f"the unknown option {short(name)} has no value, and is ignored")
+    scheme = given_scheme.replace("rediss", "redis")
+    url = _split(text, scheme)
+
     # As in redis-py, an empty option is unset, and the first of two wins.
     options = {name: value for name, value in reversed(url.pairs) if value and name not in _IGNORED}
-    of_sentinels = {name.removeprefix("sentinel_"): options.pop(name, None) for name in _OF_SENTINELS}
-    connection: Any = UnixDomainSocketConnection if is_unix else _tcp(needs_tls, options.pop("ssl", None))
-    arguments = {name: _argument(connection, name, value) for name, value in options.items()}
+    sentinel_login = {name.removeprefix("sentinel_"): options.pop(name, None) for name in _SENTINEL_OPTIONS}
+    connection: Any = UnixDomainSocketConnection
+    if scheme != "unix":
+        connection = _tcp_connection(options.pop("ssl", None), needs_tls=given_scheme.startswith("rediss"))
+    arguments = {name: _convert_option(connection, name, value) for name, value in options.items()}
 
-    service, database = "", "" if is_unix else url.path.strip("/")
-    if has_sentinels:
-        service, _, database = database.partition("/")
-        if not service:
-            raise _invalid(f"the Sentinel service name is missing; {_FORMS}")
-    if database and not (database.isdecimal() and len(database) < 10):
-        if database.isdecimal() or "=" in database:  # Too long, or options that lack their question mark.
-            raise _invalid("the database must be a number")
-        _warn("the database is not a number, and is ignored; write /0")  # As in redis-py.
-        database = ""
-    if database and scheme != "redis+cluster":
-        arguments.setdefault("db", int(database))
-    elif database and int(database) != arguments.get("db", 0):
+    service, database = _read_path(url.path, scheme)
+    if database is not None and scheme != "redis+cluster":
+        arguments.setdefault("db", database)
+    elif database is not None and database != arguments.get("db", 0):
         # Selecting it would fail on Redis, and on Valkey 9 it would part this process from those of earlier releases.
         _warn(
             f"the database number in the path of a Cluster's URL is ignored, so database {arguments.get('db', 0)} is "
-            f"used; remove it, or on Valkey 9 or later give every node and client ?db={int(database)} instead"
+            f"used; remove it, or on Valkey 9 or later give every node and client ?db={database} instead"
         )
-    if "+" in scheme and not all(host for host, _ in url.hosts):
+    if scheme in _WITH_SEVERAL_HOSTS and not all(host for host, _ in url.hosts):
         raise _invalid(f"a host is missing; {_FORMS}")
 
     parts: dict[str, Any] = {"username": url.username, "password": url.password}
-    parts |= {"path": url.path} if is_unix else {"host": url.host, "port": url.port}
+    parts |= {"path": url.path} if scheme == "unix" else {"host": url.host, "port": url.port}
     arguments |= {name: value for name, value in parts.items() if value not in ("", None)}
-    # A URL means the same with every release of redis-py, whose defaults for these two have changed.
+    # The defaults of redis-py for these two have changed, but a URL must mean the same with each of its releases.
     arguments = own_arguments({"protocol": 3, **arguments})
     if connection is SSLConnection:
         arguments.setdefault("ssl_check_hostname", arguments.get("ssl_cert_reqs") != "none")
+
     try:
         f"{url.username}{url.password}".encode()
-        connection(**arguments)
+        connection(**arguments)  # This checks the combination of the options, and does not connect.
     except UnicodeError:
         raise _invalid("the user name or password is not UTF-8; write % as %25") from None
     except Exception as error:
         if is_interrupt(error):
             raise
         raise _invalid(f"conflicting options: {', '.join(options)}") from None
-    usual = 26379 if has_sentinels else 6379
-    hosts = [(host, usual if port is None else port) for host, port in url.hosts]
+
+    default_port = _DEFAULT_SENTINEL_PORT if scheme == "redis+sentinel" else DEFAULT_PORT
     return RedisURL(
-        scheme,
-        hosts,
-        service,
-        connection,
-        arguments,
-        connection,
-        {**arguments, "db": 0, "client_name": None, **of_sentinels},
-        text if isinstance(text, urls.FromFiles) else None,
+        scheme=scheme,
+        hosts=[(host, default_port if port is None else port) for host, port in url.hosts],
+        connection=connection,
+        arguments=arguments,
+        service=service,
+        sentinel_connection=connection,
+        sentinel_arguments={**arguments, "db": 0, "client_name": None, **sentinel_login},
+        source=text if isinstance(text, urls.FromFiles) else None,
     )
 
 
+def _split(text: str, scheme: str) -> urls.URL:
+    """Split the URL into its parts.  An option that this scheme does not have is an error, unless it is empty."""
+    known = {*_parameters(UnixDomainSocketConnection)} if scheme == "unix" else {*_parameters(SSLConnection), "ssl"}
+    known.update(_IGNORED)
+    if scheme == "redis+sentinel":
+        known.update(_SENTINEL_OPTIONS)
+    names = sorted(known)
+    unset = _unknown_and_unset(text, names)
+    several_hosts = scheme in _WITH_SEVERAL_HOSTS
+    url = urls.parse(text, options=[*names, *unset], what="Redis URL", several_hosts=several_hosts, strict=True)
+    for name in unset:
+        _warn(f"the unknown option {short(name)} has no value, and is ignored")
+    return url
+
+
+def _read_path(path: str, scheme: str) -> tuple[str, int | None]:
+    """Return the service and the database in a URL's path, which is /DB, or /SERVICE/DB with sentinels."""
+    if scheme == "unix":  # The path is that of the socket.
+        return "", None
+    service = ""
+    database = path.strip("/")
+    if scheme == "redis+sentinel":
+        service, _, database = database.partition("/")
+        if not service:
+            raise _invalid(f"the Sentinel service name is missing; {_FORMS}")
+    if not database:
+        return service, None
+    if database.isdecimal() and len(database) <= _MAX_DATABASE_DIGITS:
+        return service, int(database)
+    if database.isdecimal() or "=" in database:  # Too long, or options that lack their question mark.
+        raise _invalid("the database must be a number")
+    _warn("the database is not a number, and is ignored; write /0")  # redis-py ignores it too.
+    return service, None
+
+
 def _unknown_and_unset(text: str, known: list[str]) -> list[str]:
-    """The unknown options without a value, which redis-py ignores; none if they may be the rest of a password."""
+    """Return the unknown options without a value, which redis-py ignores.
+
+    If a password is among the options, return none: such a name may be its rest, after an unescaped "&".
+    """
     pairs = parse_qsl(text.strip().partition("?")[2], keep_blank_values=True)
     if any("password" in name for name, _ in pairs):
         return []
@@ -152,12 +189,13 @@ def _unknown_and_unset(text: str, known: list[str]) -> list[str]:
     return [name for name, _ in pairs if name.isidentifier() and name not in given and name not in known]
 
 
-@lru_cache(64)  # A URL is parsed several times.
+@lru_cache(64)  # A URL is parsed several times, but each warning is logged once.
 def _warn(problem: str) -> None:
     logging.getLogger("raftplug").warning("Redis URL: %s", problem)
 
 
-def _tcp(needs_tls: bool, ssl: str | None) -> type:
+def _tcp_connection(ssl: str | None, *, needs_tls: bool) -> type:
+    """Return the connection class, given the option `ssl` and whether the scheme is one with TLS."""
     try:
         has_tls = needs_tls if ssl is None else reading.boolean(ssl)
     except InvalidArgument:
@@ -167,8 +205,8 @@ def _tcp(needs_tls: bool, ssl: str | None) -> type:
     return SSLConnection if has_tls else Connection
 
 
-def _argument(connection: Any, name: str, text: str) -> Any:
-    """The value of one option, converted and checked by redis-py."""
+def _convert_option(connection: Any, name: str, text: str) -> Any:
+    """Return the value of one option, converted and checked by redis-py."""
     if name not in _parameters(connection):
         raise _invalid(f"option {name!r} requires TLS: use rediss:// or ssl=true")
     try:
@@ -189,7 +227,7 @@ def _argument(connection: Any, name: str, text: str) -> Any:
 
 @cache
 def _parameters(connection: type) -> frozenset[str]:
-    """The keyword arguments of a connection class, with those that it passes on to its base class."""
+    """Return the keyword arguments of a connection class, with those that it passes on to its base class."""
     names = inspect.signature(connection).parameters.keys()
     return frozenset(names - {"kwargs"}).union(_parameters(connection.__mro__[1]) if "kwargs" in names else ())
 

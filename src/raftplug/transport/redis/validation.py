@@ -1,10 +1,12 @@
-"""What can be known of a Redis transport's arguments without a connection."""
+"""Checks the arguments of a Redis transport without connecting: the key prefix, the URL, and its TLS files."""
 
 from __future__ import annotations
 
 import os
 import re
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from raftplug.errors import InvalidArgument
@@ -21,16 +23,27 @@ def check_prefix(prefix: str) -> None:
 
 def check_url(url: str) -> None:
     """Raise InvalidArgument if the URL is invalid, or a TLS file that it names cannot be loaded."""
-    given, context = parse(url).arguments, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trusted, own, key = (given.get(f"ssl_{name}") for name in ("ca_certs", "certfile", "keyfile"))
-    if (directory := given.get("ssl_ca_path")) and not os.path.isdir(directory):
-        raise InvalidArgument(f"ssl_ca_path {directory} is not a directory")
-    files = f"ssl_ca_certs {trusted}"
+    arguments = parse(url).arguments
+    ca_directory = arguments.get("ssl_ca_path")
+    ca_file = arguments.get("ssl_ca_certs")
+    certificate = arguments.get("ssl_certfile")
+    key = arguments.get("ssl_keyfile")
+    if ca_directory and not os.path.isdir(ca_directory):
+        raise InvalidArgument(f"ssl_ca_path {ca_directory} is not a directory")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if ca_file:
+        with _loading(f"ssl_ca_certs {ca_file}"):
+            context.load_verify_locations(ca_file)
+    if certificate or key:
+        password = arguments.get("ssl_password") or ""  # With None, OpenSSL would prompt on the terminal.
+        with _loading(f"ssl_certfile {certificate} with ssl_keyfile {key or certificate}"):
+            context.load_cert_chain(certificate or "", key, password)
+
+
+@contextmanager
+def _loading(files: str) -> Iterator[None]:
+    """Turn a failure to load these files into InvalidArgument."""
     try:
-        if trusted:
-            context.load_verify_locations(trusted)
-        files = f"ssl_certfile {own} with ssl_keyfile {key or own}"
-        if own or key:
-            context.load_cert_chain(own or "", key, given.get("ssl_password") or "")  # Never prompts.
+        yield
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"cannot load {files}: {getattr(error, 'strerror', None) or error}") from None

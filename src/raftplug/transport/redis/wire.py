@@ -1,4 +1,8 @@
-"""An open connection to a Redis: a non-blocking socket, its parser, and the encoding of commands."""
+"""An open connection to a Redis: a non-blocking socket, the parser of its replies, and the encoding of commands.
+
+redis-py opens the connection and logs in.  After that only its socket is used, because redis-py's own calls block, and
+the transport must poll several sockets in one thread.  hiredis parses the replies.
+"""
 
 from __future__ import annotations
 
@@ -26,24 +30,35 @@ class Wire:
     Attributes:
         fd: the socket's file descriptor.
         is_plain: whether the socket has no TLS.
-        moved: whether bytes arrived, or blocked ones left, since the owner last cleared this: a sign of life.
+        has_progressed: a sign of life: bytes have arrived, or a part of a long write has left.  The caller clears it.
         out: the bytes to send.
         peer: IP address and port of the server, over TCP.
     """
 
-    __slots__ = ("_buffer", "_connection", "_ending", "_reader", "_socket", "fd", "is_plain", "moved", "out", "peer")
+    __slots__ = (
+        "_buffer",
+        "_connection",
+        "_end_reason",
+        "_parser",
+        "_socket",
+        "fd",
+        "has_progressed",
+        "is_plain",
+        "out",
+        "peer",
+    )
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._socket: socket.socket = connection._sock  # redis-py has no public name for it.
         self._socket.setblocking(False)
         self.is_plain = not isinstance(self._socket, ssl.SSLSocket)
-        self._reader = hiredis.Reader(notEnoughData=PARTIAL)
+        self._parser = hiredis.Reader(notEnoughData=PARTIAL)
         self._buffer = bytearray(READ_BYTES)
-        self._ending = ""
+        self._end_reason = ""  # Why the connection has ended, once it has.
         self.fd = self._socket.fileno()
         self.peer = self._socket.getpeername()[:2]
-        self.moved = False
+        self.has_progressed = False
         self.out = bytearray()
 
     def greeting(self, field: str) -> str:
@@ -65,12 +80,12 @@ class Wire:
             except _WOULD_BLOCK:
                 return
             except OSError as error:
-                raise Lost(self._failed(error)) from None
+                raise Lost(self._handle_error(error)) from None
             if count == len(out):
                 out.clear()
                 return
             del out[:count]
-            self.moved = True
+            self.has_progressed = True
 
     def read(self) -> list[Any]:
         """Return the complete replies that have arrived, also those before the end of the connection.
@@ -78,63 +93,65 @@ class Wire:
         Raises:
             Lost: the connection ended, and no reply is left.
         """
-        while not self._ending:
+        while not self._end_reason:
             try:
                 count = self._socket.recv_into(self._buffer)
             except _WOULD_BLOCK:
                 break
             except OSError as error:
-                self._ending = self._failed(error)
+                self._end_reason = self._handle_error(error)
                 break
             if not count:
-                self._ending = "the server closed the connection"
+                self._end_reason = "the server closed the connection"
                 break
-            self.moved = True
-            self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # Its stub lacks bytearray.
+            self.has_progressed = True
+            self._parser.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # Its stub lacks bytearray.
             if count < READ_BYTES and self.is_plain:
-                break  # The socket is empty: this saves a system call.
+                break  # The socket is empty, so save a system call.  TLS returns one record at a time.
         try:
-            replies: list[Any] = list(iter(self._reader.gets, PARTIAL))
+            replies: list[Any] = list(iter(self._parser.gets, PARTIAL))
         except hiredis.ProtocolError:
             raise Lost(NO_REDIS) from None
+        # RESP3 lets a server send notifications, which answer no command.
         if hiredis.PushNotification in map(type, replies):
             replies = [reply for reply in replies if not isinstance(reply, hiredis.PushNotification)]
-        if self._ending and not replies:
-            raise Lost(self._ending)
+        if self._end_reason and not replies:
+            raise Lost(self._end_reason)
         return replies
 
-    def _failed(self, error: OSError) -> str:
+    def _handle_error(self, error: OSError) -> str:
+        """Clean up after an error of the socket, and return its text."""
         if not self.is_plain:
             tls.clear_errors()
         return os_text(error)
 
     def feed(self, data: bytes) -> None:
-        """Take bytes that another reader of the socket has received; `read` returns their replies."""
-        self._reader.feed(data)
+        """Add bytes that the fast path has read from the socket, but not parsed.  `read` returns their replies."""
+        self._parser.feed(data)
 
-    def has_part(self) -> bool:
-        """Return whether the beginning of a reply is here that is not complete."""
-        return bool(self._reader.has_data())
+    def has_partial_reply(self) -> bool:
+        """Return whether the parser holds the beginning of a reply."""
+        return bool(self._parser.has_data())
 
     def close(self) -> None:
         """Close the connection."""
         self._connection.disconnect()
 
     def forked(self) -> None:
-        """In a child: close its copy of the socket, and send nothing to the server."""
+        """In a forked child: close its copy of the socket, and send nothing to the server."""
         self._socket.close()
 
 
 def pack(*words: bytes) -> bytes:
-    """Return a command as the server reads it."""
+    """Encode a command in RESP, the protocol of Redis: as an array of strings."""
     return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
 
 
 def pack_beginning(*words: bytes) -> bytes:
-    """Return a command without its last word, which `pack_last` packs."""
+    """Encode a command without its last word, for which the array leaves room."""
     return b"*%d\r\n" % (len(words) + 1) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
 
 
 def pack_last(word: bytes) -> bytes:
-    """Return the last word of a command that `pack_beginning` began."""
+    """Encode one string, such as the last word of a command from `pack_beginning`."""
     return b"$%d\r\n%b\r\n" % (len(word), word)

@@ -1,0 +1,429 @@
+"""Which server holds a key at present, and how to connect to it.
+
+Each kind of URL has its class: `Route` for one server, `_SentinelRoute` for a primary that sentinels name, and
+`_ClusterRoute` for a Redis Cluster.  `route` chooses among them.  redis-py does only the handshake, with TLS and the
+login; the transport then uses the socket by itself.
+
+An *address* is the text by which the transport knows a server: host:port, the path of a unix socket, or the service
+that sentinels monitor.  An `Endpoint` is a host and a port.  `connect`, `ping` and `survey` block, so other threads run
+them; the transport's loop calls the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import socket
+from collections import Counter
+from typing import Any, Final
+
+import redis
+
+from raftplug.transport.redis.errors import (
+    OTHER_MACHINE,
+    REFUSED,
+    Lost,
+    as_text,
+    connect_text,
+    is_untrusted,
+    may_pass,
+    sentinel_text,
+)
+from raftplug.transport.redis.fake import Bridge, is_fake
+from raftplug.transport.redis.login import Login
+from raftplug.transport.redis.url import DEFAULT_PORT, RedisURL, parse
+
+_MAX_KEYS: Final = 10_000
+_MAX_SERVERS: Final = 100
+
+# Seconds between two surveys.
+_DNS_SURVEY_S: Final = 2.0
+_SENTINEL_SURVEY_S: Final = 1.0
+_CLUSTER_SURVEY_S: Final = 10.0
+
+Endpoint = tuple[str, int]
+
+
+class Route:
+    """The server that a URL names, and the way to connect to it.  Subclasses are for several servers.
+
+    Attributes:
+        clustered: whether the servers form a Redis Cluster.
+        only_local: whether to refuse every server that other machines can reach, whatever a sentinel or a Redis Cluster
+            says; set where there is no cluster key.
+        is_local: whether only processes of this machine can reach the server: by a unix socket or a loopback address.
+        has_password: whether the URL has one.
+        is_resp3: False if the URL asks for RESP2.
+        survey_s: seconds between two calls of `survey`; 0 if the server cannot change.
+        migrating_keys: those whose slot is migrating in a Redis Cluster: ASKING precedes each command about them.
+        supports_asking: False after a server has refused ASKING.
+    """
+
+    clustered = False
+    only_local = False
+    supports_asking = True
+
+    def __init__(self, url: RedisURL) -> None:
+        options = url.arguments
+        host = str(options.get("host", "localhost"))
+        self._connection_class = url.connection
+        self._login = Login(url, "arguments")
+        self._endpoint = (host, int(options.get("port", DEFAULT_PORT)))
+        self._address = str(options.get("path") or _address_of(*self._endpoint))
+        self._surveys: list[set[Endpoint]] = [set(), set()]  # The last results; empty where one is missing.
+        self.is_resp3 = str(options.get("protocol")) != "2"
+        self.has_password = _has_password(options)
+        self.is_local = bool(options.get("path")) or _is_loopback(host) or is_fake(url.connection)
+        self.migrating_keys: set[bytes] = set()
+        # Another class may go through a tunnel, so that the socket's peer is never the server that DNS names.
+        is_direct = url.connection in (redis.Connection, redis.SSLConnection)
+        self.survey_s = _DNS_SURVEY_S if is_direct and _is_host_name(host) and not self.is_local else 0.0
+
+    def address(self, key: bytes) -> str:
+        """Return host:port, or a socket's path, of the server that holds `key`."""
+        return self._address
+
+    def redirect(self, key: bytes, text: str) -> bool:
+        """Follow the MOVED or ASK reply `text` about `key`.  Returns False if this route cannot follow it."""
+        return False
+
+    def knows(self, key: bytes) -> bool:
+        """Return whether a server has confirmed that `address` is right for `key`."""
+        return True
+
+    def confirm(self, key: bytes, address: str) -> None:
+        """Remember that the server at `address` holds `key`."""
+
+    def failed(self, address: str) -> None:
+        """Prefer other servers from now on, since the one at `address` is not usable."""
+
+    def candidates(self) -> list[str]:
+        """Return the addresses of which any one is enough to start."""
+        return [self.address(b"")]
+
+    def survey(self) -> set[Endpoint]:
+        """Ask DNS, the sentinels or the Redis Cluster which servers there are now.  Blocks; any thread."""
+        return _resolve(self._endpoint)
+
+    def apply_survey(self, endpoints: set[Endpoint]) -> None:
+        """Remember the result of `survey`; it is empty if the survey failed."""
+        # DNS may name only some of several equal servers at a time, so a server is outdated only after two surveys.
+        self._surveys = [self._surveys[-1], endpoints]
+
+    def is_outdated(self, peer: Endpoint) -> bool:
+        """Return whether the last surveys name other servers than the one at this IP address and port."""
+        return all(endpoints and peer not in endpoints for endpoints in self._surveys)
+
+    def close(self) -> None:
+        """Close the connections that surveys use."""
+
+    def connect(self, address: str) -> Any:
+        """Return a connection of redis-py, authenticated.  Blocks.
+
+        Raises:
+            Lost: connecting failed.
+        """
+        return self._login.open(self._endpoint, lambda options: _open(self._connection_class, options))
+
+    def ping(self, address: str) -> None:
+        """Connect, send PING and disconnect.  Blocks, and raises as `connect`."""
+        connection = self.connect(address)
+        if not isinstance(connection, Bridge):
+            _call(connection, "PING")
+        connection.disconnect()
+
+    def _connect_to(self, endpoint: Endpoint, named_by: str) -> Any:
+        """Connect to a server that sentinels or a Redis Cluster have named.  `named_by` begins the text of an error."""
+        if self.only_local and not _is_loopback(endpoint[0]):
+            raise Lost(f"{named_by} {OTHER_MACHINE.format(host=endpoint[0])}")
+        return self._login.open(endpoint, lambda options: self._handshake(endpoint, options))
+
+    def _handshake(self, endpoint: Endpoint, options: dict[str, Any]) -> Any:
+        return _open(self._connection_class, _with_endpoint(endpoint, options))
+
+
+class _SentinelRoute(Route):
+    """redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB: the primary is the one that most sentinels name."""
+
+    def __init__(self, url: RedisURL) -> None:
+        super().__init__(url)
+        self._url = url
+        self._address = url.service
+        self._sentinel_login = Login(url, "sentinel_arguments")
+        self.is_local = all(_is_loopback(host) for host, _ in url.hosts)  # `only_local` covers the primary.
+        self.survey_s = _SENTINEL_SURVEY_S
+        self._unreachable: set[Endpoint] = set()  # These sentinels are asked last.
+        self._idle_connections: dict[Endpoint, Any] = {}  # To sentinels.  A thread removes one while it uses it.
+        self._closed = False
+
+    def survey(self) -> set[Endpoint]:
+        return _resolve(self._find_primary())
+
+    def apply_survey(self, endpoints: set[Endpoint]) -> None:
+        self._surveys = [endpoints]
+
+    def close(self) -> None:
+        self._closed = True
+        with contextlib.suppress(KeyError):  # Another thread may take the last one at any moment.
+            while True:
+                _, connection = self._idle_connections.popitem()
+                connection.disconnect()
+
+    def connect(self, address: str) -> Any:
+        return self._connect_to(self._find_primary(), "the sentinel")
+
+    def _find_primary(self) -> Endpoint:
+        """Ask the sentinels until a majority agrees, and return the server that most of them name.
+
+        A sentinel that is cut off from the others goes on naming the old primary, so one answer is not enough.
+        """
+        sentinels = self._url.hosts
+        answers: dict[Endpoint, Endpoint] = {}
+        errors = []
+        for sentinel in sorted(sentinels, key=self._unreachable.__contains__):
+            try:
+                named = self._ask_sentinel(sentinel)
+            except Lost as error:
+                self._unreachable.add(sentinel)
+                errors.append(f"sentinel {_address_of(*sentinel)}: {sentinel_text(str(error))}")
+                continue
+            self._unreachable.discard(sentinel)
+            answers[sentinel] = named
+            if 2 * list(answers.values()).count(named) > len(sentinels):
+                break
+        if not answers:
+            raise Lost(max(errors, key=may_pass))  # If one error may pass, waiting may help.
+        # The order of the URL breaks a tie, so that all processes choose alike.
+        votes = Counter(answers[each] for each in sentinels if each in answers)
+        primary, _ = votes.most_common(1)[0]
+        return primary
+
+    def _ask_sentinel(self, sentinel: Endpoint) -> Endpoint:
+        """Return the primary according to one sentinel.  The connection is kept for the next survey."""
+        url = self._url
+        reused = self._idle_connections.pop(sentinel, None)
+        connection = reused or self._sentinel_login.open(
+            sentinel, lambda options: _open(url.sentinel_connection, _with_endpoint(sentinel, options))
+        )
+        try:
+            reply = _call(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", url.service)
+        except Lost:
+            if reused is None:
+                raise
+            return self._ask_sentinel(sentinel)  # The connection may have ended while it was idle: try a new one.
+        if self._idle_connections.setdefault(sentinel, connection) is not connection:
+            connection.disconnect()  # Another thread has stored one meanwhile.
+        if self._closed:  # `close` ran while this thread held the connection.
+            self.close()
+        if not (isinstance(reply, list) and len(reply) == 2 and as_text(reply[1]).isdecimal()):
+            raise Lost(f"it knows no service {url.service}: check the service name in the URL")
+        return as_text(reply[0]), int(reply[1])
+
+
+class _ClusterRoute(Route):
+    """redis+cluster://HOST:PORT,HOST:PORT: each key is on the server that owns its hash slot.
+
+    The slots are not computed here.  A command about a new key goes to any known server, which executes it or names the
+    right server: by MOVED, or by ASK while the slot migrates.
+    """
+
+    clustered = True
+
+    def __init__(self, url: RedisURL) -> None:
+        super().__init__(url)
+        self._seeds = [_address_of(*each) for each in url.hosts]
+        # The first is asked about new keys.  The list is replaced, not changed, because other threads read it.
+        self._servers = list(self._seeds)
+        self.is_local = all(_is_loopback(host) for host, _ in url.hosts)  # `only_local` covers the other servers.
+        self.survey_s = _CLUSTER_SURVEY_S
+        self._key_servers: dict[bytes, str] = {}  # The address of each key's server, as far as known.
+        self._hosts = [host for host, _ in url.hosts]
+        self._last_verified_name = ""  # For TLS: the name that the last certificate was valid for.
+
+    def address(self, key: bytes) -> str:
+        return self._key_servers.get(key) or self._servers[0]
+
+    def redirect(self, key: bytes, text: str) -> bool:
+        is_ask = text.startswith("ASK")
+        endpoint = _endpoint_of(text.rpartition(" ")[2])  # The reply is "MOVED SLOT HOST:PORT", or the same with ASK.
+        if endpoint is None or (is_ask and not self.supports_asking):
+            return False
+        host, port = endpoint
+        if not host:  # Then it is the host of the server that answered.
+            host = self.address(key).rpartition(":")[0].strip("[]")
+        address = _address_of(host, port)
+        self.confirm(key, address)
+        if is_ask:
+            self.migrating_keys.add(key)
+        else:
+            self.migrating_keys.discard(key)
+        if address not in self._servers and len(self._servers) < _MAX_SERVERS:
+            self._servers = [*self._servers, address]
+        return True
+
+    def knows(self, key: bytes) -> bool:
+        return key in self._key_servers
+
+    def confirm(self, key: bytes, address: str) -> None:
+        if len(self._key_servers) > _MAX_KEYS:
+            self._key_servers.clear()  # Clients come and go.  Redirects teach the keys that are in use again.
+        self._key_servers[key] = address
+
+    def failed(self, address: str) -> None:
+        self._key_servers = {key: server for key, server in self._key_servers.items() if server != address}
+        self._servers = sorted(self._servers, key=lambda server: server == address)  # It moves to the end.
+
+    def candidates(self) -> list[str]:
+        return self._servers
+
+    def survey(self) -> set[Endpoint]:
+        for address in self._servers:
+            try:
+                connection = self.connect(address)
+            except Lost:
+                continue
+            nodes = as_text(_call(connection, "CLUSTER", "NODES"))
+            connection.disconnect()
+            return _parse_cluster_nodes(nodes)
+        return set()
+
+    def apply_survey(self, endpoints: set[Endpoint]) -> None:
+        self.migrating_keys.clear()  # A migration that still lasts is found again.
+        self.supports_asking = True
+        if endpoints:
+            surveyed = sorted(_address_of(*each) for each in endpoints)
+            present = [*self._seeds, *surveyed[:_MAX_SERVERS]]
+            kept = [each for each in self._servers if each in present]  # They keep their order of preference.
+            self._servers = list(dict.fromkeys([*kept, *present]))
+
+    def connect(self, address: str) -> Any:
+        host, _, port = address.rpartition(":")
+        return self._connect_to((host.strip("[]"), int(port)), "the Redis Cluster")
+
+    def _handshake(self, endpoint: Endpoint, options: dict[str, Any]) -> Any:
+        """Connect.  At an IP address that the cluster has named, accept also a certificate for a host of the URL.
+
+        A cluster may name its servers by IP address, while their certificates have only the name that users know.
+        """
+        host, _ = endpoint
+        if self._connection_class is not redis.SSLConnection or _is_host_name(host) or host in self._hosts:
+            return super()._handshake(endpoint, options)
+        errors = []
+        names = dict.fromkeys([host, *self._hosts])
+        for name in sorted(names, key=lambda each: each != self._last_verified_name):  # That one is tried first.
+            try:
+                connection = _open(_VerifiedAs, {**_with_endpoint(endpoint, options), "name": name})
+            except Lost as error:
+                if not is_untrusted(str(error)):
+                    raise
+                errors.append(str(error))
+            else:
+                self._last_verified_name = name
+                return connection
+        raise Lost(errors[0])
+
+
+class _VerifiedAs(redis.SSLConnection):
+    """Connects to `host`, and verifies that the certificate is valid for `name`."""
+
+    def __init__(self, name: str, **options: Any) -> None:
+        super().__init__(**options)
+        self._verified_name = name
+
+    def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
+        address = self.host
+        self.host = self._verified_name  # redis-py verifies the certificate against this attribute.
+        try:
+            return super()._wrap_socket_with_ssl(sock)  # type: ignore[no-untyped-call]
+        finally:
+            self.host = address
+
+
+def route(url: str) -> Route:
+    """Return the route to the server, or servers, that a URL names.
+
+    Raises:
+        InvalidArgument: the URL is invalid; the text does not repeat it.
+    """
+    parsed = parse(url)
+    kinds = {"redis+sentinel": _SentinelRoute, "redis+cluster": _ClusterRoute}
+    return kinds.get(parsed.scheme, Route)(parsed)
+
+
+def _parse_cluster_nodes(reply: str) -> set[Endpoint]:
+    """Return the servers in a reply to CLUSTER NODES, each by its IP address and also by its host name."""
+    found = set()
+    for line in reply.splitlines():  # ID IP:PORT@BUS_PORT[,HOSTNAME] …
+        address, hostname, *_ = f"{line.split()[1]},".split(",")
+        if endpoint := _endpoint_of(address.partition("@")[0]):
+            ip, port = endpoint
+            found |= {(host, port) for host in (hostname, ip) if host}
+    return found
+
+
+def _with_endpoint(endpoint: Endpoint, options: dict[str, Any]) -> dict[str, Any]:
+    return {**options, "host": endpoint[0], "port": endpoint[1]}
+
+
+def _address_of(host: Any, port: Any) -> str:
+    return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"  # Any other name may come to mean another machine.
+
+
+def _is_host_name(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return False
+
+
+def _endpoint_of(address: str) -> Endpoint | None:
+    """Parse host:port; None if it is invalid, or the host is "?", as a Redis Cluster writes for an unknown one."""
+    host, colon, port = address.rpartition(":")
+    return (host.strip("[]"), int(port)) if colon and port.isdecimal() and host != "?" else None
+
+
+def _resolve(endpoint: Endpoint) -> set[Endpoint]:
+    found = socket.getaddrinfo(*endpoint, 0, socket.SOCK_STREAM)
+    return {(str(address[0]), int(address[1])) for *_, address in found}
+
+
+def _has_password(options: dict[str, Any]) -> bool:
+    return bool(options.get("password") or options.get("credential_provider"))
+
+
+def _open(connection_class: Any, options: dict[str, Any]) -> Any:
+    """Return a connection of redis-py after its handshake, or raise `Lost`."""
+    connection = connection_class(**options)
+    try:
+        connection.connect()
+        if is_fake(connection_class):
+            return Bridge(connection)
+        sock = connection._sock
+        is_tcp = sock.family in (socket.AF_INET, socket.AF_INET6)
+        is_connected_to_itself = is_tcp and sock.getsockname() == sock.getpeername()
+    except Exception as error:  # A credential provider may raise anything.
+        connection.disconnect()
+        raise Lost(connect_text(error, _has_password(options))) from None
+    if is_connected_to_itself:
+        # No server listens: the kernel chose the wanted port for this end, and connected the socket to itself.
+        connection.disconnect()
+        raise Lost(REFUSED)
+    return connection
+
+
+def _call(connection: Any, *words: str) -> Any:
+    """Return the reply to a command, or close the connection and raise `Lost`."""
+    try:
+        connection.send_command(*words)
+        return connection.read_response()
+    except Exception as error:
+        connection.disconnect()
+        raise Lost(connect_text(error, has_password=False)) from None

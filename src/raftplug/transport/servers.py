@@ -1,0 +1,71 @@
+"""Reduces the arguments by which a caller names a transport, `url=`, `redis=` and `cluster=`, to one URL.
+
+The rest of raftplug passes that URL around as a string.  Where text cannot express the argument, it is a subclass of
+`str` with an attribute: `urls.Several` for a list of servers, and `ParsedURL` for a redis-py client or pool.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias, Union
+
+from raftplug import urls
+from raftplug._util.foreign import type_name
+from raftplug.errors import InvalidArgument
+from raftplug.transport.cluster import Cluster
+
+if TYPE_CHECKING:
+    from redis import ConnectionPool, Redis, RedisCluster
+
+Server: TypeAlias = Union[str, "Redis", "ConnectionPool", "RedisCluster"]
+Servers: TypeAlias = Server | Sequence[Server]
+"""What `url=` and `redis=` take."""
+
+_MAX_SERVERS: Final = 8
+
+
+def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster | None) -> str | None:
+    """Return the URL of the transport to open; None if the caller gave an open one.
+
+    Args:
+        url: the argument `url` of a node or a client.
+        redis: the argument `redis`, another name of it.
+        cluster: an open transport.
+
+    Raises:
+        InvalidArgument: not exactly one of them was given, or `cluster` is no `Cluster`.
+    """
+    if url is not None and redis is not None:
+        raise InvalidArgument("url= and redis= are two names of one argument: give one of them")
+    url = redis if url is None else url
+    if (url is None) == (cluster is None):
+        raise InvalidArgument("give either url=, such as redis://localhost:6379, or cluster=, an open transport")
+    if cluster is not None and not issubclass(type(cluster), Cluster):
+        raise InvalidArgument(f"cluster must be a raftplug.Cluster: {type_name(cluster)} is not a subclass of it")
+    if url is None:
+        return None
+    return _url_of_several(url) if isinstance(url, list | tuple) else _url_of(url)
+
+
+def _url_of_several(servers: Sequence[Server]) -> str:
+    """Return one URL for a list of independent servers, each of which carries every message."""
+    found = [each.strip() for server in servers for each in urls.each_of(_url_of(server))]
+    if not 1 <= len(found) <= _MAX_SERVERS:
+        raise InvalidArgument(f"give from 1 to {_MAX_SERVERS} servers, not {len(found)}")
+    # The text of a subclass may not tell two servers apart, so such URLs are compared by identity.
+    distinct = {each if type(each) is str else id(each) for each in found}
+    if len(distinct) < len(found):
+        raise InvalidArgument("the same URL is given twice: several URLs must name independent servers")
+    if len(found) == 1:
+        return found[0]
+    several = urls.Several(", ".join(f"{urls.scheme_of(each)}://" for each in found))  # Its text has no passwords.
+    several.urls = tuple(found)
+    return several
+
+
+def _url_of(url: object) -> str:
+    if isinstance(url, str):
+        return url
+    from raftplug.transport.redis.objects import url_of  # Other transports do not need redis-py, 100 ms to import.
+
+    return url_of(url)
