@@ -1,13 +1,13 @@
-"""Measures branch coverage of one area, then has mutmut weaken each of its guards, and prints what no test notices.
+"""Has mutmut weaken each guard of one area, and prints what no test notices.
 
     python tests/proof/guards.py queue               # needs the extra `mutation`
-    python tests/proof/guards.py queue --coverage    # only the branches, in seconds
+    python tests/proof/guards.py queue --coverage    # instead, the branches that no test takes, in seconds
     python tests/proof/guards.py queue --survivors   # after adding tests: only the mutants that are not killed yet
 
 Both run on the Python core, in a copy of the sources, with the quick in-process tests that `AREAS` names.  A mutant
-fixes a condition to true or false, drops an operand of `and`, `or`, `min` or `max`, or moves a bound by one.  mutmut
-forks for each, runs the tests that reach its function, and stops at the first failure.  It skips decorated
-functions, and reports "no tests" for a closure that is made at import time.
+fixes a condition to true or false, drops an operand of `and`, `or`, `min` or `max`, moves a bound by one, or omits
+a call that checks, waits or cancels.  mutmut forks for each, runs the tests that reach its function, and stops at the
+first failure.  It skips decorated functions, and reports "no tests" for a closure that is made at import time.
 
 A survivor needs a test unless it is equivalent, which only a reader can tell: so survivors do not fail the run.
 """
@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import resource
 import shutil
 import subprocess
@@ -32,19 +33,34 @@ import libcst as cst
 from libcst import matchers
 
 ROOT = Path(__file__).resolve().parents[2]
-SELECTION = ["-p", "no:cacheprovider", "-m", "not (slow or sim or server or process)", "-k", "not cython"]
+GUARD_CALL = re.compile(r"_?(cancel|check|fail|finish|require|verify)")  # How the names of such functions begin.
+NAME_STARTS = ("ǁ", ".x_")  # What mutmut puts before the name of a method, and of a function.
 MOST_BYTES = 2 << 30  # Of memory, and of a file: a mutant may lack the bound that a test probes.
 
 
 class Area(NamedTuple):
-    """Patterns of modules, of test files, and of the names of the functions that are left unmutated."""
+    """Some modules, and the tests that should notice a fault in them.
+
+    Attributes:
+        modules: patterns of paths below any package's `src`.
+        tests: patterns of test files.  One may end with `::` and the name of a test.
+        skipped: patterns of the names of the functions that are left unmutated.
+        left_out: parts of the names of tests that take too long to run for each survivor.
+    """
 
     modules: list[str]
     tests: list[str]
     skipped: tuple[str, ...] = ()
+    left_out: tuple[str, ...] = ()
+
+    def selection(self) -> list[str]:
+        """Return pytest's options for the quick tests on the Python core."""
+        names = " or ".join(["cython", *self.left_out])
+        return ["-p", "no:cacheprovider", "-m", "not (slow or sim or server or process)", "-k", f"not ({names})"]
 
 
 SQLITE = ("engine", "functions", "loaded", "machine", "operations", "permissions", "turns", "writer")
+FURTHER_SEEDS = [f"like_a_dict[{seed}]" for seed in range(3, 8)]
 AREAS = {
     "queue": Area(
         [f"raftplug_queue/machine/{name}.py" for name in ("holders", "queue", "requests", "routes", "store", "views")],
@@ -95,6 +111,49 @@ AREAS = {
         ],
     ),
     "results": Area(["raftplug_queue/celery/backend.py"], ["plugins/raftplug-queue/tests/test_celery_results*.py"]),
+    # The keyed store's checkpoints, and its checks of rows.
+    "rows": Area(
+        [f"raftplug/classes/{name}.py" for name in ("store", "row_file", "row_checks")],
+        [
+            *(f"tests/classes/keyed/test_{name}.py" for name in ("store", "damage", "full_disk", "row_guards")),
+            "tests/replica/snapshots/test_row_writer.py::test_a_full_disk_at_any_statement_leaves_the_last_commit",
+        ],
+        # These decide only how much time or space is used.
+        ("prefetch", "needs_batch", "_first_older", "_in_runs", "_make_room", "_shrink"),
+        ("a_filter_has", "a_queue_does_not_pass", "locked_out", "beside_commits", *FURTHER_SEEDS),
+    ),
+    "erasure": Area(
+        ["raftplug/replica/snapshots/erasure.py", "raftplug/classes/scrub.py"],
+        ["tests/replica/snapshots/test_erasure_steps.py", "tests/classes/keyed/test_scrub*.py"],
+    ),
+    "rivals": Area(
+        ["raftplug/identity/rivalry.py", "raftplug/identity/lineage.py"],
+        ["tests/identity/test_rivalry.py", "tests/identity/test_lineage.py"],
+        left_out=("never_favors_both", "repeated_refusal", "the_manual"),
+    ),
+    # The repair of damage, and the retraction of seals.
+    "damage": Area(
+        [f"raftplug/replica/{name}.py" for name in ("agreement/retraction", "damage", "file_check")],
+        [
+            "tests/replica/test_damage.py::test_only_a_majority_with_equal_code_overrules_only_retracted_outcomes",
+            "tests/replica/test_damage_rules.py",
+        ],
+    ),
+    # The check of a running node's journal.
+    "scrub": Area(["raftplug/storage/scrub.py"], ["tests/storage/test_scrub_*.py"]),
+    # The checksums of the SQL plugin's pages.
+    "pages": Area(
+        ["raftplug_sqlite/checksums.py"],
+        [f"plugins/raftplug-sqlite/tests/test_sql_{name}.py" for name in ("damage", "checksums")],
+        left_out=("before_any_answer", "spill", "bad_loaded_file", "no_new_checksum", "copy_for_a_snapshot"),
+    ),
+    "encryption": Area(["raftplug/wire/encryption.py"], ["tests/wire/test_encryption*.py"], left_out=("threads",)),
+    # Trimmed sessions, and `was_executed`: both tell a caller whether its call has run.
+    "executed": Area(
+        ["raftplug/core/trimmed.py", "raftplug/replica/leader/trims.py", "raftplug/outcomes.py"],
+        ["tests/core/test_trimmed*.py", "tests/client/test_was_executed*.py"],
+        left_out=("restarts_and_skips", "names_stay"),
+    ),
 }
 
 
@@ -129,12 +188,20 @@ def shifted(node: cst.ComparisonTarget) -> Iterator[cst.CSTNode]:
             yield node.with_changes(operator=other())
 
 
+def omitted(node: cst.Expr) -> Iterator[cst.CSTNode]:
+    """Nothing, in place of a statement that calls a guard."""
+    name = matchers.Name(matchers.MatchIfTrue(GUARD_CALL.match))
+    if matchers.matches(node.value, matchers.Call(name | matchers.Attribute(attr=name))):
+        yield node.with_changes(value=cst.Name("None"))
+
+
 # In place of mutmut's own, which mostly change strings and arguments, and never drop a condition.
 OPERATORS = [
     *((kind, "operator", fixed) for kind in (cst.If, cst.IfExp, cst.CompIf)),
     (cst.BooleanOperation, "operator", halved),
     (cst.Call, "operator", unbounded),
     (cst.ComparisonTarget, "operator", shifted),
+    (cst.Expr, "operator", omitted),
 ]
 
 
@@ -145,12 +212,15 @@ def stage(area: Area, work: Path) -> list[str]:
         shutil.copytree(source, work / "src", ignore=ignored, dirs_exist_ok=True)
     for source in (ROOT / "tests", *ROOT.glob("plugins/*/tests")):
         shutil.copytree(source, work / source.relative_to(ROOT), ignore=ignored, dirs_exist_ok=True)
-    tests = [str(path.relative_to(ROOT)) for pattern in area.tests for path in sorted(ROOT.glob(pattern))]
+    tests = []
+    for pattern in area.tests:
+        files, separator, name = pattern.partition("::")
+        tests += [f"{path.relative_to(ROOT)}{separator}{name}" for path in sorted(ROOT.glob(files))]
     settings = {
         "source_paths": ["src"],
         "only_mutate": [f"src/{module}" for module in area.modules],
         "also_copy": ["plugins"],
-        "pytest_add_cli_args": SELECTION,
+        "pytest_add_cli_args": area.selection(),
         "pytest_add_cli_args_test_selection": tests,
         "timeout_multiplier": 3,
         "timeout_constant": 5,
@@ -165,7 +235,7 @@ def stage(area: Area, work: Path) -> list[str]:
 def cover(area: Area, tests: list[str]) -> None:
     """Print the lines and branches that the tests miss."""
     include = "--include=" + ",".join(f"src/{module}" for module in area.modules)
-    for words in (["run", "--branch", include, "-m", "pytest", "-q", *SELECTION, *tests], ["report", "-m"]):
+    for words in (["run", "--branch", include, "-m", "pytest", "-q", *area.selection(), *tests], ["report", "-m"]):
         subprocess.run([sys.executable, "-m", "coverage", *words], env={**os.environ, "PYTHONPATH": "src"}, check=True)
 
 
@@ -177,7 +247,7 @@ def outcomes(area: Area) -> dict[str, tuple[str, str]]:
         name: (module, status_by_exit_code[code])
         for module in area.modules
         for name, code in json.loads(Path(f"mutants/src/{module}.meta").read_text())["exit_code_by_key"].items()
-        if not any(fnmatch(name, f"*ǁ{function}__mutmut_*") for function in area.skipped)
+        if not any(fnmatch(name, f"*{start}{function}__mutmut_*") for function in area.skipped for start in NAME_STARTS)
     }
 
 
@@ -227,8 +297,9 @@ def main() -> None:
     modules = [str(path.relative_to("src")) for pattern in area.modules for path in sorted(Path("src").glob(pattern))]
     area = area._replace(modules=modules)
     os.environ["RAFTPLUG_CORE"] = "python"
-    cover(area, tests)
-    if not arguments.coverage:
+    if arguments.coverage:
+        cover(area, tests)
+    else:
         mutate(area, arguments.jobs)
 
 

@@ -1,0 +1,128 @@
+"""The checksums of a file accept any range of what was written to it, and nothing else."""
+
+import errno
+import random
+
+import apsw
+import pytest
+from raftplug_sqlite.checksums import Ledger
+
+from raftplug.errors import StateDamaged
+
+cases = pytest.mark.parametrize
+PAGE = 512
+LAYOUTS = {"a.db": (0, 0), "a.db-wal": (56, 24)}  # The offset of the first page, and the bytes between two pages.
+
+
+class File:
+    """A file in memory with three pages, which are written and read through its checksums."""
+
+    def __init__(self, directory, name):
+        self.ledger = Ledger(directory)
+        self.ledger.add(directory / "a.db")
+        self.checksums = self.ledger.files[name]
+        self.first, self.gap = LAYOUTS[name]
+        self.data = bytearray()
+        self._random = random.Random(0)
+        for number in range(3):
+            self.write_page(number)
+
+    def offset_of(self, number):
+        return self.first + number * (PAGE + self.gap)
+
+    def store(self, data, offset):
+        self.data = self.data.ljust(offset, b"\0")
+        self.data[offset : offset + len(data)] = data
+
+    def write_page(self, number, store=None):
+        self.checksums.write(store or self.store, self._random.randbytes(PAGE), self.offset_of(number))
+
+    def truncate(self, size):
+        self.data = self.data[:size].ljust(size, b"\0")
+        self.checksums.truncate(lambda size: None, size)
+
+    def read(self, count, offset):
+        return self.checksums.read(lambda count, offset: bytes(self.data[offset : offset + count]), count, offset)
+
+
+@pytest.fixture(params=LAYOUTS)
+def file(request, tmp_path):
+    return File(tmp_path, request.param)
+
+
+def test_any_range_is_read_as_written_and_fails_exactly_if_it_touches_a_damaged_page(file):
+    chance = random.Random(1)
+    for _ in range(300):
+        number = chance.randrange(8)
+        if chance.random() < 0.2:
+            file.truncate(file.offset_of(number) - file.gap)
+        file.write_page(number := chance.randrange(8))
+        start = file.offset_of(number)
+        offset = chance.choice([start, file.offset_of(chance.randrange(8)), chance.randrange(5_000)])
+        count = chance.choice([PAGE, PAGE, 1, 10, chance.randrange(2_000)])
+        assert file.read(count, offset) == file.data[offset : offset + count]
+        damaged = chance.choice([start, start + PAGE - 1])
+        file.data[damaged] ^= 1
+        if max(offset, start) < min(offset + count, start + PAGE):
+            with pytest.raises(apsw.IOError, match=f"the page at offset {start:,}"):
+                file.read(count, offset)
+        else:
+            file.read(count, offset)
+        file.data[damaged] ^= 1
+
+
+def test_a_file_that_has_lost_its_end_is_damaged(file):
+    del file.data[-1]
+    with pytest.raises(apsw.IOError, match="shorter"):
+        file.read(PAGE, file.offset_of(2))
+
+
+@cases("number", [1, 3], ids=["overwritten", "appended"])
+def test_a_page_that_a_full_disk_has_torn_is_no_damage(file, number):
+    def store_half(data, offset):
+        file.store(data[: PAGE // 2], offset)
+        raise apsw.FullError
+
+    with pytest.raises(apsw.FullError):
+        file.write_page(number, store_half)
+    file.read(5 * PAGE, 0)
+    assert not file.ledger.damage
+
+
+@cases(("error", "is_damage"), [(OSError(errno.EIO, "a bad sector"), True), (TimeoutError(), False)])
+def test_only_an_error_of_the_system_is_damage(file, error, is_damage):
+    def read(count, offset):
+        raise error
+
+    with pytest.raises(apsw.IOError if is_damage else TimeoutError):
+        file.checksums.read(read, PAGE, 0)
+    assert bool(file.ledger.damage) is is_damage
+
+
+def test_the_first_damage_is_reported_and_no_work_begins_after_it(file):
+    for number in (0, 1):
+        file.data[file.offset_of(number)] ^= 1
+        with pytest.raises(apsw.IOError):
+            file.read(PAGE, file.offset_of(number))
+    file.ledger.look_for_missing_files()
+    with pytest.raises(StateDamaged, match=f"offset {file.first} "), file.ledger:
+        pytest.fail("the work began")
+
+
+@cases(("error", "raised"), [(KeyError, StateDamaged), (KeyboardInterrupt, KeyboardInterrupt)])
+def test_damage_replaces_the_error_of_the_work_but_no_interruption(file, error, raised):
+    def work():
+        file.ledger.damage = "a bad page"
+        raise error
+
+    with pytest.raises(raised), file.ledger:
+        work()
+
+
+def test_a_file_is_missing_only_if_it_should_have_bytes(file):
+    file.truncate(0)
+    file.ledger.look_for_missing_files()
+    assert not file.ledger.damage
+    file.write_page(0)
+    with pytest.raises(StateDamaged, match="is missing"), file.ledger:
+        raise apsw.CantOpenError

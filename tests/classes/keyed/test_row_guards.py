@@ -1,0 +1,398 @@
+"""A store keeps its last commit through a close or a refused load, and each kind of failure has its consequence."""
+
+import errno
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftplug import codec
+from raftplug.classes import changes, row_checks, row_file
+from raftplug.classes.row_file import FILE, RowFile, damage_of
+from raftplug.classes.rows import Frames, opening
+from raftplug.classes.store import Store, Table
+from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged
+
+cases = pytest.mark.parametrize
+HEAD = codec.encode({changes.INDEX: 1})
+NEXT_HEAD = codec.encode({changes.INDEX: 2})
+
+
+def put(store, key):
+    Table(store, "objects").put(key, 5, 0, 0, b"body")
+
+
+def get(store, key):
+    return Table(store, "objects").get(key)
+
+
+def keys(store):
+    return Table(store, "objects").keys("", "", 99)
+
+
+def start(store):
+    with store.loading(Frames([opening(HEAD)])):
+        pass
+
+
+def edit(path, script):
+    with closing(sqlite3.connect(path)) as db:
+        db.executescript(script)
+
+
+def sqlite_error(code):
+    error = sqlite3.OperationalError(f"error {code}")
+    error.sqlite_errorcode = code
+    return error
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / FILE
+
+
+@pytest.fixture
+def store(path):
+    """A store whose checkpoint has the row "old"."""
+    with closing(Store(RowFile(path, reset=lambda: True))) as store:
+        put(store, "old")
+        store.commit(HEAD, b"note")
+        yield store
+
+
+# -- closing -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_writer_that_comes_after_the_close_leaves_the_last_commit_alone(store, path):
+    put(store, "new")
+    batch = store.freeze(NEXT_HEAD)
+    store.close()
+    batch.write()
+    assert batch.has_ended() and not batch.is_durable()
+    start(store)
+    assert keys(store) == ["old"]
+
+
+def test_a_snapshot_that_is_read_after_the_close_fails(store):
+    stream = store.capture(HEAD)
+    store.close()
+    with pytest.raises(LocalFailure, match="was closed"):
+        list(stream)
+
+
+def test_a_batch_that_was_written_stays_durable_at_the_close(store):
+    batch = store.freeze(NEXT_HEAD)
+    batch.write()
+    store.close()
+    assert batch.is_durable()
+
+
+# -- checkpoints and snapshots -----------------------------------------------------------------------------------------
+
+
+def test_a_patched_state_is_durable_before_anything_builds_on_it(store):
+    store.file.changes.low = 1
+    assert store.freeze(NEXT_HEAD).is_durable()
+
+
+def test_the_failure_to_commit_a_patched_state_is_raised_at_once(store):
+    store.file.changes.low = 1
+    with pytest.raises(LocalFailure):
+        store.freeze(b"\xc1 is no head")
+
+
+def test_a_frozen_batch_is_committed_before_the_next_one(store):
+    put(store, "new")
+    store.freeze(HEAD)
+    store.commit(NEXT_HEAD)
+    assert keys(store) == ["new", "old"]
+
+
+@cases(("head", "note"), [(HEAD, b"note"), (NEXT_HEAD, None)], ids=["same state", "later state"])
+@cases("is_frozen", [False, True])
+def test_a_snapshot_keeps_the_note_only_of_a_checkpoint_of_its_own_state(store, head, note, is_frozen):
+    store.commit(b"")
+    (store.freeze if is_frozen else store.commit)(HEAD, b"note")
+    if is_frozen:
+        put(store, "new")
+    assert Frames(store.capture(head)).head == head
+    store.finish_batch()
+    assert store.file.note_of(head) == note
+
+
+@cases(("head", "is_shared"), [(HEAD, True), (NEXT_HEAD, False)])
+def test_a_snapshot_shares_only_the_batch_of_its_own_state(store, head, is_shared):
+    batch = store.freeze(HEAD)
+    assert Frames(store.capture(head)).head == head
+    assert (store.frozen is batch) is is_shared
+
+
+def test_a_snapshot_whose_batch_is_lost_reports_the_cause(store):
+    stream = store.capture(NEXT_HEAD)
+    with pytest.raises(OutOfSpace):
+        store.fail(OSError(errno.ENOSPC, "no space left"))
+    with pytest.raises(OutOfSpace):
+        list(stream)
+
+
+def test_a_snapshot_of_tables_in_memory_leaves_no_batch():
+    with closing(Store()) as store:
+        put(store, "old")
+        stream = store.capture(HEAD)
+        assert store.frozen is None and store.file.last_commit() is None
+        assert [len(rows) for _, rows in Frames(stream).rows()] == [1, 0, 0]
+
+
+def test_only_a_file_in_use_with_a_commit_has_a_last_commit(store):
+    with closing((commit := store.file.last_commit()).reader):
+        assert (commit.head, commit.note) == (HEAD, b"note")
+    store.close()
+    assert store.file.last_commit() is None
+    store.file.open()
+    assert store.file.last_commit() is None
+
+
+def test_an_undo_returns_to_a_frozen_batch(store):
+    store.freeze(NEXT_HEAD)
+    assert store.undo() == NEXT_HEAD
+
+
+def test_an_undo_before_any_commit_returns_an_empty_head():
+    with closing(Store()) as store:
+        assert store.undo() == b""
+
+
+def test_a_frozen_row_does_not_overwrite_a_later_change_that_is_spilled(store):
+    put(store, "new")
+    store.freeze(NEXT_HEAD)
+    Table(store, "objects").delete("new")
+    assert store.run("SELECT key FROM objects") == [(b"old",)]
+    assert keys(store) == ["old"]
+
+
+@cases("column", ["due", "tag"])
+def test_a_change_to_one_column_of_a_row_that_was_read_is_written(store, column):
+    changed = get(store, "old")._replace(**{column: 7})
+    Table(store, "objects").put("old", *changed)
+    store.commit(NEXT_HEAD)
+    assert get(store, "old") == changed
+
+
+def test_spilled_rows_are_found_while_their_batch_is_frozen(store):
+    put(store, "spilled")
+    store.run("SELECT 1")
+    store.freeze(NEXT_HEAD)
+    assert get(store, "spilled") is not None
+
+
+# -- loading -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_refused_snapshot_leaves_the_rows_and_their_sum(store):
+    with pytest.raises(KeyError), store.loading(Frames([opening(NEXT_HEAD), bytes(4)])):
+        raise KeyError
+    assert keys(store) == ["old"]
+    store.commit(HEAD)
+    list(store.file.verify())
+
+
+def test_a_snapshot_without_rows_empties_the_tables(store):
+    with store.loading(Frames([])):
+        assert keys(store) == []
+
+
+def test_a_state_without_rows_makes_no_file(path):
+    with Store(RowFile(path)).loading(Frames([])):
+        assert not path.exists()
+
+
+def test_a_file_with_another_head_is_not_used(store):
+    store.close()
+    with store.loading(Frames([opening(NEXT_HEAD), bytes(4)])):
+        assert keys(store) == []
+
+
+def test_a_closed_file_is_neither_checked_nor_made_anew_by_a_check(store):
+    store.close()
+    assert list(store.file.verify()) == []
+    start(store)
+    assert keys(store) == ["old"]
+
+
+def test_a_file_in_use_or_a_missing_one_has_nothing_saved(store, tmp_path):
+    missing = RowFile(tmp_path / "missing.db")
+    assert store.file.saved() == missing.saved() == RowFile().saved() == (None, None)
+    assert not (tmp_path / "missing.db").exists()
+    assert not missing.discarded
+
+
+# -- failures ----------------------------------------------------------------------------------------------------------
+
+
+@cases(
+    ("cause", "kind"),
+    [
+        (OSError(errno.EIO, "a bad sector"), StateDamaged),
+        (OSError(errno.EACCES, "no permission"), LocalFailure),
+        (OSError(errno.ENOSPC, "no space left"), OutOfSpace),
+        (MemoryError(), LocalFailure),
+        (sqlite_error(sqlite3.SQLITE_CORRUPT), StateDamaged),
+        (sqlite_error(sqlite3.SQLITE_IOERR_READ), StateDamaged),
+        (sqlite_error(sqlite3.SQLITE_BUSY), LocalFailure),
+        (sqlite_error(sqlite3.SQLITE_FULL), OutOfSpace),
+    ],
+)
+def test_a_failure_has_the_class_of_its_cause_and_only_a_full_disk_keeps_the_file(store, path, cause, kind):
+    with pytest.raises(kind, match=FILE) as raised:
+        store.fail(cause)
+    assert isinstance(raised.value, StateDamaged) is (kind is StateDamaged)
+    assert isinstance(raised.value, OutOfSpace) is path.exists() is (kind is OutOfSpace)
+
+
+@cases("is_in_memory", [False, True])
+def test_a_store_that_cannot_start_again_does_not_wait_for_space(path, is_in_memory):
+    file = RowFile(None, lambda: True) if is_in_memory else RowFile(path)
+    with pytest.raises(LocalFailure, match="restart this node"):
+        file.fail(OSError(errno.ENOSPC, "no space left"))
+
+
+def test_tables_in_memory_are_never_damaged():
+    with pytest.raises(LocalFailure, match=r"a table in memory.*restart this node"):
+        Store().fail("a row is damaged")
+
+
+USES = {
+    "get": lambda store: get(store, "new"),
+    "scan": lambda store: Table(store, "objects").due(0, 1, least=1),
+    "put": lambda store: put(store, "other"),
+    "run": lambda store: store.file.run("SELECT 1"),
+    "read committed": lambda store: store.file.read_committed("SELECT 1"),
+    "verify": lambda store: store.file.verify(),
+    "fail": lambda store: store.fail(OSError(errno.ENOSPC, "a later error")),
+}
+
+
+@cases("use", USES)
+def test_every_use_of_a_damaged_store_raises_the_first_error(store, use):
+    put(store, "new")
+    with pytest.raises(StateDamaged):
+        store.fail("the first error")
+    with pytest.raises(StateDamaged, match="the first error"):
+        USES[use](store)
+
+
+def test_damage_counts_even_after_a_full_disk(store, path):
+    with pytest.raises(OutOfSpace):
+        store.fail(OSError(errno.ENOSPC, "no space left"))
+    with pytest.raises(StateDamaged):
+        store.fail("a row is damaged")
+    assert not path.exists()
+
+
+def test_a_check_under_way_ends_with_the_damage_that_another_thread_has_found(store):
+    steps = store.file.verify()
+    with pytest.raises(StateDamaged):
+        store.fail("a row is damaged")
+    with pytest.raises(StateDamaged):
+        list(steps)
+
+
+def test_a_failure_after_the_close_deletes_no_file(store, path):
+    store.close()
+    with pytest.raises(StateDamaged):
+        store.fail("a late reader")
+    assert path.exists()
+
+
+def test_an_error_of_the_second_connection_fails_the_store(store):
+    with pytest.raises(StateDamaged):
+        store.file.read_committed("SELECT * FROM missing")
+
+
+def test_a_batch_that_fails_for_any_reason_fails_the_store(store):
+    batch = store.freeze(b"\xc1 is no head")
+    batch.write()
+    assert not batch.is_durable()
+    with pytest.raises(LocalFailure):
+        store.finish_batch()
+
+
+# -- checks ------------------------------------------------------------------------------------------------------------
+
+
+@cases("body", ["x'00'", "'text'"])
+def test_a_row_with_another_body_is_damage(store, body):
+    store.run(f"UPDATE objects SET body = {body}")
+    with pytest.raises(StateDamaged, match="a row is damaged"):
+        get(store, "old")
+
+
+def test_a_damaged_head_is_not_believed(store, path):
+    store.close()
+    path.write_bytes(path.read_bytes().replace(row_checks.with_crc(b"note"), row_checks.with_crc(b"note")[:-1] + b"a"))
+    assert damage_of(path) == "its head is damaged"
+
+
+def test_a_changed_schema_is_damage(store, path):
+    store.close()
+    edit(path, "DROP INDEX objects_due")
+    assert "its schema" in damage_of(path)
+
+
+def test_a_damaged_list_of_changed_rows_is_found(store, path):
+    store.close()
+    edit(path, "UPDATE changes SET keys = x'00'")
+    assert damage_of(path) is not None
+
+
+def test_an_offline_check_sees_the_commits_in_the_write_ahead_log(store, path, tmp_path):
+    store.run("DELETE FROM objects")
+    store.commit(NEXT_HEAD)
+    copy = tmp_path / "copy.db"
+    for suffix in ("", "-wal"):
+        copy.with_name(copy.name + suffix).write_bytes(path.with_name(path.name + suffix).read_bytes())
+    assert "missing" in damage_of(copy)
+
+
+def test_an_offline_check_writes_nothing(store, path, tmp_path):
+    store.close()
+    changed_at = tmp_path.stat().st_mtime_ns
+    assert damage_of(path) is None
+    assert (list(tmp_path.iterdir()), tmp_path.stat().st_mtime_ns) == ([path], changed_at)
+
+
+def test_a_check_just_after_a_commit_raises_no_alarm(store, monkeypatch):
+    put(store, "new")
+    monkeypatch.setattr(store.file, "_begin", lambda: None)  # The writer's thread has not got so far yet.
+    store.commit(NEXT_HEAD)
+    assert sum(store.file.verify())
+
+
+def test_a_wrong_count_of_free_pages_is_found_by_every_check_of_a_small_file(store, path):
+    store.close()
+    start(store)
+    with path.open("r+b") as file:
+        file.seek(36)  # In SQLite's header.
+        file.write((1).to_bytes(4))
+    content = path.read_bytes()
+    with pytest.raises(StateDamaged, match="a page is damaged"):
+        list(store.file.verify())
+    store.close()
+    path.write_bytes(content)
+    assert damage_of(path) == "a page is damaged"
+    assert RowFile(path).saved() == (None, None)
+
+
+@cases(("key", "text"), [(b"zzz", "out of order"), (b"ole", "does not match its table")])
+def test_the_check_of_a_large_file_compares_each_index_with_its_table(store, path, monkeypatch, key, text):
+    monkeypatch.setattr(row_file, "_STEP_BYTES", 0)
+    put(store, "other")
+    store.commit(HEAD)
+    ((page,),) = store.run("SELECT rootpage FROM sqlite_master WHERE name = 'objects_due'")
+    store.close()
+    start(store)
+    with path.open("r+b") as file:
+        file.seek(path.read_bytes().index(b"old", 1024 * (page - 1)))
+        file.write(key)
+    with pytest.raises(StateDamaged, match=text):
+        list(store.file.verify())
