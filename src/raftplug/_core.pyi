@@ -1,4 +1,5 @@
-# What only the compiled core has.  `core/attributes.pyi` has the types of the rest.
+# The types of the fast paths that only the compiled core has (`COMPILED_ONLY` in core/manifest.py).
+# Everything else takes its types from the Python core: see core/attributes.pyi.  `_core.pyx` has a map of the code.
 from collections.abc import Callable
 from typing import Any
 

@@ -67,6 +67,7 @@ class Replica:
         applier.on_disk, applier.changed, applier.applied = on_disk, 0, 0
         applier.abilities = Fake(on_disk=bool(on_disk), tracks=False, snapshots=True, is_keyed=False)
         applier.abilities.verifies_files = False
+        applier.checksums = Fake()
         replay = self.replay = answering(forget_outcomes=None, first_difference=0)
         replay.record, replay.until = Outcomes(OutcomeFile(), None).of("g"), 0
         replay.record.is_complete = True

@@ -37,10 +37,10 @@ TERMS_AHEAD: Final = 1 << 32
 """One message raises a term by at most so many: a forged one uses up no terms, and a real one is reached in steps."""
 
 BLOCK_BYTES: Final = 4096
-"""Bytes that a disk writes or loses as a whole.  `_core.pyx` has them, too."""
+"""Bytes that a disk writes or loses as a whole.  `core/c_constants.pxi` has them, too."""
 
 ENTRY_HEADER_BYTES: Final = 25
-"""Bytes of an entry besides its payload: see `raftplug.core.log`.  `_core.pyx` has it as HEADER_BYTES."""
+"""Bytes of an entry besides its payload: see `raftplug.core.log`.  `core/entry.pxi` has it as HEADER_BYTES."""
 
 LARGEST_MESSAGE: Final = 8 << 20
 """Bytes of the largest message that a transport delivers; see `Cluster.largest_message`."""

@@ -2,7 +2,7 @@
 
 raft.py           the rules: elections, replication, reads, changes of members
 configuration.py  the members of a group, and quorums
-log.py            log, progress of a peer, message (`_core.pyx` has them compiled)
+log.py            log, progress of a peer, message; compiled: entry.pxi, log.pxi, progress.pxi, message.pxi, ready.pxi
 sessions.py       which transition of which session was executed, and its result
 requester.py      proposals and reads of another process, with retries
 bulk.py           hands over many requests in batches
@@ -10,6 +10,8 @@ pipeline.py       the queue of proposals, and the loops over appended and applie
 notices.py        notices of the commit index that wait for the next append
 durations.py      how long things take
 future.py         the outcome of a proposal (`future_type.pyi` adds the type of its result)
+plain.pxi         the compiled form of `raftplug.codec`
+c_helpers.pxi     C helpers of all compiled files; also c_constants.pxi and crc32.pxi
 manifest.py       the names that a core provides, here and in other packages
 
 It chooses the compiled core if that is installed and as new as its source, else the Python core.  RAFTPLUG_CORE=cython

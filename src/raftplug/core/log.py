@@ -1,7 +1,7 @@
 """`Log`, `Progress`, `Message` and `Ready` of the Python core.
 
-`_core.pyx` has the same classes compiled: same names, same bytes, same exceptions.  Change both together;
-tests/core/test_cores.py runs them in lockstep.
+`log.pxi`, `progress.pxi`, `message.pxi` and `ready.pxi` have the same classes compiled: same names, same bytes, same
+exceptions.  Change both together; tests/core/test_cores.py runs them in lockstep.
 
 An entry is the same bytes in memory, on the wire and on disk: index, term, kind, length of the payload, checksum
 (struct `<QQBII`), payload.  The checksum is the CRC-32 of the other fields, begun with the checksum of the entry

@@ -19,7 +19,11 @@ EXTENSIONS: Final = ("_core", "_classes")
 """The compiled modules of the package.  Each is built from the .pyx file of its name."""
 
 EXPORTS: Final = {
-    "_core.pyx": "Log Message Progress Ready end_of_block",
+    "core/entry.pxi": "end_of_block",
+    "core/log.pxi": "Log",
+    "core/progress.pxi": "Progress",
+    "core/message.pxi": "Message",
+    "core/ready.pxi": "Ready",
     "wire/framing.pxi": "join_frame split_frame",
     "transport/redis/channel.pxi": "Channel pack_command take_sent",
     "storage/commit_record.pxi": "block_parity block_sums bulk_crc32 encode_changes encode_record",
@@ -68,7 +72,11 @@ EXPORTS: Final = {
 """The attributes of a core, separated by spaces, by the file of `_core` that defines them."""
 
 COUNTERPARTS: Final = {
-    "_core.pyx": "core/log.py",
+    "core/entry.pxi": "core/log.py",
+    "core/log.pxi": "core/log.py",
+    "core/progress.pxi": "core/log.py",
+    "core/message.pxi": "core/log.py",
+    "core/ready.pxi": "core/log.py",
     "wire/framing.pxi": "wire/framing.py",
     "transport/redis/channel.pxi": "transport/redis/commands.py",
     "storage/commit_record.pxi": "storage/blocks.py",

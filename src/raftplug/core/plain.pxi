@@ -1,7 +1,8 @@
-"""Plain data as bytes, and back: a part of `_core.pyx`.
+"""Plain data as bytes, and back: a part of `_core.pyx`.  `codec.py` is the counterpart, and defines plain data.
 
-msgpack makes the bytes.  `encode` and `decode` do what the functions of `codec.py` do, which have the docstrings.  They
-check the types in C, and leave to those functions what has another type, and each error.
+msgpack makes the bytes, but it accepts more than plain data.  `encode` and `decode` check the types in C, which is the
+common case.  For any other value, and after any error, they call the function of `codec.py`.  So both cores raise the
+same errors, with the same texts.
 """
 
 from random import SystemRandom
@@ -11,18 +12,24 @@ from msgpack import Packer, unpackb
 from raftplug import codec
 
 cdef enum:
-    KEPT_BYTES = 64 << 10  # A packer keeps the memory of its largest value.
+    PACKER_MAX_KEPT_BYTES = 64 << 10
+    RUN_ARRAY_TAG = 0xDD  # msgpack's "array 32".  The number of items follows, in 4 bytes, big-endian.
+    RUN_HEADER_BYTES = 5
+    RUN_SEPARATOR_BYTES = 9  # msgpack's "float 64".
 
 cdef int PLAIN_DEPTH = codec.DEPTH
-# Idle packers of plain data, and of messages: making one costs more than using it.
-cdef list packers = []
-cdef list message_packers = []
-cdef double MARK = SystemRandom().random()  # No other process knows it.
-cdef bytes PACKED_MARK = Packer().pack(MARK)
+
+# Packers that are not in use: making one costs more than using it.  A call takes one out, so threads never share one.
+cdef list idle_plain_packers = []
+cdef list idle_message_packers = []
+
+# See `decode_run`.  It is random and never leaves this process, so that no client can put it into a payload.
+cdef double RUN_SEPARATOR = SystemRandom().random()
+cdef bytes PACKED_RUN_SEPARATOR = Packer().pack(RUN_SEPARATOR)
 
 
 cdef bint is_plain(object value, int depth) except -1:
-    """Whether a value is plain data, in which lists and dicts are nested at most `depth` deep."""
+    """Return whether a value is plain data, in which lists and dicts are nested at most `depth` deep."""
     kind = type(value)
     if kind is str or kind is int or kind is bytes or value is None or kind is bool or kind is float:
         return True
@@ -35,37 +42,42 @@ cdef bint is_plain(object value, int depth) except -1:
         return True
     if kind is dict:
         for key, item in (<dict>value).items():
-            if (type(key) is not str and type(key) is not int) or not is_plain(item, depth - 1):
+            if type(key) is not str and type(key) is not int:
+                return False
+            if not is_plain(item, depth - 1):
                 return False
         return True
     return False
 
 
-cdef bytes pack_with(object packer, list idle, object value):
+cdef bytes pack_and_release(object packer, object value, list idle):
+    """Pack a value, and add the packer to `idle`.  After a large value it is dropped, since it keeps its buffer."""
     cdef bytes data = packer.pack(value)
-    if len(data) <= KEPT_BYTES:
+    if len(data) <= PACKER_MAX_KEPT_BYTES:
         idle.append(packer)
     return data
 
 
 def pack(list message not None):
-    """Return the bytes of a message of raftplug's own, which nothing checks."""
-    return pack_with(message_packers.pop() if message_packers else Packer(), message_packers, message)
+    """Return the bytes of a list that raftplug itself has made, without a check of its types."""
+    packer = idle_message_packers.pop() if idle_message_packers else Packer()
+    return pack_and_release(packer, message, idle_message_packers)
 
 
 def encode(value):
-    """Return the bytes of plain data."""
+    """Return the bytes of plain data, or raise InvalidTransition."""
     try:
         if is_plain(value, PLAIN_DEPTH):
-            # With strict_types, it converts no value that another thread puts in meanwhile.
-            return pack_with(packers.pop() if packers else Packer(strict_types=True), packers, value)
+            # Another thread may add a tuple to the value after the check.  With strict_types, it is not made a list.
+            packer = idle_plain_packers.pop() if idle_plain_packers else Packer(strict_types=True)
+            return pack_and_release(packer, value, idle_plain_packers)
     except Exception:
         pass
     return codec.encode(value)
 
 
 def decode(bytes data not None):
-    """Return the plain data that `data` encodes."""
+    """Return the plain data that `data` encodes, or raise MalformedMessage."""
     try:
         value = unpackb(data, strict_map_key=False)
         if is_plain(value, PLAIN_DEPTH):
@@ -76,42 +88,60 @@ def decode(bytes data not None):
 
 
 cpdef list decode_run(Log log, long long lo, long long hi):
-    """The transitions of entries lo to hi - 1, decoded, and `MARK` after each.
+    """Decode the transitions of entries lo to hi - 1 with one call of msgpack.  The Python core has no such fast path.
 
-    msgpack decodes all at once, as one list.  A payload that is not one whole value displaces a mark.
+    The payloads are joined into one msgpack array, with a separator after each.  A payload that is not exactly one
+    value would take bytes from the next, or give it some.  That moves a separator out of its place, and is detected.
 
-    Returns: None if there is such a one, or one that is not plain data, or an entry of another kind, or two terms.
+    Returns:
+        A list with the transition of entry lo + i at 2 * i, and the separators between.  None if the entries must be
+        decoded singly: they have different terms, one is no TRANSITION, or a payload is not one value of plain data.
     """
-    cdef Py_ssize_t count = 2 * (hi - lo)
-    cdef Py_ssize_t at, size
-    cdef bytes packed
-    cdef const u8 *p
-    cdef u8 *end
-    cdef list found
-    size = log._bytes_between(lo, hi) + (9 - HEADER_BYTES) * (hi - lo) + 5
-    if lo == hi or log._term_at(lo) != log._term_at(hi - 1):
+    cdef Py_ssize_t i
+    cdef list items
+    cdef bytes packed = join_payloads(log, lo, hi)
+    if packed is None:
         return None
-    packed = PyBytes_FromStringAndSize(NULL, size)
-    end = <u8 *>PyBytes_AS_STRING(packed)
-    end[0], end[1], end[2] = 0xDD, count >> 24 & 0xFF, count >> 16 & 0xFF
-    end[3], end[4] = count >> 8 & 0xFF, count & 0xFF
-    end += 5
-    p = log.at(lo)
-    while lo < hi:
-        if p[16] != TRANSITION:
-            return None
-        size = load32(p + 17)
-        memcpy(end, p + HEADER_BYTES, size)
-        memcpy(end + size, PyBytes_AS_STRING(PACKED_MARK), 9)
-        end += size + 9
-        p += size + HEADER_BYTES
-        lo += 1
     try:
-        found = unpackb(packed, strict_map_key=False)
+        items = unpackb(packed, strict_map_key=False)
     except Exception:
         return None
-    for at in range(0, count, 2):
-        mark = found[at + 1]
-        if type(mark) is not float or <double>mark != MARK or not is_plain(found[at], PLAIN_DEPTH):
+    for i in range(0, 2 * (hi - lo), 2):
+        separator = items[i + 1]
+        if type(separator) is not float or <double>separator != RUN_SEPARATOR:
             return None
-    return found
+        if not is_plain(items[i], PLAIN_DEPTH):
+            return None
+    return items
+
+
+cdef bytes join_payloads(Log log, long long lo, long long hi):
+    """Return the msgpack array for `decode_run`; None unless there are entries, all transitions of one term."""
+    cdef Py_ssize_t block_bytes = log._bytes_between(lo, hi)  # This also checks the range.
+    cdef Py_ssize_t count = hi - lo
+    cdef Py_ssize_t payload_bytes = block_bytes - count * HEADER_BYTES
+    cdef Py_ssize_t item_count = 2 * count
+    cdef Py_ssize_t length, _
+    cdef bytes packed
+    cdef const u8 *entry
+    cdef u8 *out
+    if count == 0 or log._term_at(lo) != log._term_at(hi - 1):
+        return None
+    packed = PyBytes_FromStringAndSize(NULL, RUN_HEADER_BYTES + payload_bytes + count * RUN_SEPARATOR_BYTES)
+    out = <u8 *>PyBytes_AS_STRING(packed)
+    out[0] = RUN_ARRAY_TAG
+    out[1] = item_count >> 24 & 0xFF
+    out[2] = item_count >> 16 & 0xFF
+    out[3] = item_count >> 8 & 0xFF
+    out[4] = item_count & 0xFF
+    out += RUN_HEADER_BYTES
+    entry = log.address(lo)
+    for _ in range(count):
+        if entry[ENTRY_KIND_AT] != TRANSITION:
+            return None
+        length = load32(entry + ENTRY_LENGTH_AT)
+        memcpy(out, entry + HEADER_BYTES, length)
+        memcpy(out + length, PyBytes_AS_STRING(PACKED_RUN_SEPARATOR), RUN_SEPARATOR_BYTES)
+        out += length + RUN_SEPARATOR_BYTES
+        entry += HEADER_BYTES + length
+    return packed

@@ -141,11 +141,12 @@ class LocalReplica:
     def upgrade(self) -> None:
         """Let the machine's shape and version take effect."""
         applier, tick = self.applier, self._tick()
-        if applier.sessions.tick.version < applier.abilities.version or applier.lacks_schema:
-            payload = tick.encode() if applier.schema is None else tick.with_schema(applier.code, applier.schema)
+        schemas = applier.schemas
+        if applier.sessions.tick.version < applier.abilities.version or schemas.is_own_missing:
+            payload = tick.encode() if schemas.own is None else tick.with_schema(schemas.code, schemas.own)
             applier.apply(applier.applied + 1, [(TICK, self._backup.snapshot.term, payload)], 1, False)
-        if applier.failed_migration is not None:
-            raise MigrationFailed(applier.failed_migration)
+        if applier.ticks.failed_migration is not None:
+            raise MigrationFailed(applier.ticks.failed_migration)
 
     def save(self, file: IO[bytes]) -> Reader:
         """Write a snapshot to an empty file."""

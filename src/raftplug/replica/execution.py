@@ -39,10 +39,11 @@ if not cython.compiled:
     from raftplug.core import Meter, Raft
     from raftplug.replica.agreement.agreement import Agreement
     from raftplug.replica.agreement.resync import Resync
-    from raftplug.replica.apply.applier import Applier, Outcome
+    from raftplug.replica.apply.applier import Applier
     from raftplug.replica.apply.job import MachineJob
     from raftplug.replica.apply.replay import Replay
     from raftplug.replica.apply.trail import Trail
+    from raftplug.replica.apply.transition_applier import Outcome
     from raftplug.replica.apply.transition_states import TransitionStates
     from raftplug.replica.environment import Context
     from raftplug.replica.failure import Failure
@@ -173,7 +174,7 @@ class Execution:
         self._held = []
         self._was_granted = True
         agreement.verifier.on_proven = self._deliver_held
-        applier.code = agreement.verifier.code.id
+        applier.schemas.code = agreement.verifier.code.id
         self._states = states
         self._proposals = proposals
         self._reads = reads
@@ -450,7 +451,7 @@ class Execution:
         committed_end: cython.longlong = self._raft.applicable() + 1
         end: cython.longlong = min(log.fit(first, self._job_bytes), committed_end, first + JOB_ENTRIES)
         if self._applier.has_fixed_cost:  # Such a machine needs large jobs to spread that cost.
-            end = max(end, min(log.fit(first, _BATCH_BYTES), committed_end, first + self._applier.size))
+            end = max(end, min(log.fit(first, _BATCH_BYTES), committed_end, first + self._applier.run_length.entries))
         end = self._limit_job(first, end)
         if end <= first:
             self._agreement.verifier.update()  # It sets the status that says why no entry may be applied.
@@ -458,8 +459,8 @@ class Execution:
 
         self._was_granted = self._trail.is_granted
         self._applier.is_checked = self._applier.is_sealed and (not self._was_granted or end > self._trail.limit)
-        if self._applier.schema is not None:
-            self._applier.author = self._author(first)
+        if self._applier.schemas.own is not None:
+            self._applier.schemas.author = self._author(first)
         tells_states: cython.bint = self._states.are_wanted()
         has_callers: cython.bint = len(self._proposals.pending) > 0
 
@@ -482,7 +483,7 @@ class Execution:
         """
         seals = self._agreement.verifier.seals
         # An entry that has no seal yet is executed only by the code that decides it.
-        author = seals.pending[0].code.id if seals.pending else self._applier.code
+        author = seals.pending[0].code.id if seals.pending else self._applier.schemas.code
         if author == STABLE or first < seals.waived:
             return b""
         return author
@@ -524,25 +525,25 @@ class Execution:
         trail = self._trail
         self.applied = applier.applied
         if applier.is_sealed:
-            trail.append(applier.checksums, applier.orders, applier.changed, applier.digest)
+            trail.append(applier.checksums.values, applier.checksums.orders, applier.changed, applier.digest)
         else:
             trail.last = self.applied
         if applier.digests:
             self._take_digests()
         if applier.used_parts:
             self._agreement.verifier.check_use()
-        if applier.first_schema_index:
+        if applier.schemas.first_index:
             # The group's first schema needs a snapshot.  Edited code would add its own attributes to an earlier one,
             # and then fail the comparison at that entry.
-            self._compaction.want(applier.first_schema_index)
-            applier.first_schema_index = 0
+            self._compaction.want(applier.schemas.first_index)
+            applier.schemas.first_index = 0
 
         # The grant may have been revoked while the job ran, so it must hold at both ends.
         is_granted: cython.bint = self._was_granted and trail.is_granted
         if is_granted and self.applied < trail.limit:
-            self._deliver(first, entries, outcomes, applier.checksums)
+            self._deliver(first, entries, outcomes, applier.checksums.values)
         else:
-            self._held.append((first, entries, outcomes, applier.checksums))
+            self._held.append((first, entries, outcomes, applier.checksums.values))
             if not is_granted and applier.changed >= first:
                 self._agreement.verifier.mark_unproven(first)
             if not applier.is_sealed:  # A group that has no seals yet has none to wait for.

@@ -183,8 +183,8 @@ def _agreement_problems(driver: Driver) -> Iterator[Problem]:
     yield from driver.agreement.vote.problems()
     if driver.agreement.problem is not None:
         yield driver.agreement.problem
-    if driver.applier.failed_migration is not None:
-        yield Problem("migration_failed", driver.applier.failed_migration)
+    if driver.applier.ticks.failed_migration is not None:
+        yield Problem("migration_failed", driver.applier.ticks.failed_migration)
 
 
 def _recovery_problems(driver: Driver) -> Iterator[Problem]:
@@ -394,6 +394,6 @@ def status(driver: Driver) -> dict[str, Any]:
             "waiting": len(driver.waits),
             "snapshot_index": snapshot.index if snapshot is not None else 0,
             "proposals_failed": driver.proposals.failed + driver.requester.failed,
-            "ticks": driver.applier.ticks,
+            "ticks": driver.applier.ticks.count,
         },
     }

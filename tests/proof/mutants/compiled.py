@@ -5,7 +5,10 @@ from functools import partial
 from mutants.mutant import Mutant
 
 _mutant = partial(Mutant, core="cython")
-CORE, JOURNAL, TAIL = "_core.pyx", "storage/commit_record.pxi", "storage/tail.pxi"
+LOG = "core/log.pxi"
+MESSAGE = "core/message.pxi"
+PROGRESS = "core/progress.pxi"
+JOURNAL, TAIL = "storage/commit_record.pxi", "storage/tail.pxi"
 CALM = ("node_burst",)
 RIVALS = ("isolate", "node_burst", "cut_off_new_leader")
 
@@ -35,21 +38,21 @@ MUTANTS = (
         "(len(self.calls))",
         ("paused_lease",),
     ),
-    _mutant("compiled: one copy is a quorum", CORE, "quorum_match", "(count - 1) // 2", "count - 1", CALM),
+    _mutant("compiled: one copy is a quorum", PROGRESS, "quorum_match", "(count - 1) // 2", "count - 1", CALM),
     _mutant(
-        "compiled: sent entries count as durable", CORE, "quorum_match", "progress.match", "progress.next - 1", CALM
+        "compiled: sent entries count as durable", PROGRESS, "quorum_match", "progress.match", "progress.next - 1", CALM
     ),
     _mutant(
         "compiled: compaction takes the last checksum",
-        CORE,
+        LOG,
         "Log.compact",
         "self._checksum_at(base)",
-        "self.checksum",
+        "self.last_checksum",
         CALM,
     ),
-    _mutant("compiled: cached slice of another start", CORE, "Log._slice", "lo != self.cut_lo", "False", RIVALS),
-    _mutant("compiled: every answer agrees", CORE, "Message.agrees", "self.flag", "True", RIVALS),
-    _mutant("compiled: commit index not encoded", CORE, "Message.encode", "self.commit", "0", CALM),
+    _mutant("compiled: cached slice of another start", LOG, "Log._slice", "lo != self.cached_lo", "False", RIVALS),
+    _mutant("compiled: every answer agrees", MESSAGE, "Message.agrees", "self.flag", "True", RIVALS),
+    _mutant("compiled: commit index not encoded", MESSAGE, "Message.encode", "self.commit", "0", CALM),
     _mutant("compiled: record not chained", JOURNAL, "record_of", "stamp.previous", "0", CALM),
     _mutant(
         "compiled: block sums ignore the offset",

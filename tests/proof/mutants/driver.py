@@ -5,6 +5,7 @@ from mutants.mutant import Mutant
 QUIESCENCE = "replica/leader/quiescence.py"
 DRIVER = "replica/driver.py"
 APPLY = "replica/apply/applier.py"
+TRANSITIONS = "replica/apply/transition_applier.py"
 OWN_CALLER = "tests/replica/requests/test_answers.py::test_a_replica_that_has_diverged_tells_its_own_caller_no_result"
 DIVERGENCE = "_compat/vote.py"
 REPLICA = "replica/little_raft.py"
@@ -331,15 +332,15 @@ MUTANTS = (
     ),
     Mutant(
         "a batch executes duplicates again",
-        APPLY,
-        "Applier._take",
-        "self._flush_batch()\n                known = sessions.admit(session, sequence, below, time_us)",
-        "return self._submit(transition, None)",
+        TRANSITIONS,
+        "TransitionApplier.apply_request",
+        "self.flush_batch()\n            known = sessions.admit(session, sequence, below, time_us)",
+        "return self.submit(transition, None)",
     ),
     Mutant(
         "what a machine has on its disk applied again",
         APPLY,
-        "Applier._take",
+        "Applier._apply_entry",
         "if index <= self.on_disk:",
         "if False:",
     ),
@@ -683,16 +684,16 @@ MUTANTS = (
     ),
     Mutant(
         "a failed transition is kept as executed",
-        APPLY,
-        "Applier._record_result",
-        "result[0], result[1]",
-        "OK, result[1]",
+        TRANSITIONS,
+        "TransitionApplier._record_result",
+        "code = result[0]",
+        "code = OK",
         tests=("tests/replica/apply/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
     ),
     Mutant(
         "what a machine has on its disk passes for a result",
         APPLY,
-        "Applier._take_again",
+        "Applier._replay_without_machine",
         'known or (UNKNOWN, b"")',
         'known or (OK, b"\\xc0")',  # An encoded None.
         tests=(
@@ -702,7 +703,7 @@ MUTANTS = (
     Mutant(
         "what a machine has on its disk is not kept as executed",
         APPLY,
-        "Applier._take_again",
+        "Applier._replay_without_machine",
         'self.sessions.record(session, sequence, UNKNOWN, b"")',
         "pass",
         tests=(

@@ -28,8 +28,8 @@ MUTANTS = tuple(
         ),
         (
             "exception: it counts like the result None",
-            "replica/apply/applier.py",
-            "Applier._add_to_checksum",
+            "replica/apply/outcome_checksums.py",
+            "OutcomeChecksums.add_call",
             "self._raised.append(position)",
             "pass",
             "edits",

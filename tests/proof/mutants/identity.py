@@ -186,7 +186,7 @@ MUTANTS = (
     Mutant(
         "an entry that cannot be decoded stops the replica",
         APPLY,
-        "Applier._take",
+        "Applier._apply_entry",
         "except MalformedMessage as error:",
         "except KeyError as error:",
         tests=(

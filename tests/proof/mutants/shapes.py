@@ -2,16 +2,23 @@
 
 from mutants.mutant import Mutant
 
-APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "classes/keyed/schema_changes.py"
+APPLIER, SHAPER, KEYED = "replica/apply/schema_applier.py", "classes/shaper.py", "classes/keyed/schema_changes.py"
+TRANSITIONS = "replica/apply/transition_applier.py"
 
 MUTANTS = tuple(
     Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
     for name, *fields in (
-        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_schema", "self._applier.lacks_schema", "False"),
-        ("any code's takes effect", APPLIER, "Applier._take_tick", "self._may_decide(logged_by)", "True"),
-        ("none is implied", APPLIER, "Applier._apply_one", "self._calls_need_schema and", "False and"),
-        ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
-        ("no snapshot follows the first", APPLIER, "Applier._change_schema", "self.first_schema_index = index", "pass"),
+        (
+            "none is logged",
+            "replica/leader/ticks.py",
+            "Ticks._owes_schema",
+            "self._applier.schemas.is_own_missing",
+            "False",
+        ),
+        ("any code's takes effect", APPLIER, "SchemaApplier.apply_logged", "self._may_decide(logged_by)", "True"),
+        ("none is implied", TRANSITIONS, "TransitionApplier._apply_one", "self._schemas.calls_need_own", "False"),
+        ("a canary implies its own", APPLIER, "SchemaApplier.imply_before_call", "self.author == self.code", "True"),
+        ("no snapshot follows the first", APPLIER, "SchemaApplier._change", "self.first_index = index", "pass"),
         ("whole states are not compared", SHAPER, "Shaper.apply_schema", '"shape" not in old', "False"),
         ("timers count from zero", SHAPER, "Shaper._start_timers", "timers[id], time_us", "timers[id], 0"),
         (

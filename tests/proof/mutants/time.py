@@ -21,15 +21,17 @@ MUTANTS = (
         "Ticks._append",
         "self._time_us = time_us",
         "self._time_us = time_us\n"
-        "        self._applier._take_tick(self._index, raft.log.entries(self._index, self._index + 1)[0][2])",
+        "        self._applier._apply_tick(self._index, raft.log.entries(self._index, self._index + 1)[0][2])",
         faults=("rival_ticks", "crash_at_due"),
     ),
     Mutant(
         "a replica ticks by its own clock",
         APPLIER,
-        "Applier._read_tick",
-        "Tick.decode(payload)",
-        "Tick.decode(payload)._replace(time_us=self._clock())",
+        "Applier._apply_tick",
+        "context = self.ticks.context",
+        "context = self.ticks.context\n"
+        "        if Protocol.in_tick(payload) is None:\n"
+        "            payload = self._clock().to_bytes(8, 'little') + payload[8:]",
         faults=("clock_drift",),
     ),
     Mutant(
@@ -50,8 +52,8 @@ MUTANTS = (
     ),
     Mutant(
         "the topics of an earlier batch are lost",
-        APPLIER,
-        "Applier._flush_batch",
+        "replica/apply/transition_applier.py",
+        "TransitionApplier.flush_batch",
         "context = self._context",
         "context = self._context\n            context.take_touched()",
         faults=("node_burst", "wall_jump"),

@@ -474,7 +474,7 @@ def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core)
     fleet = Fleet(core, account())
     fleet.add(["add", 1])
     fleet.deploy(account(version=2, migrate=broken), *IDS)
-    fleet.until(lambda: fleet.driver(fleet.elect()).applier.failed_migration)
+    fleet.until(lambda: fleet.driver(fleet.elect()).applier.ticks.failed_migration)
     assert "typo" in fleet.problems(fleet.leader())["migration_failed"] and fleet.add(["add", 1]) == 2
     fleet.start(account(), *IDS)
     assert fleet.add(["add", 1]) == 3

@@ -145,7 +145,7 @@ def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
     machine.apply_transition = timed
     asked = [world.propose(leader, {"add": 1}) for _ in range(300)]
     world.result(asked[-1])
-    assert world.driver(leader).applier.size == 64
+    assert world.driver(leader).applier.run_length.entries == 64
     assert not world.driver(leader).job.pace.judge()
 
 

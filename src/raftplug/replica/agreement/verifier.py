@@ -119,7 +119,7 @@ class Verifier:
             for position, seal in seals_in(log, 0, log.last_index)
             if seal.act is Act.REVOKE
         ]
-        applier.has_orders = compares_order
+        applier.checksums.has_orders = compares_order
         applier.used_parts = identity.used
 
     @property

@@ -1,6 +1,10 @@
 """Runs the state machine on committed entries.
 
 applier.py            applies each entry once, in the order of the log.  Its helpers:
+  transition_applier.py calls the machine with transitions, singly or in batches
+  tick_applier.py       advances the logged time and the machine's version, and fires what is due
+  schema_applier.py     decides at which entry a `Replicated` class's state gets new attributes
+  outcome_checksums.py  collects the checksum of each outcome
   run_length.py         how many entries it applies between two readings of the clock
   digester.py           takes the digests by which replicas compare their states
   state_listener.py     tells the machine how far each transition has got

@@ -1,7 +1,10 @@
 """The 32-bit checksum of a transition's result, by which replicas notice that they have computed different results.
 
-This is a part of `_core.pyx`.  It must return exactly what `checksums.py` does, which explains the computation: members
-of one group may run different cores, and the checksums are stored.
+This is a part of `_core.pyx`.  It must return exactly what its counterpart `checksums.py` does, and may never change:
+members of one group may run different cores, and the checksums are stored and logged.
+
+The order of the items in lists and dicts does not count, because a state machine that iterates over a set gets another
+order in each process.
 """
 
 from cpython.long cimport PyLong_AsUnsignedLongLongMask
@@ -12,64 +15,82 @@ cdef extern from "Python.h":
 
 from struct import pack as pack_struct
 
+# Each type has its own seed, so that 1, True and "1" have different checksums.
 cdef enum:
-    OF_FALSE = 1, OF_TRUE, OF_INT, OF_FLOAT, OF_STR, OF_BYTES, OF_LIST, OF_DICT, OF_OTHER
+    SEED_OF_FALSE = 1
+    SEED_OF_TRUE = 2
+    SEED_OF_INT = 3
+    SEED_OF_FLOAT = 4
+    SEED_OF_STR = 5
+    SEED_OF_BYTES = 6
+    SEED_OF_LIST = 7
+    SEED_OF_DICT = 8
+    SEED_OF_OTHER = 9
+
+cdef enum:
     TOO_DEEP = -1
 
 
-cdef inline unsigned long long scattered(unsigned long long number) noexcept:
-    return number * 0x9E3779B97F4A7C15ULL >> 32
-
-
-cdef inline u32 checksum_of_bytes(bytes data, u32 tag) noexcept:
-    return crc_end(<const u8 *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), ~tag)
+cpdef object checksum_of(object value):
+    """Return the checksum of a value.  That of None is 0; values that are not plain data all have the same one."""
+    cdef long long checksum = nested_checksum(value, PLAIN_DEPTH)
+    return SEED_OF_OTHER if checksum == TOO_DEEP else checksum
 
 
 cdef long long nested_checksum(object value, int depth) except -2:
-    """Return the checksum, or TOO_DEEP if the value has more than `depth` levels."""
-    cdef unsigned long long total, mixed
-    cdef long long first, second
+    """Return the checksum, or TOO_DEEP if the value has more than `depth` levels of lists and dicts."""
+    cdef u64 total
+    cdef long long of_key, of_item
     kind = type(value)
     if kind is str:
-        if PyUnicode_IS_COMPACT_ASCII(value):
-            return crc_end(<const u8 *>PyUnicode_DATA(value), len(<str>value), ~(<u32>OF_STR))
-        return checksum_of_bytes((<str>value).encode("utf-8", "surrogatepass"), OF_STR)
+        if PyUnicode_IS_COMPACT_ASCII(value):  # Its characters are its UTF-8 already, so it needs no copy.
+            return crc_end(<const u8 *>PyUnicode_DATA(value), len(<str>value), ~(<u32>SEED_OF_STR))
+        return checksum_of_bytes((<str>value).encode("utf-8", "surrogatepass"), SEED_OF_STR)
     if kind is int:
-        return scattered(PyLong_AsUnsignedLongLongMask(value) + OF_INT)
+        return scattered(PyLong_AsUnsignedLongLongMask(value) + SEED_OF_INT)
     if value is None:
         return 0
     if kind is bool:
-        return OF_TRUE if value else OF_FALSE
+        return SEED_OF_TRUE if value else SEED_OF_FALSE
     if kind is bytes:
-        return checksum_of_bytes(<bytes>value, OF_BYTES)
+        return checksum_of_bytes(<bytes>value, SEED_OF_BYTES)
     if kind is float:
-        return checksum_of_bytes(pack_struct("<d", value), OF_FLOAT)
+        return checksum_of_bytes(pack_struct("<d", value), SEED_OF_FLOAT)
     if kind is not list and kind is not dict:
-        return OF_OTHER
+        return SEED_OF_OTHER
     if depth == 0:
         return TOO_DEEP
-    # A sum, so that the order of the items does not count.
+
+    # A sum does not depend on the order.
     if kind is list:
-        total = OF_LIST
+        total = SEED_OF_LIST
         for item in <list>value:
-            first = nested_checksum(item, depth - 1)
-            if first == TOO_DEEP:
+            of_item = nested_checksum(item, depth - 1)
+            if of_item == TOO_DEEP:
                 return TOO_DEEP
-            mixed = scattered(first + 1)
-            total += mixed * mixed >> 16
+            total += checksum_summand(<u64>of_item)
     else:
-        total = OF_DICT
+        total = SEED_OF_DICT
         for key, item in (<dict>value).items():
-            first = nested_checksum(key, depth - 1)
-            second = nested_checksum(item, depth - 1)
-            if first == TOO_DEEP or second == TOO_DEEP:
+            of_key = nested_checksum(key, depth - 1)
+            of_item = nested_checksum(item, depth - 1)
+            if of_key == TOO_DEEP or of_item == TOO_DEEP:
                 return TOO_DEEP
-            mixed = scattered((<unsigned long long>first << 32 | <unsigned long long>second) + 1)
-            total += mixed * mixed >> 16
+            total += checksum_summand(<u64>of_key << 32 | <u64>of_item)
     return <u32>total
 
 
-cpdef object checksum_of(object value):
-    """Return the checksum of a value."""
-    cdef long long found = nested_checksum(value, PLAIN_DEPTH)
-    return OF_OTHER if found == TOO_DEEP else found
+cdef inline u32 checksum_of_bytes(bytes data, u32 seed) noexcept:
+    """Return `zlib.crc32(data, seed)`."""
+    return crc_end(<const u8 *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), ~seed)
+
+
+cdef inline u64 scattered(u64 number) noexcept:
+    """Return a 32-bit hash of a number, by Fibonacci hashing: the factor is 2^64 divided by the golden ratio."""
+    return number * 0x9E3779B97F4A7C15ULL >> 32
+
+
+cdef inline u64 checksum_summand(u64 item) noexcept:
+    """Return what an item adds to a list's or dict's sum.  Without the square, [1, 4] and [2, 3] could add the same."""
+    cdef u64 mixed = scattered(item + 1)
+    return mixed * mixed >> 16

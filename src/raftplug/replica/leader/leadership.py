@@ -185,7 +185,7 @@ class Leadership:
         _, index = self._rest_position
         if not raft.log.base_index <= index < raft.log.last_index or raft.log.term_at(index + 1) != raft.term:
             return 0  # Other entries have followed the rest, and their time may include it.
-        _, due = self._applier.deadline
+        _, due = self._applier.ticks.deadline
         if self._applier.sessions.now_us + self._rested_us >= due:
             return 0  # A working leader would have logged that deadline.  It was suspended: see `leave_out`.
         return self._rested_us

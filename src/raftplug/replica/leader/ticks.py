@@ -115,16 +115,16 @@ class Ticks:
     @cython.cfunc
     def _owes_schema(self) -> cython.bint:
         """Whether the state lacks this code's schema, and this leader has not logged it yet."""
-        if not (self._applier.lacks_schema and self._applier.is_sealed):
+        if not (self._applier.schemas.is_own_missing and self._applier.is_sealed):
             return False
         # The term alone does not tell: the schema of one code changes if the protocol version rises.
-        return self._schema_term != self._raft.term or self._schema != self._applier.schema
+        return self._schema_term != self._raft.term or self._schema != self._applier.schemas.own
 
     @cython.ccall
     def turn(self) -> None:
         """Append a tick if one is due."""
         if self.deadline() <= self._raft.now:
-            _, due = self._applier.deadline
+            _, due = self._applier.ticks.deadline
             if due <= self._time_us:  # The last tick should have cleared it.
                 self._overdue_ticks += 1
             else:
@@ -156,10 +156,10 @@ class Ticks:
             return NEVER  # The node visits this group again when it may know.
         if raft.term != self._term or self._versions.agreed() > self._version or self._owes_schema():
             return 0
-        as_of_index, due = self._applier.deadline
+        as_of_index, due = self._applier.ticks.deadline
         if as_of_index < self._index:
             return NEVER  # The last tick is not applied yet, and may clear this deadline.
-        alarm: cython.longlong = NEVER if self._applier.alarm == NEVER else self._alarm()
+        alarm: cython.longlong = NEVER if self._applier.ticks.alarm == NEVER else self._alarm()
         if due == NEVER and (raft.quiesced or not saves_time):
             return alarm
         if due == NEVER:
@@ -189,17 +189,17 @@ class Ticks:
     @cython.cfunc
     def _alarm(self) -> cython.longlong:
         """Return when the wall clock reaches the machine's alarm, in µs of the monotonic clock."""
-        alarm_us = (self._applier.alarm + 999) // 1000 * 1000  # Rounded up, since the wall clock counts whole ms.
+        alarm_us = (self._applier.ticks.alarm + 999) // 1000 * 1000  # Rounded up, since the wall clock counts whole ms.
         left_us = alarm_us - self._leadership.wall_us
         return self._raft.now + left_us if left_us > 0 else 0
 
     def has_alarm(self) -> bool:
         """Whether `deadline` depends on the wall clock."""
-        return self._applier.alarm != NEVER
+        return self._applier.ticks.alarm != NEVER
 
     def problem(self) -> str | None:
         """Return a text for `status` if the state machine keeps leaving deadlines overdue."""
-        _, due = self._applier.deadline
+        _, due = self._applier.ticks.deadline
         if self._overdue_ticks < _MOST_OVERDUE_TICKS or due > self._time_us:
             return None
         return f"the state machine is behind: {self._overdue_ticks} calls of tick have left overdue deadlines"
@@ -222,10 +222,10 @@ class Ticks:
 
         tick = Tick(time_us, self._leadership.wall_us, self._generator.randbytes(8), self._version)
         logs_schemas = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
-        if applier.schema is not None and logs_schemas and (is_upgrade or self._owes_schema()):
-            self._index = raft.propose(TICK, tick.with_schema(applier.code, applier.schema))
+        if applier.schemas.own is not None and logs_schemas and (is_upgrade or self._owes_schema()):
+            self._index = raft.propose(TICK, tick.with_schema(applier.schemas.code, applier.schemas.own))
             self._schema_term = raft.term
-            self._schema = applier.schema
+            self._schema = applier.schemas.own
         else:
             self._index = raft.propose(TICK, tick.encode())
         self._term = raft.term

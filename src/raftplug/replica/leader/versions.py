@@ -65,7 +65,7 @@ class Versions:
     @cython.ccall
     def agreed(self) -> cython.longlong:
         """Return the highest version that every member has confirmed in this term; 0 if the version must not rise."""
-        if self.is_held or self._applier.failed_migration is not None:
+        if self.is_held or self._applier.ticks.failed_migration is not None:
             return 0
         if self._own_version <= self._applier.sessions.tick.version:
             return self._own_version

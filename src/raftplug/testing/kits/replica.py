@@ -81,7 +81,7 @@ class Replica:
 
     def due(self) -> int:
         """The logged time at which something expires, µs; NEVER if nothing does."""
-        return self.applier.deadline[1]
+        return self.applier.ticks.deadline[1]
 
     def tick(self, time_us: int) -> None:
         """Logged time passes."""

@@ -134,7 +134,7 @@ class Parked(Component):
         if not has_state or driver.job.since is not None or not isinstance(machine, Alarms):
             return
         due = machine.due()
-        _, awaited = driver.applier.deadline
+        _, awaited = driver.applier.ticks.deadline
         if awaited != (NEVER if due is None else due):
             raise Violation(f"logged time: {process.id} awaits {awaited}, and its next alarm is due at {due}")
         queries = driver.applied, driver.waits.parked()

@@ -1,0 +1,350 @@
+"""Calls the state machine with transitions, and makes an *outcome* of what it returns or raises.
+
+* A session's transition, a *request*, first passes the table of sessions.  A client that repeats a request gets the
+  recorded result, and the machine does not see it twice.  That table is a part of the replicated state.
+* If the machine takes batches, transitions are queued, and `flush_batch` passes them to it in one call.  The owner
+  flushes at the end of a run, and before any entry that must see their effects, or that changes how they are applied.
+* Otherwise each transition is one call.  `apply_run` is the fast path for those that belong to no session.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from raftplug._base.constants import FAILED, OK, SESSION_TRANSITION, UNDER_WAY, UNKNOWN
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.state_machine import Abilities
+from raftplug._util.foreign import text_of, type_name
+from raftplug.core import _cy as cython
+from raftplug.errors import MalformedMessage, TransitionFailed
+
+if not cython.compiled:
+    from raftplug.core import Sessions, as_reply, decode, decode_transition
+    from raftplug.replica.apply.guard import MachineGuard
+    from raftplug.replica.apply.outcome_checksums import OutcomeChecksums
+    from raftplug.replica.apply.results import Encoded, Results
+    from raftplug.replica.apply.schema_applier import SchemaApplier
+
+Outcome = tuple[int, Any]
+"""The outcome of one entry: a code and a value.
+
+The code is OK, FAILED or, for a session's entry, the reason why it was not executed.  The value is what the machine
+returned, or TransitionFailed if it raised; for a session's entry it is the value of the reply."""
+
+NO_RESULT: Final[Outcome] = (OK, None)
+"""The outcome of an entry that has no value, or whose value nobody waits for."""
+
+_IN_BATCH: Final[Outcome] = (UNKNOWN, None)  # Stands in for the outcome of a transition until its batch is executed.
+
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
+class TransitionApplier:
+    """Apply the transitions of one job after another.  A *position* counts the entries of a job from 0.
+
+    Args:
+        abilities: those of the machine.
+        results: makes a result of what the machine returns or raises.
+        guard: makes the error if a batch fails as a whole.
+        checksums: is told of each call.
+        schemas: may have to change the state before a call.
+        execute: the function of the core that loops over a run.
+
+    Attributes:
+        outcomes: those of the job so far, so its length is the position of the present entry.  The owner appends the
+            outcome of each entry, whatever its kind, except within `apply_run`.
+    """
+
+    outcomes: list[Outcome] = cython.declare(list, visibility="readonly")
+    _has_time: cython.bint  # These two are copies of `abilities`, which compiled code reads faster.
+    _batches: cython.bint
+    _results: Results
+    _guard: MachineGuard
+    _checksums: OutcomeChecksums
+    _schemas: SchemaApplier
+    _execute: Callable[..., None]
+
+    # The present job.
+    _first: cython.longlong  # The index of its first entry.
+    _machine: Any
+    _apply_method: Any  # The machine's method that applies one transition.
+    _sessions: Sessions = cython.declare(object)  # As in `Applier`, it may be of either core.
+    _context: ApplyContext
+    _outside: BaseException | None  # The exception that is being handled around the job, if any.
+
+    # The functions of `results` for the present job, which take a returned value or an exception.
+    _local_result: Callable[[Any], Outcome] | None  # None if no caller in this process waits for the results.
+    _local_failure: Callable[[BaseException], TransitionFailed]
+    _session_result: Callable[[Any], Encoded]
+    _session_failure: Callable[[BaseException], Encoded]
+
+    # Batches.
+    _queued: list[tuple[int, Any, tuple[int, int] | None]]  # For the next batch: position, transition and request.
+    _batch: Any  # The first and the last index of the batch that the machine is executing, or None.
+    _batched: cython.longlong  # How many transitions were executed in batches since `take_batched_count`.
+
+    def __init__(
+        self,
+        *,
+        abilities: Abilities,
+        results: Results,
+        guard: MachineGuard,
+        checksums: OutcomeChecksums,
+        schemas: SchemaApplier,
+        execute: Callable[..., None],
+    ) -> None:
+        self._has_time = abilities.has_time
+        self._batches = abilities.batches
+        self._results = results
+        self._guard = guard
+        self._checksums = checksums
+        self._schemas = schemas
+        self._execute = execute
+        self._first = 0
+        self.rewind()
+
+    @cython.cfunc
+    def rewind(self) -> None:
+        """Forget what a failed job has left."""
+        self.outcomes = []
+        self._queued = []
+        self._batch = None
+        self._batched = 0
+
+    # ------------------------------------------------------------------- jobs
+
+    @cython.cfunc
+    def begin_job(
+        self, first: cython.longlong, machine: Any, sessions: Any, context: ApplyContext, wanted: cython.bint
+    ) -> None:
+        """Begin a job at the index `first`.  `wanted` says whether a caller in this process waits for the results."""
+        self._first = first
+        self.outcomes = []
+        self._batch = None
+        self._machine = machine
+        self._apply_method = machine.apply_at if self._has_time else machine.apply_transition
+        self._sessions = sessions
+        self._context = context
+
+        # Python makes an exception that is being handled around this job the context of each that the machine raises.
+        # `results` must know it, or it would take it for a cause of the machine's exception.
+        results = self._results
+        self._outside = results.handled()
+        self._local_result = self._knowing_outside(results.local) if wanted else None
+        self._local_failure = self._knowing_outside(results.failure)
+        self._session_result = self._knowing_outside(results.encoded)
+        self._session_failure = self._knowing_outside(results.encoded_exception)
+
+    @cython.cfunc
+    def _knowing_outside(self, function: Any) -> Any:
+        """Return a function of `results` with its argument `outside` filled in."""
+        return function if self._outside is None else partial(function, outside=self._outside)
+
+    @cython.cfunc
+    def end_job(self) -> list[Outcome]:
+        """Return the job's outcomes.  Keep neither them nor the table of sessions, which a load may replace."""
+        outcomes = self.outcomes
+        self.outcomes = []
+        self._sessions = None  # type: ignore[assignment]
+        return outcomes
+
+    @cython.cfunc
+    def running(self) -> Any:
+        """Return the first and the last index of the present entry or batch.  Any thread may call it."""
+        batch = self._batch
+        index = self._first + len(self.outcomes)
+        return (index, index) if batch is None else batch
+
+    # ------------------------------------------------------------ transitions
+
+    @cython.cfunc
+    def apply_run(
+        self,
+        entries: list[tuple[int, int, bytes]],
+        start: cython.longlong,
+        end: cython.longlong,
+        apply_other: Callable[[int, int, bytes], Outcome],
+        decoded: Any,
+    ) -> None:
+        """Apply the entries at the positions in [start, end), and append their outcomes.  The machine takes no batches.
+
+        A tight loop applies the TRANSITION entries, and passes index, kind and payload of any other to `apply_other`.
+        `decoded` is as for `Applier.apply`.
+        """
+        self._execute(
+            self._first,
+            entries,
+            start,
+            end,
+            self._apply_one,
+            decode,
+            self._local_result,
+            self._local_failure,
+            apply_other,
+            self.outcomes,
+            decoded,
+        )
+
+    @cython.cfunc
+    def apply_request(self, payload: bytes) -> Outcome:
+        """Apply a SESSION_TRANSITION entry, or queue it for the batch, unless its session has seen it already."""
+        sessions = self._sessions
+        if not self._batches:
+            return sessions.execute(
+                payload, self._apply_one, self._has_time, decode, self._session_result, self._session_failure
+            )
+        time_us, session, sequence, below, transition = decode_transition(payload)
+        known = sessions.admit(session, sequence, below, time_us)
+        if known is UNDER_WAY:
+            # It repeats a request that is still queued.  Execute that, so that its result answers this one too.
+            self.flush_batch()
+            known = sessions.admit(session, sequence, below, time_us)
+        if known is not None:
+            return sessions.reply(session, known)
+        return self.submit(transition, (session, sequence))
+
+    @cython.cfunc
+    def submit(self, encoded: bytes, request: tuple[int, int] | None) -> Outcome:
+        """Execute a transition, or queue it if the machine takes batches.
+
+        `request` is its session and its sequence number; None if it belongs to no session.
+        """
+        try:
+            transition = decode(encoded)
+        except MalformedMessage as raised:
+            self.flush_batch()  # Results are recorded in the order of the log.
+            return self._outcome_of_failure(request, self._local_failure(raised))
+        if self._batches:
+            self._queued.append((len(self.outcomes), transition, request))
+            return _IN_BATCH
+        try:
+            value = self._apply_one(transition)
+        except Exception as raised:
+            return self._outcome_of_failure(request, self._local_failure(raised))
+        return self._outcome_of_value(request, value)
+
+    @cython.cfunc
+    def skip(self, index: cython.longlong, kind: cython.longlong, payload: bytes) -> Outcome:
+        """Fail an entry that the group has decided to skip, without a call of the machine."""
+        request = None
+        self._checksums.set_skipped(index)
+        if kind == SESSION_TRANSITION:
+            time_us, session, sequence, below, _ = decode_transition(payload)
+            known = self._sessions.admit(session, sequence, below, time_us)
+            if known is not None:
+                return self._sessions.reply(session, known)
+            request = (session, sequence)
+        text = f"entry {index} was not executed: an operator had it skipped"
+        return self._outcome_of_failure(request, TransitionFailed("EntrySkipped", text))
+
+    def _apply_one(self, transition: Any, client: int = 0) -> Any:
+        """Call the machine with the transition of the present entry, and add what it does to the entry's checksum."""
+        index: cython.longlong = self._first + len(self.outcomes)
+        if self._schemas.calls_need_own:  # Seldom: the test saves a call.
+            self._schemas.imply_before_call(index, self._context)
+        try:
+            if self._has_time:
+                context = self._context
+                context.index = index
+                context.client = client
+                value = self._apply_method(transition, context)
+            else:
+                value = self._apply_method(transition)
+        except Exception:
+            self._checksums.add_call(index, None, has_raised=True)
+            raise
+        self._checksums.add_call(index, value, has_raised=False)
+        return value
+
+    # ---------------------------------------------------------------- batches
+
+    @cython.cfunc
+    def flush_batch(self) -> None:
+        """Execute the queued transitions in one call of the machine, and fill in their outcomes."""
+        queued = self._queued
+        if not queued:
+            return
+        self._queued = []
+        self._batched += len(queued)
+        first: cython.longlong = self._first
+        if self._has_time:
+            context = self._context
+            context.indexes = [first + position for position, _, _ in queued]
+            context.clients = [request[0] if request else 0 for _, _, request in queued]
+            context.index = context.indexes[-1]
+            context.client = 0
+        first_position, _, _ = queued[0]
+        last_position, _, _ = queued[-1]
+        self._batch = (first + first_position, first + last_position)
+        results = self._apply_batch([transition for _, transition, _ in queued])
+        for (position, _, request), result in zip(queued, results, strict=True):
+            has_raised = issubclass(type(result), BaseException)
+            self._checksums.add_call(first + position, result, has_raised)
+            if has_raised:
+                self.outcomes[position] = self._outcome_of_failure(request, self._local_failure(result))
+            else:
+                self.outcomes[position] = self._outcome_of_value(request, result)
+        self._batch = None
+
+    @cython.cfunc
+    def _apply_batch(self, transitions: list[Any]) -> list[Any]:
+        """Call the machine with a batch, and return a value or an exception for each transition.
+
+        Batch boundaries differ between replicas, so an exception of the call as a whole cannot become a result.
+        """
+        machine = self._machine
+        method = "apply_batch_at" if self._has_time else "apply_batch"
+        try:
+            if self._has_time:
+                results = machine.apply_batch_at(transitions, self._context)
+            else:
+                results = machine.apply_batch(transitions)
+        except Exception as raised:
+            if self._results.stops(raised, self._outside):
+                raise
+            raise self._guard.error(
+                f"{method} of {type_name(machine)} raised {type_name(raised)}: {text_of(raised)}; how "
+                "much of the batch was applied is unknown: it must return a transition's exception as its result"
+            ) from raised
+        if type(results) is not list or len(results) != len(transitions):
+            found = f"{len(results)} results" if type(results) is list else type_name(results)
+            raise self._guard.error(
+                f"{method} of {type_name(machine)} returned {found} for {len(transitions)} transitions: it must "
+                "return a list of as many results"
+            )
+        return results
+
+    @cython.cfunc
+    def take_batched_count(self) -> cython.longlong:
+        """Return how many transitions were executed in batches since the last call."""
+        count: cython.longlong = self._batched
+        self._batched = 0
+        return count
+
+    # --------------------------------------------------------------- outcomes
+
+    @cython.cfunc
+    def _outcome_of_value(self, request: tuple[int, int] | None, value: Any) -> Outcome:
+        """Return the outcome of a transition for which the machine has returned `value`."""
+        if request is not None:
+            return self._record_result(request, self._session_result(value))
+        if self._local_result is not None:
+            return self._local_result(value)
+        return NO_RESULT
+
+    @cython.cfunc
+    def _outcome_of_failure(self, request: tuple[int, int] | None, failed: TransitionFailed) -> Outcome:
+        """Return the outcome of a transition that has failed."""
+        if request is not None:
+            return self._record_result(request, self._results.encoded_failure(failed))
+        return FAILED, failed
+
+    @cython.cfunc
+    def _record_result(self, request: tuple[int, int], result: Encoded) -> Outcome:
+        """Record the result of a session's request, so that a repetition gets it too.  Return the reply."""
+        session, sequence = request
+        code = result[0]
+        data = result[1]  # A failure may also have the place of the bug, which is sent but not kept.
+        self._sessions.record(session, sequence, code, data)
+        return as_reply(result)
