@@ -69,7 +69,9 @@ def _checked(given: object) -> Gauge:
         raise InvalidArgument(f"gauge {name} needs a finite number, not {short(given.value)}")
     labels = given.labels
     if not isinstance(labels, Mapping) or len(labels) > _MAX_LABELS or any(each in labels for each in _RESERVED):
-        raise InvalidArgument(f"gauge {name} needs a dict of at most {_MAX_LABELS} labels, without group and node")
+        raise InvalidArgument(
+            f"gauge {name} needs a dict of at most {_MAX_LABELS} labels; the names 'group' and 'node' are reserved"
+        )
     return Gauge(name, float(given.value), {_name(key): _text(text) for key, text in labels.items()}, _text(given.help))
 
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
 
 WEIGHT: Final = ContextVar("raftplug_weight", default=1)
@@ -16,7 +17,7 @@ WEIGHT: Final = ContextVar("raftplug_weight", default=1)
 def counted_as(requests: int) -> Iterator[None]:
     """Count each `Node.propose` and `Node.read` in the block as so many requests; 0 suits a service's own reads."""
     if type(requests) is not int or not 0 <= requests <= 1_000_000:  # The node's loop will add it.
-        raise InvalidArgument("requests must be a whole number from 0 to 1,000,000")
+        raise InvalidArgument(f"requests must be a whole number from 0 to 1,000,000, not {short(requests)}")
     token = WEIGHT.set(requests)
     try:
         yield

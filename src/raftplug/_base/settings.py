@@ -226,15 +226,25 @@ class Settings:
             "history_bytes",
         ):
             if not getattr(self, name):
-                raise InvalidArgument(f"settings: {name} must be at least 1")
+                raise InvalidArgument(f"settings: {name} must be at least 1, not 0")
         if self.lead_reluctance > 1_000:
-            raise InvalidArgument("settings: lead_reluctance must be at most 1000 election timeouts")
+            raise InvalidArgument(
+                f"settings: lead_reluctance must be at most 1000 election timeouts, not {self.lead_reluctance}"
+            )
         if self.snapshot_piece_bytes > 1 << 20:
-            raise InvalidArgument("settings: snapshot_piece_bytes must be at most 1 MiB (1048576)")
+            raise InvalidArgument(
+                f"settings: snapshot_piece_bytes must be at most 1 MiB (1048576), not {self.snapshot_piece_bytes}"
+            )
         if not 1 <= self.heartbeat_ms <= self.election_timeout_ms // 2:
-            raise InvalidArgument("settings: heartbeat_ms must be from 1 to half of election_timeout_ms")
+            raise InvalidArgument(
+                f"settings: heartbeat_ms must be from 1 to half of election_timeout_ms ({self.election_timeout_ms}), "
+                f"not {self.heartbeat_ms}"
+            )
         if 10 * self.lease_ms > 9 * self.election_timeout_ms:
-            raise InvalidArgument("settings: lease_ms must be at most 90% of election_timeout_ms")
+            raise InvalidArgument(
+                f"settings: lease_ms must be at most 90% of election_timeout_ms ({self.election_timeout_ms}), "
+                f"not {self.lease_ms}"
+            )
         return self
 
 

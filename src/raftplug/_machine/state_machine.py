@@ -72,7 +72,7 @@ class AbandonedState(TransitionState):
 
     def __init__(self, reason: TransitionAbandonedReason) -> None:
         if not isinstance(reason, TransitionAbandonedReason):
-            raise InvalidArgument(f"a transition is abandoned for a TransitionAbandonedReason, not {short(reason)}")
+            raise InvalidArgument(f"the reason must be a TransitionAbandonedReason, not {short(reason)}")
         object.__setattr__(self, "name", "Abandoned")
         object.__setattr__(self, "reason", reason)
 

@@ -25,4 +25,6 @@ def repair_workers() -> None:
     obstacles = ("mount", "mule", "farm", "spooler") if server.has_threads else "mount"
     manage = getattr(ctypes.PyDLL(None), "uwsgi_manage_opt", None)
     if any(name.startswith(obstacles) for name in server.opt) or not (manage and manage(option, b"1")):
-        logging.getLogger("raftplug").warning("uWSGI forks beside raftplug's threads, and may hang: set lazy-apps")
+        logging.getLogger("raftplug").warning(
+            "uWSGI forks its workers while raftplug's threads are running, so they may hang: set lazy-apps"
+        )

@@ -250,7 +250,9 @@ class _Check:
         with self._step(self._config.origin("machine_options")):
             given = options.machine_options(self._values.get("machine_options", ()), groups[0].partition("=")[0])
             for group in given.keys() - {each.partition("=")[0] for each in groups}:
-                raise InvalidArgument(f"machine options for unknown group {group!r}")
+                raise InvalidArgument(
+                    f"machine options for unknown group {group!r}: correct its name, or add the group"
+                )
         known = [group for group, name in names.items() if self._is_known(group, name, given.get(group, {}))]
         if len(known) < len(names):
             return None

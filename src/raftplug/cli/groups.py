@@ -40,7 +40,9 @@ def _asks_cluster(function: Callable[..., None]) -> Callable[..., None]:
         placement = cluster.placement(configured_group() or name)
         placement.pop(name, None)
         if not placement:
-            raise InvalidArgument(f"{name!r} is the only group that runs, and a cluster needs one")
+            raise InvalidArgument(
+                f"{name!r} is the only group that runs, and a cluster needs one: add another group before you remove it"
+            )
         with cluster.connect(cluster.ask_list(placement)[0]) as client:
             function(client=client, timeout=timeout, **others)
             _show(client.groups(timeout), as_json)

@@ -36,7 +36,7 @@ def command(file: Path) -> None:
     try:
         _write_new(file, f"{ENCRYPT}{secrets.token_hex(32)}\n".encode())
     except FileExistsError:
-        raise InvalidArgument(f"{file} exists, and a key overwrites nothing: name a new file") from None
+        raise InvalidArgument(f"{file} exists, and is never overwritten with a key: name a new file") from None
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from None
     output.say(f"wrote an encrypting cluster key to {file}")

@@ -41,7 +41,9 @@ def refuse_beside(groups: Sequence[str], **given: Any) -> None:
             given[name] or (config.get(name) if config.has(name) else None) for name in ("redis", "prefix", "key_file")
         )
         if not url:
-            raise InvalidArgument("no transport is configured to look on; name it with --redis")
+            raise InvalidArgument(
+                "no transport is configured on which to look for running members; name it with --redis"
+            )
         # The configured name may not be the directory's, and would hide its cluster: look at those of every name.
         with options._exported(NAME_VARIABLE, ""):
             cluster = ManyGroups([*url], "raftplug" if prefix is None else prefix, key and read_key_file(key), _LOOK_S)

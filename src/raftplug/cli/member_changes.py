@@ -37,7 +37,9 @@ class MemberChanges:
                 text = f"{id} is not running, and the groups have different members"
                 output.note(f"{text}: it is added to all of them; --group selects some")
         elif not (groups := [group for group in groups if group not in lacking]):
-            raise InvalidArgument(f"{id} runs none of the groups {listed(self._groups)}")
+            raise InvalidArgument(
+                f"{id} runs none of the groups {listed(self._groups)}: add them to its configuration, and restart it"
+            )
         elif len(groups) < len(self._groups):
             output.note(f"{id} is not added to {listed(lacking.intersection(self._groups))}, which it does not run")
         if len(groups) > 1:

@@ -153,7 +153,7 @@ class _Load:
             for number, line in _numbered(self._source, limit):
                 size = len(codec.encode(_parse(line, limit))) if line else 0
                 if size > limit:
-                    raise TooLarge(f"{size} bytes encoded; at most {limit} are allowed")
+                    raise TooLarge(f"{size} bytes encoded; at most {limit} are allowed (max_transition_bytes)")
                 checked = number
         except RaftplugError as error:
             raise InvalidArgument(f"line {checked + 1}: {error}; nothing was proposed") from None
@@ -310,7 +310,7 @@ def _parse(line: str, limit: int) -> Any:
     if len(line) > limit:  # Each value takes at least a byte when encoded, and up to 200 when parsed.
         bare, strings = _STRING.subn("", line, count=limit + 1)
         if max(strings, bare.count(","), bare.count("[") + bare.count("{")) > limit:
-            raise TooLarge(f"more than {limit} bytes encoded; at most {limit} are allowed")
+            raise TooLarge(f"more than {limit} bytes encoded; at most {limit} are allowed (max_transition_bytes)")
     return options.parse_json(line, "the transition")
 
 

@@ -87,7 +87,9 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
             names = {each.group: named.get(each.group) or machine or _plugin_of(each) for each in backups}
             given = options.machine_options(pairs, next(iter(named or names)))
             if unknown := given.keys() - names.keys():
-                raise InvalidArgument(f"machine options for unknown group {min(unknown)!r}")
+                raise InvalidArgument(
+                    f"machine options for unknown group {min(unknown)!r}: name a group that is rehearsed"
+                )
             if any(":" in name for name in names.values()):
                 sys.path.append(os.getcwd())
             for each in backups:

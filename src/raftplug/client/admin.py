@@ -81,7 +81,9 @@ class Admin:
     ) -> dict[str, list[Id]]:
         """See `Client.change_members`."""
         if type(action) is not str or ":" in action or "group" in action:
-            raise InvalidArgument(f"action must be one of those that `change_members` documents, not {short(action)}")
+            raise InvalidArgument(
+                f"action must be one of add, witness, learn, promote, demote, remove and replace, not {short(action)}"
+            )
         ids = tuple(check_id(id, "member") for id in ids)
         until = self._until(timeout)
         if action == "replace":

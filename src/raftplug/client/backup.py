@@ -106,7 +106,10 @@ class Archive:
     def begin(self, group: str, snapshot: StoredSnapshot) -> StreamWriter:
         """Write the header of the next group, and return a writer for its data."""
         if group in self._groups or self._left < 1:
-            raise InvalidArgument(f"{self.name} already holds group {group!r}, or all of its groups")
+            raise InvalidArgument(
+                f"{self.name} already holds group {group!r}, or all of its groups: "
+                "write each group once, and no more groups than the file was opened for"
+            )
         self._groups.add(group)
         self._left -= 1
         if self._writer is not None:

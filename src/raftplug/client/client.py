@@ -129,9 +129,13 @@ class Client(forks.OfOneProcess):
             raise InvalidArgument(f"invalid prefix {short(prefix)}: it must be a str")
         settings = settings_of(settings)
         if cluster is None and id is not None:
-            raise InvalidArgument("id= belongs to a transport that you opened: leave it out, or give cluster=")
+            raise InvalidArgument(
+                "id= is valid only together with cluster=: leave it out, or give the transport that you opened"
+            )
         if cluster is not None and not (isinstance(id, str) and is_client(id) and len(id) > 1):
-            raise InvalidArgument("cluster= needs id=, the id under which it was opened: '~' and something unique")
+            raise InvalidArgument(
+                "cluster= needs id=, the id under which that transport was opened: '~' followed by a unique name"
+            )
         if cluster is not None:
             room_in_messages(cluster, settings)
         keys = cluster_keys(key)
@@ -622,7 +626,9 @@ class Client(forks.OfOneProcess):
     def _another(self) -> Client:
         """Open a client with the same arguments and an anonymous session; it looks for the cluster anew."""
         if self._parameters.url is None or self._is_closed():
-            raise InvalidArgument("this client's transport cannot be opened again")
+            raise InvalidArgument(
+                "this client's transport cannot be opened again: the client is closed, or was made with cluster="
+            )
         other = Client.__new__(Client)
         other._open(self._parameters._replace(session=None), None, None)
         return other

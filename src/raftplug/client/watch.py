@@ -28,7 +28,10 @@ class Watch:
 
     def __init__(self, wait: Callable[[Any], Future], query: Mapping[str, Any], cursor: Any) -> None:
         if not isinstance(query, Mapping) or "cursor" in query:
-            raise InvalidArgument(f"the query of a watch must be a dict without a cursor, not {short(query)}")
+            raise InvalidArgument(
+                f"the query of a watch must be a dict without a cursor, not {short(query)}; "
+                "pass the cursor as an argument of its own"
+            )
         self.cursor = cursor
         self._wait = wait
         self._query = dict(query)
@@ -87,7 +90,9 @@ class Watch:
 
     def _take(self, answer: Any) -> Any:
         if type(answer) is not list or len(answer) != 2:
-            text = f"the state machine answers a watch with [next cursor, changes], or with Wait, not {short(answer)}"
+            text = (
+                f"the state machine must answer a watch with [next cursor, changes], or with Wait, not {short(answer)}"
+            )
             raise InvalidArgument(text)
         self.cursor, changes = answer
         return changes

@@ -366,7 +366,7 @@ class Requester:
             sequence: of a named session: which transition this is, from 1.
         """
         if self._name is None and sequence is not None:
-            future.set_exception(InvalidArgument("a sequence needs a session with a name: give session="))
+            future.set_exception(InvalidArgument("sequence= needs a session with a name: give session="))
             return
         if self._name is not None and (type(sequence) is not int or not 1 <= sequence < LIMIT):
             text = "a session with a name needs sequence= with each transition, a whole number from 1"
@@ -630,11 +630,18 @@ class Requester:
             error = Unavailable(f"not executed: {self._closed}")
         elif size > self._settings.max_transition_bytes:
             limit = self._settings.max_transition_bytes
-            error = TooLarge(f"{size} bytes encoded; at most {limit} are accepted: send less at a time")
+            error = TooLarge(
+                f"{size} bytes encoded; at most {limit} are accepted: "
+                "send less at a time, or raise max_transition_bytes"
+            )
         elif len(self._calls) >= self._settings.max_pending:
-            error = Overloaded(f"{len(self._calls)} calls wait for an answer already: try again later")
+            error = Overloaded(
+                f"{len(self._calls)} calls wait for an answer already: try again later, or raise max_pending"
+            )
         elif self._bytes and self._bytes + size > self._settings.max_uncommitted_bytes:
-            error = Overloaded(f"{self._bytes} bytes wait for an answer already: try again later")
+            error = Overloaded(
+                f"{self._bytes} bytes wait for an answer already: try again later, or raise max_uncommitted_bytes"
+            )
         if error is not None:
             self.failed += kind == _PROPOSE
             future.set_exception(error)

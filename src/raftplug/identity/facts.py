@@ -96,7 +96,7 @@ class Declared:
 
     def __post_init__(self) -> None:
         if len(set(self.peers)) != len(self.peers):
-            raise InvalidArgument("peers= has a duplicate id")
+            raise InvalidArgument("peers= has a duplicate id: list each initial member once")
         # With `auto_join`, a further node may use the same configuration as the initial members: it joins them.
         may_be_further_node = self.auto_join and bool(self.peers)
         if self.bootstrap and self.id not in self.peers and not may_be_further_node:

@@ -419,7 +419,7 @@ class Node(forks.OfOneProcess):
             encoded = encode(query)
             run_query = _data_query(encoded)
         if iscoroutinefunction(query):
-            raise InvalidArgument("a read function must not be async")
+            raise InvalidArgument("a read function must not be async: give a plain function")
         level = check_consistency(consistency)
         until = ends_at(self._now_us(), timeout)
         # The weight is the number of requests that this read counts as in the metrics.  Health checks count as none.
@@ -692,7 +692,9 @@ def _checked_renames(renamed: Mapping[str, str] | None) -> dict[str, str]:
     if renamed is None:
         return {}
     if not isinstance(renamed, Mapping) or not all(type(name) is str for name in (*renamed, *renamed.values())):
-        raise InvalidArgument('renamed= needs the new name by the old one, such as {"Bank": "Ledger"}')
+        raise InvalidArgument(
+            'renamed= needs a dict that maps each old name to the new one, such as {"Bank": "Ledger"}'
+        )
     return dict(renamed)
 
 

@@ -130,7 +130,7 @@ class Services:
         self, node: Node, urls: Iterable[str], groups: Machines, plugins: Plugins, reporters: set[Reporter]
     ) -> None:
         if isinstance(urls, str):
-            raise InvalidArgument("serve= must be a list of URLs")
+            raise InvalidArgument("serve= must be a list of URLs, not a str: put the URL in a list")
         self._node = node
         self._groups = groups
         self._plugins = plugins
@@ -138,7 +138,7 @@ class Services:
         self._standby: Services | None = None
         self._services = [_Service(url, groups, plugins) for url in urls]
         if len({service.url for service in self._services}) < len(self._services):
-            raise InvalidArgument("serve= has a duplicate URL")
+            raise InvalidArgument("serve= has a duplicate URL: list each service once")
         self._may_run = threading.Event()
         self._stopping = False
         self._beat_at = 0.0  # When the event loop last showed that it runs; 0 before `start`.

@@ -257,7 +257,11 @@ class Requests:
             session, sequence, below, transition = operation
             limit = self._settings.max_transition_bytes
             if len(transition) > limit:
-                caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
+                caller.reply(
+                    REFUSED_TOO_LARGE,
+                    f"the transition has {len(transition)} bytes, "
+                    f"but may have {limit} bytes at most (max_transition_bytes)",
+                )
                 return
             leadership.require_proposals()
             if self._applier.sessions.is_crowded(session):

@@ -246,7 +246,10 @@ def _checked_timeouts(heartbeat_timeout: float, election_range: tuple[float, flo
         raise InvalidArgument(f"election_timeout_range must be (min, max), not {short(election_range)}")
     shortest, longest = (finite(seconds, "election_timeout_range") for seconds in election_range)
     if heartbeat > shortest / 2 or longest < shortest:  # One late heartbeat must not cause an election.
-        raise InvalidArgument("the election timeout must be at least twice the heartbeat, and (min, max) in order")
+        raise InvalidArgument(
+            "the election timeout must be at least twice the heartbeat, and (min, max) in order: "
+            f"heartbeat_timeout is {heartbeat}, and election_timeout_range is ({shortest}, {longest})"
+        )
     return heartbeat, shortest, longest
 
 

@@ -77,7 +77,10 @@ def mark(record: GroupOutcomes, log: Any, index: int, force: bool = False) -> No
         advice = "start it, and repeat this command once it has stopped at that entry"
         raise InvalidArgument(f"{text}: {advice}; if the entry kills the process at every start, add force=True")
     if len(record.marks) >= MOST_NOTED:
-        raise InvalidArgument(f"at most {MOST_NOTED} entries can be marked at a time")
+        raise InvalidArgument(
+            f"at most {MOST_NOTED} entries can be marked at a time: "
+            "start the node, so that the group decides on those first"
+        )
     record.marks[index] = log.checksum_at(index)  # Another entry may yet take this index; the checksum tells.
 
 

@@ -295,7 +295,7 @@ def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:
         return None
     if set(driver.agreement.reports.others()).difference(missing, differing):
         return None
-    return Problem("code_needed", "no member that is heard has the state that the group agreed on")
+    return Problem("code_needed", "no reachable member has the state that the group agreed on")
 
 
 def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:

@@ -440,7 +440,10 @@ def _validate(operation: Operation) -> None:
     if operation.kind == "append" and type(operation.value) is not str:
         raise InvalidArgument(f"append adds a str, not {_short(operation.value)}")
     if operation.known and (operation.returned is None or operation.returned < operation.called):
-        raise InvalidArgument(f"{operation}: it must have returned, and not before it was called; or known=False")
+        raise InvalidArgument(
+            f"{operation}: it must have returned, and not before it was called; "
+            "if the outcome is unknown, give known=False"
+        )
 
 
 def _short(value: object) -> str:

@@ -95,7 +95,9 @@ def cluster_keys(given: KeyInput | None = None, environ: Mapping[str, str] = os.
     if given is not None:
         several = [given] if isinstance(given, bytes | str) else given
         if not isinstance(several, Sequence):
-            raise InvalidArgument("key must be bytes or text, or a sequence of two")
+            raise InvalidArgument(
+                f"key must be bytes or text, or a sequence of two such keys during a rotation, not {type_name(given)}"
+            )
         return _keys(several, "key")
     text = environ.get(VARIABLE)
     return () if text is None else _keys(_split(text), VARIABLE)
@@ -190,7 +192,9 @@ def _key(given: bytes | str, where: str) -> Key:
     size = len(data.removeprefix(ENCRYPT.encode()))
     if size < LEAST_BYTES:
         after = f" after {ENCRYPT!r}" if encrypts else ""
-        raise InvalidArgument(f"{where}: a key of {size} bytes{after} is too short, at least {LEAST_BYTES}; {HINT}")
+        raise InvalidArgument(
+            f"{where}: a key of {size} bytes{after} is too short, at least {LEAST_BYTES} are needed; {HINT}"
+        )
     # Hashed, so that a key may have any length and its id reveals nothing about the secret.  The prefix is included, so
     # no secret serves both an encrypting and a signing key.
     secret = hashlib.blake2b(data, digest_size=32, person=b"raftplug secret").digest()

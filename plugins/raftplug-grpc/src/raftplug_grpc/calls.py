@@ -201,7 +201,10 @@ class Calls:
         joined += message.SerializeToString()
         if len(joined) > self._response_bytes:
             most = self._listener.options["response_bytes"]
-            raise ResponseTooLarge(f"the response would exceed {most}: use a limit, fragments, or response_bytes=")
+            raise ResponseTooLarge(
+                f"the response would exceed {most}: "
+                "use a limit or fragments, or raise the service option response_bytes"
+            )
 
     async def _watch(self, call: Call) -> None:
         requires_leader = call.headers.get(b"hasleader") == b"true"

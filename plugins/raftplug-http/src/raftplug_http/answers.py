@@ -160,7 +160,7 @@ def each_decoded(data: bytes) -> list[Any]:
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"invalid JSON: {error}") from None
     if len(values) > _MOST_VALUES:
-        raise InvalidRequest(f"a body may have at most {_MOST_VALUES:,} requests")
+        raise InvalidRequest(f"a body may have at most {_MOST_VALUES:,} requests, and this one has more: split it")
     return values or [{}]
 
 

@@ -156,7 +156,10 @@ def _is_dump(head: bytes) -> bool:
 
 def _check_export(size: int) -> None:
     if size > _DOCUMENT_BYTES:
-        raise InvalidArgument(f"an export may have {_DOCUMENT_BYTES >> 20} MiB: export one prefix at a time")
+        raise InvalidArgument(
+            f"an export may have at most {_DOCUMENT_BYTES >> 20} MiB, and this one is larger: "
+            "export one prefix at a time"
+        )
 
 
 def _spool(source: IO[bytes], file: IO[bytes]) -> None:
@@ -169,7 +172,7 @@ def _spool(source: IO[bytes], file: IO[bytes]) -> None:
         if not is_dump:
             _check_export(file.tell())
         elif line > _LINE_BYTES:
-            raise InvalidArgument(f"a line of a dump may have {_LINE_BYTES >> 20} MiB")
+            raise InvalidArgument(f"a line of the dump exceeds the limit of {_LINE_BYTES >> 20} MiB")
         data = source.read(_HEAD_BYTES)
 
 

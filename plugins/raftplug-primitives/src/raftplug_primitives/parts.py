@@ -71,8 +71,8 @@ def _split(rows: list[Any], limit: int) -> list[bytes]:
         size += len(part)
         if size > limit and (size > _MOST_BYTES or len(rows) > _MOST_ITEMS):
             raise TooLarge(
-                f"{len(rows):,} items are too large for one write: beyond max_transition_bytes ({limit:,}), "
-                f"it may have {_MOST_ITEMS:,} items and {_MOST_BYTES >> 20} MiB"
+                f"{len(rows):,} items are too large for one write: a write beyond max_transition_bytes ({limit:,}) "
+                f"may have at most {_MOST_ITEMS:,} items and {_MOST_BYTES >> 20} MiB; split it"
             )
     return parts
 

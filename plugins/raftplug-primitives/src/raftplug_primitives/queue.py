@@ -151,7 +151,9 @@ class _LockedItem(Contender, _Calls):
     def _consumable(self) -> Ticket | None:
         held = [each for each in candidates(self._granted.copy(), self._lineage()) if each.is_held()]
         if len(held) > 1 and self._own(self._granted) is None:
-            raise InvalidArgument(f"several items of {self.name!r} are held: call consume where you called get")
+            raise InvalidArgument(
+                f"several items of {self.name!r} are held: call consume in the thread or task that called get"
+            )
         return self._hold
 
 

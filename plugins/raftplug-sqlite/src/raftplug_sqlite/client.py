@@ -518,7 +518,10 @@ class Database(_Calls):
     def install_functions(self, library: str, version: int) -> None:
         """Make the group use this version of a plugin's SQL functions.  Every member must answer that it has it."""
         if not isinstance(client := self._target, Client):
-            raise refusal(sqlite3.ProgrammingError, "install_functions needs a Database on a Client")
+            raise refusal(
+                sqlite3.ProgrammingError,
+                "install_functions needs a Database that was opened on a raftplug.Client, not on a node",
+            )
         members, fields = client.members(self.timeout), {"library": library, "version": version}
         for id in sorted({id for ids in members.values() for id in ids} - set(members["witnesses"]), key=str):
             checked(client.read({"op": "library", **fields}, self.timeout, at=id))

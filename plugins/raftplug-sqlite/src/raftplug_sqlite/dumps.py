@@ -78,7 +78,7 @@ def _vacuum(copy: apsw.Connection) -> None:
     """VACUUM copies rows and indexes as they are, so the nodes' functions only have to exist."""
 
     def absent(*_: Any) -> None:
-        raise apsw.SQLError("VACUUM needs a function of the nodes: dump without it")
+        raise apsw.SQLError("VACUUM needs a function that only the nodes have: dump without VACUUM")
 
     schema = b" ".join(sql for (sql,) in copy.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"))
     words = {word.decode() for word in re.findall(rb"\w{1,255}", schema.lower())}

@@ -73,7 +73,9 @@ def _print_lines(keys: Iterable[str]) -> None:
             else:
                 left_out = key
     if left_out is not None:
-        raise click.ClickException(f"keys that no line can hold are left out, such as {short(left_out)}: use --json")
+        raise click.ClickException(
+            f"keys that cannot be printed as one line are left out, such as {short(left_out)}: use --json"
+        )
 
 
 def _print_json(keys: Iterable[str]) -> None:

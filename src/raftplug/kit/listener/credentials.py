@@ -90,7 +90,7 @@ def read_tokens(file: str) -> dict[str, Right]:
         if tokens.setdefault(token, right) != right:
             raise InvalidArgument(f"{where}: the token is already listed with another right")
     if not tokens:
-        raise InvalidArgument(f"token file {file} has no token")
+        raise InvalidArgument(f"token file {file} has no token: write one token on each line")
     return tokens
 
 

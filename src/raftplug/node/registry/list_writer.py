@@ -147,7 +147,9 @@ def changed_description(
     if remove:
         _check_removal(known, holder, configuration, groups, name, force)
     elif name not in groups and len(groups) >= MOST_GROUPS:
-        raise InvalidArgument(f"a cluster lists at most {MOST_GROUPS:,} groups")
+        raise InvalidArgument(
+            f"a cluster lists at most {MOST_GROUPS:,} groups, including removed ones, so group {name!r} cannot be added"
+        )
 
     entry = groups.get(name, UNLISTED)
     if entry.is_removed != remove:

@@ -266,7 +266,12 @@ def warn_of_case(declared: Declared) -> None:
         return
     for peer in declared.peers:
         if str(peer) != str(id) and str(peer).casefold() == str(id).casefold():
-            _logger.warning("%s joins as a further member, beside %s in peers=: case matters", id, peer)
+            _logger.warning(
+                "%s joins as a further member, beside %s in peers=: "
+                "case matters in ids, so correct the spelling if both mean the same node",
+                id,
+                peer,
+            )
 
 
 def first_group(storage: Storage) -> str:

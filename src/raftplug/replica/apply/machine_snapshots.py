@@ -146,8 +146,9 @@ class MachineSnapshots:
             raise self.guard.error(f"applied_index of {name} returned {short(found)}, which is not an index")
         if found > last:
             raise WrongDirectory(
-                f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: "
-                "one of the two is older than the other, or another node's"
+                f"group {self._group}: {name} has applied entry {found} already, and the log here ends at {last}: the "
+                "data directory is older than the machine's own storage, or one of them is another node's; start "
+                "with a pair that belongs together"
             )
         return found
 

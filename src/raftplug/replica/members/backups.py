@@ -38,7 +38,7 @@ class Backups:
             InvalidArgument: this node does not watch backups.
         """
         if not self._limit_ms:
-            raise InvalidArgument("backups are not recorded without max_backup_age_ms")
+            raise InvalidArgument("backups are not recorded without max_backup_age_ms: set it on every node")
         now_ms = self._wall_us() // 1000
         step_ms = min(_STEP_MS, self._limit_ms // 100 + 1)  # Rounding must not use up a short limit.
         return description_of(self._raft.configuration)._replace(backup_ms=now_ms - now_ms % step_ms)

@@ -339,7 +339,7 @@ class Membership:
             now, before = ("a", "no") if found else ("no", "a")
             raise WrongDirectory(
                 f"group {self._group!r}: {id} is {now} witness now, and was {before} witness with this data "
-                f"directory: raftplug members remove {id}, move the directory aside, and add it again"
+                f"directory: run `raftplug members remove {id}`, move the directory aside, and add it again"
             )
         self.become(found)
 

@@ -198,7 +198,8 @@ def _source(given: Any, machine: Any, method: str) -> Callable[[], Next]:
         return lambda: _in_order(given)
     if not callable(given):
         raise InvalidArgument(
-            f"examples are a function, a Hypothesis strategy or a list with items: not {short(given)}"
+            "examples are given as a function, a Hypothesis strategy or a list that is not empty, "
+            f"not as {short(given)}"
         )
     return lambda: lambda machine, random: given(random)
 

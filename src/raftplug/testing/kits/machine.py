@@ -140,7 +140,10 @@ class _Kit:
     def _log(self) -> History:
         """The log, for checks that compare."""
         if self._written.problem or self._written.sources:
-            raise SkipTest("an earlier check fails: what this one compares would differ for that reason")
+            raise SkipTest(
+                "an earlier check fails, and what this one compares would differ for that reason: "
+                "correct that one first"
+            )
         return self._written
 
     @cached_property
@@ -246,7 +249,9 @@ class _Kit:
             both = [self._restored(source, place, replica) for replica in (Replica(self._make), used)]
             seen = [[replica.state(self._asked), replica.replay(entries[place:]), replica.state()] for replica in both]
             if found := difference(seen[0], seen[1], "what is seen"):
-                raise CheckFailed(f"restored in place of another state, something of that is left: {found}")
+                raise CheckFailed(
+                    f"a snapshot was restored in place of another state, and a part of that state is left: {found}"
+                )
 
     @staticmethod
     def _restored(source: Replica, place: int, replica: Replica) -> Replica:
@@ -362,9 +367,14 @@ class _Kit:
             deadlines.append(due)
             repeated = repeated + 1 if slow.due() == due else 0
             if slow.due() < due:
-                raise CheckFailed(f"a tick at {due} changes due() from {due} to {slow.due()}: it goes back")
+                raise CheckFailed(
+                    f"a tick at {due} changes due() from {due} to {slow.due()}: "
+                    "it goes back, which a tick must not cause"
+                )
             if repeated >= _THINGS:
-                raise CheckFailed(f"due() is still {due} after {repeated} ticks at that time")
+                raise CheckFailed(
+                    f"due() is still {due} after {repeated} ticks at that time: tick must expire what is due"
+                )
         if slow.due() == NEVER and len(deadlines) > _THINGS:  # Nothing is due again and again.
             replica.tick(deadlines[-1])
             if replica.due() > deadlines[_THINGS]:
@@ -410,7 +420,10 @@ class _Kit:
                 state.pop("digest", None)  # It may depend on indexes and times.
                 seen.append(without_places(state))
             if found := difference(seen[0], seen[1], "the state"):
-                raise CheckFailed(f"after one late tick in place of two {found}")
+                raise CheckFailed(
+                    f"after one late tick in place of two {found}; "
+                    "the state must not depend on how many ticks there were"
+                )
 
 
 class _Spy:

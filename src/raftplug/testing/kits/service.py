@@ -101,7 +101,10 @@ class _Service:
             self._beat()
             if self._running is None or self._running.done():
                 error = self._running and not self._running.cancelled() and self._running.exception()
-                raise CheckFailed(f"it ends by itself: {located(error) if error else 'it returned'}")
+                raise CheckFailed(
+                    f"it ends by itself: {located(error) if error else 'it returned'}; "
+                    "a service must run until it is cancelled"
+                )
             if self.accepts():
                 break
             if time.monotonic() > end:
@@ -129,10 +132,12 @@ class _Service:
         try:
             asyncio.run_coroutine_threadsafe(self._cancel(), self._loop).result(_END_S)
         except TimeoutError:
-            raise CheckFailed(f"it goes on for {_END_S:.0f} s after it was cancelled") from None
+            raise CheckFailed(
+                f"it goes on for {_END_S:.0f} s after it was cancelled: let CancelledError propagate"
+            ) from None
         if urlsplit(self._url).port and self.accepts():
             self._beat()  # The loop takes that connection now; if it were closed first, asyncio would warn.
-            raise CheckFailed("it takes connections after it was cancelled")
+            raise CheckFailed("it takes connections after it was cancelled: close its listener in a `finally` block")
 
     @staticmethod
     async def _cancel() -> None:

@@ -112,7 +112,7 @@ def _append(storage: Storage, log: Any, first: int = 1, group: str = _G, **more:
 def _loaded(storage: Storage, group: str = _G) -> StoredGroup:
     stored = storage.load(group)
     if stored is None:
-        raise CheckFailed(f"{group} is not there")
+        raise CheckFailed(f"load({group!r}) returns None, although the group was created")
     return stored
 
 
@@ -333,7 +333,7 @@ def _each_opening_is_a_new_incarnation(open: Open) -> None:
     _same("the boot", now.boot, before.boot + 1)
     _same("the nonces before", now.past, (*before.past, before.nonce))
     if now.nonce == before.nonce:
-        raise CheckFailed("two openings have the same nonce")
+        raise CheckFailed("two openings have the same nonce: draw a new random one each time the storage is opened")
 
 
 def _incarnations_of_other_nodes_are_kept(open: Open) -> None:

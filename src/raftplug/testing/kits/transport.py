@@ -108,7 +108,9 @@ class _Network:
         received: object = made.receive_messages()
         if not isinstance(received, Iterable):
             name = f"{type(opened).__name__}.receive_messages"
-            raise CheckFailed(f"{name} returns {short(received)}: a list is wanted, empty if nothing has arrived")
+            raise CheckFailed(
+                f"{name} returns {short(received)}: it must return a list, which is empty if nothing has arrived"
+            )
         return made
 
     def announce(self, node: Cluster, record: dict[str, Any]) -> None:
@@ -241,9 +243,12 @@ def _any_bytes_arrive_unchanged(network: _Network) -> None:
     network.flow(source, "n2", target)
     for message in (b"\0", bytes(range(256)), b"\r\n" * 100, os.urandom(100_000), os.urandom(target.largest_message)):
         source.send_message("n2", message)
-        got = network.until(partial(network.news, target), f"no {len(message)} bytes arrive")
+        got = network.until(partial(network.news, target), f"a message of {len(message)} bytes does not arrive")
         if got != {message}:
-            raise CheckFailed(f"{len(message)} bytes arrive as {short([len(each) for each in got])} other bytes")
+            raise CheckFailed(
+                f"a message of {len(message)} bytes arrives changed; "
+                f"the sizes of what arrives are {short([len(each) for each in got])}"
+            )
 
 
 def _a_message_that_is_too_large_holds_up_no_other(network: _Network) -> None:
@@ -260,7 +265,7 @@ def _a_message_that_is_too_large_holds_up_no_other(network: _Network) -> None:
 
     network.until(next_arrives, "nothing arrives after a message that is too large")
     if any(message not in (b"next", large) for message in got):
-        raise CheckFailed("a part of a message that is too large arrives")
+        raise CheckFailed("a part of a message that is too large arrives: deliver it whole, or drop it")
 
 
 def _an_absent_process_is_no_error(network: _Network) -> None:
@@ -302,7 +307,9 @@ def _a_wait_ends_at_its_time_or_before(network: _Network) -> None:
         begin = time.monotonic()
         cluster.wait(timeout_s)
         if time.monotonic() - begin > _CLOSE_S:
-            raise CheckFailed(f"wait({timeout_s}) takes {time.monotonic() - begin:.1f} s")
+            raise CheckFailed(
+                f"wait({timeout_s}) takes {time.monotonic() - begin:.1f} s: it must return once its timeout has passed"
+            )
 
 
 def _a_wake_ends_a_wait(network: _Network) -> None:
@@ -315,7 +322,7 @@ def _a_wake_ends_a_wait(network: _Network) -> None:
         cluster.wake()
         waiting.join(_PATIENCE_S / 2)
         if waiting.is_alive():
-            raise CheckFailed("a wait goes on after a wake from another thread")
+            raise CheckFailed("a wait goes on after a wake from another thread: wake() must end wait()")
 
 
 def _the_directory_shows_the_newest_record_of_each_process(network: _Network) -> None:
@@ -392,7 +399,7 @@ def _closing_takes_half_a_second_at_most(network: _Network) -> None:
     begin = time.monotonic()
     network.close_one(source)
     if time.monotonic() - begin > _CLOSE_S:
-        raise CheckFailed(f"close takes {time.monotonic() - begin:.1f} s")
+        raise CheckFailed(f"close takes {time.monotonic() - begin:.1f} s, and the limit is {_CLOSE_S} s")
     source.wake()  # Another thread may not know yet.
 
 
@@ -401,7 +408,7 @@ def _problems_are_lines(network: _Network) -> None:
     network.flow(source, "n2", target)
     found = source.problems()
     if type(found) is not list or any(not isinstance(line, str) or "\n" in line for line in found):
-        raise CheckFailed(f"problems returns {short(found)}: a list is wanted, one line for each problem")
+        raise CheckFailed(f"problems returns {short(found)}: it must return a list of str, one line for each problem")
 
 
 def _nodes_commit_and_a_restarted_one_catches_up(network: _Network) -> None:

@@ -29,7 +29,9 @@ def limits_of(options: Mapping[str, Any]) -> Limits:
     """
     for name, least in (("watches", 1), ("txn_ops", MOST_OPERATIONS)):
         if not least <= options[name] < 1 << 63:
-            raise InvalidArgument(f"service option {name} must be at least {least}, and below 2**63")
+            raise InvalidArgument(
+                f"service option {name} must be at least {least}, and below 2**63, not {options[name]}"
+            )
     try:
         progress_s = reading.duration(options["progress_interval"] or "0")
     except InvalidArgument as error:

@@ -22,7 +22,7 @@ def listener_of(url: str) -> tuple[Listener, dict[str, int]]:
     limits = {"max_job": reading.size(listener.options["max_job"]), "attempts": listener.options["attempts"]}
     for name, most in (("max_job", MAX_BODY), ("attempts", MAX_U32)):
         if limits[name] > most:
-            raise InvalidArgument(f"service option {name} must be at most {most:,}")
+            raise InvalidArgument(f"service option {name} must be at most {most:,}, not {limits[name]:,}")
     ttl_us = microseconds(listener.options["ttl"], "service option ttl", 1, MAX_TTL_S)
     return listener, {**limits, "ttl_us": ttl_us}
 

@@ -86,7 +86,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
                 own = {name: value for name, value in given.items() if name != "url"} | own
         if url.startswith("raftplug://") and "url" not in own:
             raise InvalidArgument(
-                "result_backend is raftplug:// with a raftplug broker, else raftplug+redis://host:6379"
+                "result_backend can be raftplug:// only with a raftplug broker; "
+                "otherwise give the nodes' URL, such as raftplug+redis://host:6379"
             )
         return parse(url.split(";"), own, self.app.conf.redis_backend_use_ssl)
 

@@ -372,7 +372,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         if multiple:
-            raise NotImplementedError("raftplug acknowledges one message at a time")
+            raise NotImplementedError("raftplug acknowledges one message at a time: multiple=True is not supported")
         self._settle(delivery_tag, "delete")
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
