@@ -79,7 +79,7 @@ def test_an_agenda_gives_each_group_once_at_its_time_and_not_before() -> None:
     assert timer_queue.due_at == NEVER
 
 
-def test_an_agenda_says_the_same_as_looking_at_every_group(core: Any) -> None:
+def test_an_agenda_says_the_same_as_looking_at_every_group() -> None:
     chance, timer_queue, deadlines = random.Random(3), TimerQueue(), {f"g{number}": NEVER for number in range(20)}
     for now in range(2_000):
         for group in chance.sample(sorted(deadlines), 3):

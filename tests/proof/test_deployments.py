@@ -20,7 +20,7 @@ pytestmark = pytest.mark.sim
 ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", range(2))  # `.ci/long` runs new ones.
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
     report = Deployment(seed, scenario=scenario).run()
@@ -29,13 +29,13 @@ def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed:
     assert report.faults
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", range(1, 6))
 def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     one, other = (Deployment(seed, core=each, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
 
 
-@pytest.mark.parametrize("scenario", ["edits", "twins", pytest.param("refactorings", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("scenario", ["edits", "twins", "refactorings"])
 def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
     one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace

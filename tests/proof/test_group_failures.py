@@ -7,6 +7,6 @@ from group_failures import search
 pytestmark = pytest.mark.sim
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", range(6))
 def test_failing_groups_lose_no_write_and_stop_no_node(seed, tmp_path):
     assert search(seed, tmp_path)["failed"]

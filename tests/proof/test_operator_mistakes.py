@@ -8,12 +8,12 @@ from operator_mistakes import search
 pytestmark = pytest.mark.sim
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", range(8))
 def test_each_mistake_is_refused_or_harmless(seed, tmp_path):
     assert search(seed, tmp_path, "mistakes")
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (*range(1, 9), 44, 123))])
+@pytest.mark.parametrize("seed", [*range(9), 44, 123])
 def test_no_copy_displaces_a_cluster_that_went_on_working(seed, tmp_path):
     assert search(seed, tmp_path, "copies")
 

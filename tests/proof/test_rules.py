@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec
+from raftplug import core as chosen_core
 from raftplug._base.constants import (
     APPEND,
     APPEND_RESPONSE,
@@ -36,6 +37,7 @@ from raftplug._base.constants import (
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage, NotLeader
 from rules import ELECTION, HEARTBEAT, Disk, Net
 from storm import Storm
+from support.cores import load_core
 
 LATER = codec.encode([[1, 2], [], [], [], [], [], b"", "as a later version writes it"])
 
@@ -694,9 +696,9 @@ def test_no_storm_breaks_an_invariant_and_both_cores_go_through_it_alike(seeds: 
         assert (python.digest, python.highest) == (cython.digest, cython.highest), f"seed {seed}"
 
 
-def test_a_storm_is_one(core: Any) -> None:
-    """Most events do something: there are leaders, commits, reads and snapshots in it."""
-    storms = [Storm(core, seed).run(3_000) for seed in range(10)]
+def test_a_storm_is_one() -> None:
+    """Most events do something: there are leaders, commits, reads and snapshots in it.  Both cores see the same."""
+    storms = [Storm(load_core(chosen_core.name), seed).run(3_000) for seed in range(10)]
     assert sum(storm.highest for storm in storms) > 200
     assert sum(len(storm.leaders) for storm in storms) > 50
     assert sum(storm.requests for storm in storms) > 200

@@ -24,11 +24,11 @@ from support.processes import raftplug, refused
 pytestmark = pytest.mark.sim
 
 
-def _seeds(quick: int, count: int) -> list[Any]:
-    return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
+def _seeds(seeds: range, default: set[int]) -> list[Any]:
+    return [pytest.param(seed, marks=() if seed in default else pytest.mark.slow) for seed in seeds]
 
 
-@pytest.mark.parametrize("seed", _seeds(3, 18))
+@pytest.mark.parametrize("seed", _seeds(range(6), default={1, 2, 3}))
 def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
     report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
     assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
@@ -74,11 +74,16 @@ def test_a_leader_whose_disk_is_full_tells_of_its_resignation_in_the_same_turn()
     assert Simulation(15, nodes=5, events=1_536, faults=faults).run().violation is None
 
 
-@pytest.mark.parametrize("seed", _seeds(2, 12))
+@pytest.mark.parametrize("seed", _seeds(range(6, 18), default={7}))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
+    """Its seeds follow those of the test of the invariants, which it checks too."""
+    nodes = (5, 3, 4)[seed % 3]
     python, cython = (
-        Simulation(seed, core=core, events=4_000, nodes=(5, 3)[seed % 2], keep_trace=True).run() for core in both_cores
+        Simulation(seed, core=core, events=4_000, nodes=nodes, keep_trace=True).run() for core in both_cores
     )
+    for report in (python, cython):
+        assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
+        assert report.acknowledged
     assert python.trace == cython.trace
     assert (python.trace_sha256, python.faults, python.events) == (cython.trace_sha256, cython.faults, cython.events)
 
@@ -151,7 +156,7 @@ def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowl
     _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))
 
 
-@pytest.mark.parametrize("seed", _seeds(1, 6))
+@pytest.mark.parametrize("seed", range(6))
 def test_nodes_rest_and_survive_faults_during_the_rest_alike_on_both_cores(both_cores, seed):
     faults = ("rest", "wrong_presence", "crash", "pause", *(("paused_lease",), ("wall_jump",), ())[seed % 3])
     python, cython = (Simulation(seed, core=core, nodes=3, events=1_500, faults=faults).run() for core in both_cores)

@@ -707,13 +707,11 @@ def _refuses(raised: Callable[[], BaseException], base: type) -> type:
 
 @pytest.mark.parametrize("base", [Kept, Piecewise])
 @pytest.mark.parametrize("name", [*STOPS, *RESULTS])
-@other_core_is_slow
 def test_a_machine_that_cannot_read_its_snapshot_is_a_typed_error_of_start(
-    core: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, base: type
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, base: type
 ) -> None:
     if name == "KeyboardInterrupt":
         pytest.skip("in the main thread it is Ctrl-C")
-    monkeypatch.setattr(node_module, "chosen_core", core)
     settings = Settings(snapshot_entries=3, keep_entries=1)
 
     def make(machine: Any, **more: Any) -> raftplug.Node:
