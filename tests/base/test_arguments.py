@@ -136,6 +136,7 @@ def test_a_future_takes_every_time_that_the_standard_one_takes(core: Any) -> Non
                 each(value)
 
 
+@pytest.mark.slow_cases
 def test_every_time_given_to_a_node_is_taken_or_refused_and_the_node_goes_on(node: raftplug.Node) -> None:
     calls: list[Callable[[Any], Any]] = [
         lambda timeout: node.propose(1, timeout=timeout),
@@ -164,6 +165,7 @@ def client(node: raftplug.Node) -> Iterator[raftplug.Client]:
         yield client
 
 
+@pytest.mark.slow_cases
 def test_every_time_given_to_a_client_is_taken_or_refused(client: raftplug.Client, tmp_path: Path) -> None:
     calls: dict[str, Callable[[Any], Any]] = {
         "propose": lambda timeout: client.propose(1, timeout),
@@ -346,6 +348,7 @@ def test_an_embedded_server_refuses_what_is_no_program_or_option(given: Any) -> 
         EmbeddedServer(**given)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("value", ["nan", "inf", "-inf", "-1", "0", "1e999", "", "1x", "True", "0x10", "1e300"])
 @pytest.mark.parametrize(
     "words",

@@ -18,6 +18,7 @@ seeded = settings(max_examples=100, derandomize=True, deadline=None, database=No
 texts = st.text("aZ09 :/?#[]@&=%+,é€", max_size=8)
 
 
+@pytest.mark.slow
 @seeded
 @given(
     st.lists(st.text("a é\t\u010a\u0a0d😀", max_size=5), max_size=5),

@@ -85,6 +85,7 @@ def test_a_time_needs_a_zone(when):
         Renewal().plan(when)
 
 
+@pytest.mark.slow
 def test_an_outage_does_not_move_it_and_a_past_time_runs_at_once(group):
     cluster, renewal = group
     renewal.plan(60), renewal.plan(10), renewal.wait(60)
@@ -102,6 +103,7 @@ def test_an_outage_does_not_move_it_and_a_past_time_runs_at_once(group):
     assert 5 <= renewal.lateness()[2] < 5.1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("step_s", [3_000, 3_600, -3_000])
 def test_a_resting_group_follows_a_step_of_the_clock(group, step_s):
     cluster, renewal = group
@@ -113,6 +115,7 @@ def test_a_resting_group_follows_a_step_of_the_clock(group, step_s):
     assert 0 <= late - max(0, step_s - 3_570) < 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Initial, Migrated])
 def test_init_and_migrate_set_one_that_outlasts_a_snapshot(directory, kind):
     driven = Driven(Initial if kind is Initial else Renewal, directory)
@@ -154,6 +157,7 @@ def test_calls_that_fail_together_leave_the_alarms_as_they_were(tmp_path):
     assert (driven.read("a", "lateness"), list(driven.machine.keys())) == ([0], ["a"])
 
 
+@pytest.mark.slow
 def test_before_protocol_4_it_is_refused_and_a_proxy_says_why_after_its_timeout(directory, monkeypatch):
     driven = Driven(Renewal, directory)
     driven.machine.effects_for(True, 3)

@@ -71,6 +71,7 @@ def results(till, sleep):
     return {*users, *till.all(), till.price}, till.generous()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("default", "price"), [(decimal.ROUND_HALF_EVEN, "0.12"), (decimal.ROUND_CEILING, "0.13")])
 def test_a_unit_test_and_a_node_begin_each_call_with_the_default_context(monkeypatch, default, price):
     monkeypatch.setattr(decimal.DefaultContext, "rounding", default)

@@ -52,6 +52,7 @@ def example(random: Random) -> list[Any]:
     return random.choice([["add", random.choice("abc"), random.randrange(9)], ["note", [random.random()]]])
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks(Stock, example, [["count", "a"], ["count", "b"]]), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
@@ -102,6 +103,7 @@ def random_class(random):
     return type("Any", (), {"write": raftplug.replicated(method), "ask": method, "static": staticmethod(static)})
 
 
+@pytest.mark.slow
 def test_a_proxy_call_equals_the_plain_call_for_random_signatures() -> None:
     random, compared = Random(1), 0
     for _ in range(300):
@@ -236,12 +238,14 @@ def test_an_assignment_through_a_proxy_is_refused():
         raftplug.proxy(Stock, None).limit = 50
 
 
+@pytest.mark.slow
 def test_a_class_gets_one_warning_that_names_the_base_class(caplog):
     kind = counter(1)
     Member(kind), Member(kind)
     assert caplog.text.count("derive it from raftplug.Replicated") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [object, raftplug.Replicated])
 def test_a_snapshot_keeps_shared_objects(base):
     def web(base):
@@ -266,6 +270,7 @@ def test_a_snapshot_keeps_shared_objects(base):
         assert graph(vars(last.subject)) == graph(vars(first.subject))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("through_class", [False, True])
 @pytest.mark.parametrize("calls", [0, 1])
 def test_an_attribute_stays_shared_with_a_container_of_the_class(through_class, calls):

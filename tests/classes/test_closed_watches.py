@@ -18,6 +18,7 @@ class Quiet(raftplug.Replicated):
         return self.count
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_local", [False, True])
 def test_closed_watches_end_and_leave_their_places_to_others(is_local):
     with VirtualCluster(Quiet, settings=raftplug.Settings(max_waiting=2)) as cluster:

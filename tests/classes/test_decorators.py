@@ -118,6 +118,7 @@ def assert_is_a_write(kind, more):
     assert (subject.add(2), subject.add(2), subject.twice(1)) == (2 + more, 4 + more, 10)
 
 
+@pytest.mark.slow_cases
 @each_decorator
 def test_every_decorator_works_below_the_mark(decorator, more, works_above):
     assert_is_a_write(counter(below(decorator)), more)
@@ -125,6 +126,7 @@ def test_every_decorator_works_below_the_mark(decorator, more, works_above):
     assert plain.apply_transition(["add", 2]) == 2 + more
 
 
+@pytest.mark.slow_cases
 @each_decorator
 def test_above_the_mark_a_decorator_works_or_the_error_gives_the_order(decorator, more, works_above):
     kind = counter(above(decorator))
@@ -151,6 +153,7 @@ def test_without_the_base_class_no_decorator_makes_a_query_change_the_state(deco
         assert subject.count == 0
 
 
+@pytest.mark.slow_cases
 @each_decorator
 @pytest.mark.parametrize("side", [above, below])
 def test_no_decorator_hides_a_clock_from_the_scan(decorator, more, works_above, side, caplog):
@@ -171,6 +174,7 @@ def test_no_decorator_hides_a_clock_from_the_scan(decorator, more, works_above, 
     assert "time.time:" in report
 
 
+@pytest.mark.slow_cases
 @each_decorator
 @pytest.mark.parametrize("side", [above, below])
 def test_no_decorator_hides_an_edit_from_the_fingerprint(decorator, more, works_above, side):

@@ -66,6 +66,7 @@ class Direct:
         return future
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("tip", [2, Decimal("2.5")])
 def test_a_keyword_reaches_the_parameter_of_its_name(edit, tip, tmp_path):
@@ -93,6 +94,7 @@ def test_a_retry_is_the_same_call_by_keyword_or_by_position_and_after_an_edit():
     assert once.count() == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("base", [raftplug.Replicated, object])
 def test_in_a_cluster_a_keyword_arrives_or_its_call_fails_and_changes_nothing(base):
     old = till(OLD, base)
@@ -160,6 +162,7 @@ def positions_only(method):
     return wrapper
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("base", [raftplug.Replicated, object])
 def test_keywords_pass_a_decorator_that_takes_only_positions(base):
     class Till(base):

@@ -101,6 +101,7 @@ class OpenStore(Store):
     close = None
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.filterwarnings("ignore:method (forget|sneak)")  # They lack their marks on purpose.
 @pytest.mark.parametrize("check", checks(OpenStore), ids=str)
@@ -108,6 +109,7 @@ def test_it_keeps_the_contract_of_a_state_machine_without_examples(check):
     check()
 
 
+@pytest.mark.slow_cases
 def test_calls_carry_values_and_any_method_name(store):
     tea = Item("tea", Decimal("1.50"), [(1, 2)])
     assert store.add(tea, color=Color.BLUE)[1] == store.query("tea") == tea
@@ -131,6 +133,7 @@ def test_a_declared_exception_arrives_as_its_class_with_its_fields(store):
         store.close(1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("how", "kind"), [(1, "ValueError"), (2, "InvalidTransition"), (3, "TooLarge"), (4, "KeyError")]
 )

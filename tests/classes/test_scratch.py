@@ -77,6 +77,7 @@ def counter(decorate, base=Replicated):
     return Counter
 
 
+@pytest.mark.slow_cases
 @each_side
 @each_lock
 @pytest.mark.parametrize("is_keyed", [False, True])

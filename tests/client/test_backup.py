@@ -366,6 +366,7 @@ def test_the_help_of_restore_says_that_clients_do_not_follow() -> None:
     assert "has a new cluster ID" in text and "restart every client" in text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("line", "warns"),
     [

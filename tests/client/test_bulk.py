@@ -31,7 +31,6 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
-from support.cores import other_core_is_slow
 from support.fake_node import FakeNode, connect, hub, node
 from support.world import World
 
@@ -54,8 +53,8 @@ def sender(world: World, client: ClientLoop) -> Any:
     return lambda requests: client.call(client.request_all, requests, world.now + 60_000_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-@other_core_is_slow
 def test_each_of_many_is_executed_once_though_leaders_are_killed(core: Any, seed: int) -> None:
     world = World(core, seed)
     world.elect()
@@ -79,6 +78,7 @@ def test_each_of_many_is_executed_once_though_leaders_are_killed(core: Any, seed
     assert [executed[result - 1] for result in results] == list(range(count))
 
 
+@pytest.mark.slow_cases
 def test_without_faults_they_are_executed_in_their_order(core: Any) -> None:
     world = World(core)
     world.elect()
@@ -148,6 +148,7 @@ def test_when_one_fails_the_others_are_executed_and_the_first_error_is_raised(hu
         pipe.read(None)
 
 
+@pytest.mark.slow
 def test_a_lost_cluster_costs_one_timeout_and_not_one_for_each_batch(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         client.propose(0, 60)

@@ -240,6 +240,7 @@ def test_a_client_stays_with_a_cluster_whose_release_has_no_ids() -> None:
     assert world.until(world.propose(2)) == 2
 
 
+@pytest.mark.slow
 def test_a_long_wait_ends_when_another_cluster_has_replaced_its_own() -> None:
     world = World("n1")
     world.until(world.propose(1))
@@ -489,6 +490,7 @@ def test_status_asks_again_until_its_timeout_whoever_the_others_hear() -> None:
     assert [node["problems"] for node in found["nodes"]] == [[], [], []]
 
 
+@pytest.mark.slow
 def test_status_tells_who_is_not_heard_here_from_who_is_down_and_from_what_is_not_known() -> None:
     world = World("n1", "n2", "n3", "n4")
     voters = ["n1", "n2", "n3", "n4", "n5"]
@@ -770,6 +772,7 @@ def test_a_callback_may_wait_for_its_own_client_and_close_it(hub: MemoryHub, nod
     assert not client._thread.is_alive()
 
 
+@pytest.mark.slow
 def test_a_client_that_was_forgotten_ends_its_thread(hub: MemoryHub, node: FakeNode) -> None:
     client = connect(hub)
     thread, watch = client._thread, weakref.ref(client)

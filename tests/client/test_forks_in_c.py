@@ -24,7 +24,7 @@ from support.processes import story
 from support.servers import valkey_server as valkey_server
 from support.waiting import PATIENCE_S, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")]
+pytestmark = [pytest.mark.process, pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here"), pytest.mark.slow]
 PURE = SimpleNamespace(name="python")
 
 
@@ -121,7 +121,6 @@ def use_each_first(url, data_dir):
         assert held.release() and db.execute("select a from t").fetchall() == [(1,)] and not pending.done()
 
 
-@pytest.mark.slow
 def test_any_use_may_be_the_first_in_a_child_and_the_parent_keeps_what_it_holds(valkey_server, tmp_path):
     story(PURE, use_each_first, valkey_server.url, tmp_path / "n1")
 
@@ -145,7 +144,6 @@ keep_busy()
 
 @pytest.mark.skipif(not shutil.which("uwsgi"), reason="no uWSGI here")
 @pytest.mark.parametrize("options", [[], ["--master", "--threads", "2"]])
-@pytest.mark.slow
 def test_the_workers_of_uwsgi_start_while_a_client_is_busy(valkey_server, tmp_path, options):
     url, application = valkey_server.url, tmp_path / "application.py"
     application.write_text(APPLICATION.format(url=url))

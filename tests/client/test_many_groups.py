@@ -51,6 +51,7 @@ def six(three):
     return three
 
 
+@pytest.mark.slow
 def test_a_node_is_added_only_to_the_groups_that_it_runs(six):
     assert "n7 is not running" in succeeded(run(six, "members add n7 --timeout 2 --dry-run")).stderr
     join(six, "n7", ["b", "typo"])
@@ -60,6 +61,7 @@ def test_a_node_is_added_only_to_the_groups_that_it_runs(six):
         assert voters(six) == (A, [*B, "n7"])
 
 
+@pytest.mark.slow
 def test_an_addition_to_some_groups_is_finished_in_the_others(six):
     join(six, "n7", "ab")
     succeeded(run(six, "members add n7 --group a"))
@@ -68,6 +70,7 @@ def test_an_addition_to_some_groups_is_finished_in_the_others(six):
     assert voters(six) == ([*A, "n7"], [*B, "n7"])
 
 
+@pytest.mark.slow
 def test_a_removal_or_replacement_leaves_the_other_groups_alone(six):
     join(six, "n7", "b")
     for line in ("replace n4 n7", "replace n4 n7", "replace n5 n5", "remove n5", "remove n5"):
@@ -85,6 +88,7 @@ def test_a_replacement_that_one_group_refuses_changes_none(three):
     assert three.voters("a") == A
 
 
+@pytest.mark.slow
 def test_the_list_and_a_backup_cover_all_nodes(six):
     assert list(backed_up(six)[0]) == ["a", "b"]
     assert list(backed_up(six, "--id n4")[0]) == ["b"]
@@ -96,6 +100,7 @@ def test_the_list_and_a_backup_cover_all_nodes(six):
     assert "leaves out b" in succeeded(run(six, "members remove n1 --dry-run")).stderr
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", ["--stale", "--stale --id n3"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, restarts):
@@ -111,6 +116,7 @@ def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, re
     assert indexes == applied and "may lack the newest writes" in warning
 
 
+@pytest.mark.slow
 def test_a_group_with_two_logs_passes_neither_a_backup_nor_a_status(six, monkeypatch):
     def found(self, group):  # As in release 0.3.0, each side founds it on its own first group.
         driver, members = self._drivers[group], self._drivers[self._known.first_groups[0]].raft.configuration
@@ -143,6 +149,7 @@ def test_late_frames_of_a_moved_group_are_no_problem_unless_they_go_on(three):
     assert "frames_refused" in three.codes("n3")
 
 
+@pytest.mark.slow
 def test_a_command_for_one_group_names_the_groups_if_none_is_given(three):
     for line in ("list", "promote n1", "demote n1", "transfer"):
         refused(run(three, f"members {line}"), 1, "--group", "a, b")
@@ -164,6 +171,7 @@ def test_a_moved_group_hides_no_other_refusal(three):
     assert "frames_refused" in three.codes("n3")
 
 
+@pytest.mark.slow
 def test_the_other_groups_are_shown_while_the_first_is_down(six, monkeypatch):
     monkeypatch.setattr("raftplug.cli.status_search.time", six.clock)
     for id in A:
@@ -178,6 +186,7 @@ def test_a_backup_from_a_dead_node_names_it(three):
     refused(run(three, f"backup {three.root / 'file'} --stale --id n2 --timeout 2"), 1, "n2 did not answer")
 
 
+@pytest.mark.slow
 def test_a_removal_says_that_the_node_had_left_already(six):
     six.stop(*A)
     assert "n3 had already left b" in succeeded(run(six, "members remove n3")).stderr

@@ -45,7 +45,6 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
-from support.cores import other_core_is_slow
 
 SECOND = 1_000_000
 SESSION = 77
@@ -499,7 +498,7 @@ def test_an_answer_that_reveals_the_leader_brings_everything_else_there() -> Non
     assert (target, args[1]) == ("b", late)
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_the_window_and_the_span_bound_what_is_under_way() -> None:
     wire = Wire()
     futures = [wire.propose(number, seconds=10_000) for number in range(WINDOW + 10)]
@@ -624,6 +623,7 @@ def test_a_hint_that_makes_no_sense_is_no_hint() -> None:
         assert {target for _ in range(50) for target, *_ in wire.take(0.1)} <= {"a", "b", "c"}
 
 
+@pytest.mark.slow_cases
 def test_memory_does_not_grow_with_calls_that_ended() -> None:
     wire = Wire(nodes=(), leader=None)
     for _ in range(50):

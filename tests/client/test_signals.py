@@ -172,6 +172,7 @@ def interrupt_each(cluster, kinds, call, later):
     assert not held["downloads"] and not held["function calls"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", [*OF_CLIENT, *OF_OTHERS])
 def test_an_interrupted_request_delays_no_later_one(name, kinds):
     with VirtualCluster(Echo) as cluster:
@@ -183,6 +184,7 @@ def test_an_interrupted_request_delays_no_later_one(name, kinds):
         interrupt_each(cluster, kinds, partial((OF_CLIENT | OF_OTHERS)[name], it), partial(later.read, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_PROXY)
 def test_an_interrupted_call_of_a_proxy_delays_no_later_one(name, kinds):
     with VirtualCluster(Till) as cluster:
@@ -206,6 +208,7 @@ def test_an_interrupted_call_of_a_class_without_the_base_delays_no_later_one(kin
         interrupt_each(cluster, kinds, lambda: bare.echo(value=1), cluster.client.info)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", OF_OBJECTS)
 def test_an_interrupted_call_of_keyed_objects_delays_no_later_one(name, kinds):
     with VirtualCluster(raftplug.keyed(Till)) as cluster:
@@ -248,6 +251,7 @@ def test_a_failed_nudge_is_repeated_by_the_next_wake(core):
         assert nudges == [1], attempt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["memory", pytest.param("redis", marks=pytest.mark.slow)])
 def test_a_client_that_is_interrupted_while_it_opens_or_closes_leaves_no_loop_running(transport, request, monkeypatch):
     url = request.getfixturevalue("valkey_server").url if transport == "redis" else "memory://interrupted"
@@ -299,6 +303,7 @@ def renew(client, ids, timeout):
     return []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("change", ["keep", "shorten", "extend"])
 def test_an_interrupted_change_of_a_lease_leaves_it_renewed_or_absent(change):
     with VirtualCluster(Echo) as cluster:

@@ -66,6 +66,7 @@ def status(cluster, *options):
     return done.returncode, codes(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--group", "a"], ["--group", "b", "--all-groups"]])
 def test_a_rival_cluster_is_a_conflict_only_while_it_runs(blind, options):
     blind.start().start("s1", peers=["s1"], groups={"a": Ledger}).sleep(4)
@@ -82,6 +83,7 @@ def recover_beside_the_old_nodes(blind):
     blind.start("n1").sleep(4)
 
 
+@pytest.mark.slow
 def test_old_nodes_beside_a_recovered_one_are_a_conflict_only_while_they_run(blind):
     recover_beside_the_old_nodes(blind)
     assert status(blind, "--group", "a") == (1, ["rival_clusters"] * 2)
@@ -90,6 +92,7 @@ def test_old_nodes_beside_a_recovered_one_are_a_conflict_only_while_they_run(bli
     assert status(blind, "--group", "a") == (0, [])
 
 
+@pytest.mark.slow
 def test_old_nodes_are_a_conflict_while_the_recovered_one_is_silent(blind):
     recover_beside_the_old_nodes(blind)
     blind.kill("n1")

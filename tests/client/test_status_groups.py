@@ -24,6 +24,7 @@ def states(cluster):
     return {each["name"]: each["state"] for each in cluster.client().status()["groups"]}
 
 
+@pytest.mark.slow
 def test_all_groups_are_shown_with_and_without_a_quorum(tmp_path):
     with Deployment(tmp_path, {"a": Ledger, "b": Ledger, "c": Ledger}, cluster="prod") as cluster:
         cluster.start().until(lambda: states(cluster) == dict.fromkeys("abc", "ok"))
@@ -123,6 +124,7 @@ def test_groups_are_asked_one_by_one_if_the_nodes_send_no_summary(tmp_path, monk
     assert [(each["name"], each["state"]) for each in json.loads(text)["groups"]] == [("b", "ok"), ("default", "ok")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auto_join", [False, True])
 def test_voters_on_new_directories_are_named_and_do_not_count(tmp_path, auto_join):
     with Deployment(tmp_path, auto_join=auto_join) as cluster:

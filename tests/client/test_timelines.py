@@ -15,6 +15,8 @@ from raftplug.node.start.recovery import recover
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment
 
+pytestmark = pytest.mark.slow
+
 GROUPS = {"kv": "kv", "primitives": "primitives", "queue": "queue"}
 TTL = 3000  # No renewal is due during a test.
 SETTLE_S = 25
@@ -96,7 +98,6 @@ HISTORIES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "end"),
     [*((each, "stop") for each in HISTORIES), *((each, "kill") for each in HISTORIES if each.endswith("ed original"))],

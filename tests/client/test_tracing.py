@@ -136,6 +136,7 @@ def test_a_span_names_the_exception_that_the_caller_of_a_proxy_gets(traces):
         assert traces.failures(cluster) == [("open", f"{__name__}.Sealed")] * 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("autocommit", [True, False])
 def test_a_failed_sql_statement_is_a_failed_span(traces, autocommit):
     dbapi = pytest.importorskip("raftplug_sqlite.dbapi")
@@ -264,6 +265,7 @@ def test_the_entry_point_names_the_instrumentor(pytestconfig):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_client_needs_no_opentelemetry():
     program = "import sys; sys.modules['opentelemetry'] = None; import raftplug; raftplug.Client('memory://a').close()"

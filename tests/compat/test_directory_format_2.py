@@ -66,6 +66,7 @@ def before_each_write(patch, call):
         patch.setattr(Files, name, method)
 
 
+@pytest.mark.slow_cases
 def test_rows_are_unchanged_and_no_stale_copy_stays(old):
     with contextlib.closing(sqlite3.connect(old / DATABASE)) as database, database:
         pieces = [(9 << 32 | number, bytes([number]) * 300_000) for number in range(20)]  # For several pairs of files.
@@ -84,6 +85,7 @@ def test_all_nodes_get_one_cluster_id_without_an_election(old):
     assert len(found) == 1 and any(found.pop())
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
     expected, synced, images = state_of(old, begin=False), files_of(old), set()
 
@@ -198,6 +200,7 @@ def test_a_torn_last_write_and_a_missing_index_are_no_damage(old):
     assert state_of(old) == expected
 
 
+@pytest.mark.slow_cases
 def test_damage_gives_the_same_state_or_is_refused_and_left_alone(old):
     expected, files, generator = state_of(old, begin=False), files_of(old), random.Random(1)
     name = WAL if WAL in files else DATABASE

@@ -11,6 +11,7 @@ from raftplug.testing.kits.replica import TERM, Replica
 from support.upgraded_class import ARCHIVE, app, node, play
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("group", ["new", "upgraded"])
 def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_path, group):
     with tarfile.open(ARCHIVE) as archive:
@@ -23,6 +24,7 @@ def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_
         assert running.propose(["probe"]).result(60) == answer | {"descriptor": True, "timer": False}
 
 
+@pytest.mark.slow
 def test_a_new_group_has_the_present_rules(tmp_path):
     for answer in play(tmp_path).values():
         assert all(answer.values()), answer

@@ -62,6 +62,7 @@ def test_the_stub_declares_what_is_only_compiled(both_cores):
             assert public(members) == public(dir(getattr(compiled, node.name))), node.name
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("file", [*SOURCES, *CLASS_SOURCES])
 def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
     text = (PACKAGE / file).read_text()
@@ -73,6 +74,7 @@ def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
         assert not re.findall(r"^ +(?:from \S+ )?import .*", text, re.MULTILINE)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("extension", manifest.EXTENSIONS)
 def test_a_name_means_the_same_in_all_included_files(extension):
     """They share one namespace, in which the last definition would win without a warning."""
@@ -116,6 +118,7 @@ def own(node, kind):
     return {each.attr for each in found if ast.unparse(each.value) == "self"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("file", [each for each in (*SOURCES, *CLASS_SOURCES) if each.endswith(".py")])
 def test_no_operand_is_an_attribute_that_a_later_operand_assigns(file):
     """Compiled code reads `self.total` in `self.total - self.settle()` after the call, and Python before it."""

@@ -381,6 +381,7 @@ sys.modules['raftplug._core'] = None
 SAY = "import sys; from raftplug import core; print(core.name, 'raftplug.core.log' in sys.modules, sep=',')\n"
 
 
+@pytest.mark.slow_cases
 def test_nothing_needs_cython_at_run_time(core: SimpleNamespace) -> None:
     result = run(NO_CYTHON + SAY, RAFTPLUG_CORE=core.name)
     assert result.stdout.startswith(core.name), result.stderr

@@ -57,6 +57,7 @@ def test_an_entry_has_the_documented_bytes(core: SimpleNamespace) -> None:
     assert log.checksum_at(8) == int.from_bytes(first[21:25], "little")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("length", [*range(40), 255, 256, 266, 267, 330, 4095, 65537])
 def test_the_check_is_zlibs_crc32_at_every_length(core: SimpleNamespace, length: int) -> None:
     payload = bytes(i * 37 % 251 for i in range(length))
@@ -65,6 +66,7 @@ def test_the_check_is_zlibs_crc32_at_every_length(core: SimpleNamespace, length:
     assert log.slice(1, 2) == encode(1, 1, 2, payload, 0xDEADBEEF)
 
 
+@pytest.mark.slow
 @given(steps=term_steps, base=st.integers(0, LIMIT - 100))
 @SHARED
 def test_what_was_appended_can_be_read(core: SimpleNamespace, steps: Any, base: int) -> None:
@@ -100,6 +102,7 @@ def test_outside_the_log_there_is_nothing(core: SimpleNamespace) -> None:
             log.fit(index, 100)
 
 
+@pytest.mark.slow
 @given(steps=term_steps.filter(bool), budget=st.integers(0, 300), data=st.data())
 @SHARED
 def test_a_run_fits_its_budget_and_has_at_least_one_entry(
@@ -119,6 +122,7 @@ def test_a_run_fits_its_budget_and_has_at_least_one_entry(
 # ------------------------------------------------------------------- blocks
 
 
+@pytest.mark.slow
 @given(steps=term_steps.filter(bool), data=st.data())
 @SHARED
 def test_a_follower_that_takes_a_leaders_blocks_has_the_leaders_bytes(
@@ -200,6 +204,7 @@ def test_a_damaged_block_is_refused_and_changes_nothing(core: SimpleNamespace, d
     assert state(follower) == before
 
 
+@pytest.mark.slow_cases
 @given(garbage=st.binary(max_size=200), flips=st.lists(st.tuples(st.integers(0, 149), st.integers(1, 255))))
 @SHARED
 def test_garbage_raises_malformed_block_and_nothing_else(core: SimpleNamespace, garbage: bytes, flips: Any) -> None:
@@ -246,6 +251,7 @@ def test_extend_refuses_what_does_not_follow(core: SimpleNamespace) -> None:
 # -------------------------------------------------------- restore and compact
 
 
+@pytest.mark.slow
 @given(steps=term_steps.filter(bool), data=st.data())
 @SHARED
 def test_a_log_restored_from_its_blocks_is_the_same_log(core: SimpleNamespace, steps: Any, data: st.DataObject) -> None:
@@ -290,6 +296,7 @@ def test_restore_refuses_a_gap_a_foreign_base_and_a_contradiction(core: SimpleNa
     assert (kept.base_index, len(kept)) == (9, 0)
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(
         st.one_of(
@@ -412,6 +419,7 @@ def test_a_new_progress_probes_and_counts_as_heard(core: SimpleNamespace) -> Non
     assert (progress.commit, progress.asked, progress.round, progress.paused, progress.peer) == (0, 0, 0, False, 2)
 
 
+@pytest.mark.slow_cases
 @given(st.lists(st.one_of(st.integers(1, 5), st.tuples(st.integers(0, 30)), st.none()), max_size=60))
 @SHARED
 def test_what_is_in_flight_was_sent_last_and_is_not_acknowledged(core: SimpleNamespace, deeds: Any) -> None:

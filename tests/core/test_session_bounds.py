@@ -76,6 +76,7 @@ def history(seed: int) -> list[Entry]:
     return entries
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(60))
 def test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts(seed: int) -> None:
     entries = history(seed)

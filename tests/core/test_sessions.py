@@ -58,6 +58,7 @@ def test_a_transition_is_decoded_as_it_was_encoded(
     assert decode_transition(payload) == (time_us, session, sequence, below, data)
 
 
+@pytest.mark.slow
 @given(NUMBER, st.text(max_size=50))
 def test_an_opening_is_decoded_as_it_was_encoded(time_us: int, name: str) -> None:
     assert decode_open(encode_open(time_us, name)) == (time_us, name)

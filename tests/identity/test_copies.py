@@ -102,6 +102,7 @@ def test_a_write_just_before_a_kill_counts(site, kind):
     assert items(tries(site, "n1")) == ["old", "new", "last"] and copy.failure
 
 
+@pytest.mark.slow_cases
 @KINDS
 @pytest.mark.parametrize("hours", [-3, 3])
 @pytest.mark.parametrize("is_flushed", [False, True])
@@ -115,6 +116,7 @@ def test_a_copy_with_another_clock_does_not_displace_a_running_cluster(site, kin
     assert (not copy or copy.failure) and items(site.nodes["n1"]) == ["old", "new"]
 
 
+@pytest.mark.slow_cases
 @KINDS
 @pytest.mark.parametrize("end", ["runs", "stops", "is killed"])
 @pytest.mark.parametrize("ahead", ["where it is made", "everywhere"])
@@ -140,6 +142,7 @@ def test_a_copy_from_the_future_does_not_displace_a_cluster_that_wrote_after_it_
     assert items(tries(site, "n1")) == ["old", "new", "newer"] and (copy.failure or end != "runs")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("hours", [-3, 3])
 def test_old_nodes_give_way_to_a_real_restore_with_another_clock(site, hours):
     site.stop()
@@ -164,6 +167,7 @@ def test_a_drill_does_not_replace_a_stopped_cluster(site):
     assert items(tries(site, "n1")) == ["old", "new"] and copy.failure
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_in_doubt_the_start_is_refused(site, is_renamed):
     """The restore was prepared while the old cluster ran, and has taken writes since."""
@@ -219,6 +223,7 @@ def test_a_refusal_holds(site):
     assert items(start(take_over=True)) == ["old", "drill"]
 
 
+@pytest.mark.slow_cases
 @KINDS
 def test_a_takeover_lasts(site, kind):
     start, old = copied(site, kind), site.nodes["n1"]
@@ -242,6 +247,7 @@ def test_a_moved_directory_needs_a_free_prefix(site):
     assert items(tries(site, "s1", peers=["s1"], **site.elsewhere("free"))) == ["staging"]
 
 
+@pytest.mark.slow
 def test_a_cluster_moves_there_and_back_one_node_at_a_time(tmp_path):
     with Deployment(tmp_path) as site:
         site.start()
@@ -252,6 +258,7 @@ def test_a_cluster_moves_there_and_back_one_node_at_a_time(tmp_path):
             assert items(write(site.nodes["n3"], number)) == list(range(number + 1))
 
 
+@pytest.mark.slow
 def test_copied_files_do_not_come_back(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")
@@ -281,6 +288,7 @@ def test_a_refused_member_returns_to_its_cluster_once_that_has_a_leader(tmp_path
         assert items(tries(site, "n3")) == ["old"]
 
 
+@pytest.mark.slow
 def test_a_new_client_finds_the_original_beside_the_record_of_a_killed_copy(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")

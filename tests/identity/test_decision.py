@@ -76,6 +76,7 @@ def test_an_old_directory_prevails_only_over_a_minority_of_its_cluster(own, othe
     assert type(decide(disk, Declared(id="n1", groups=["a"]), observed)) is verdict
 
 
+@pytest.mark.slow
 def test_of_two_running_rivals_exactly_one_goes_on():
     def variants(id, cluster, other, addresses, names):
         removed = [(), ("n2",)] if id == "n1" else [()]

@@ -55,6 +55,7 @@ def tries(site, id):
     return id in site.nodes
 
 
+@pytest.mark.slow
 def test_an_empty_second_founding_joins_the_grown_cluster(site):
     fill_and_stop(site, "n1", peers=["n1"])
     assert read(site.start("n1"), "n1") == []
@@ -63,6 +64,7 @@ def test_an_empty_second_founding_joins_the_grown_cluster(site):
     assert read(site, "n1") == ["kept"]
 
 
+@pytest.mark.slow
 def test_a_plugin_machine_that_was_told_the_time_is_made_anew_for_the_join(site):
     site.file.update(peers=["n1"], groups={"a": "kv"})
     write(site.start(), "n1", {"op": "put", "key": "a", "value": 1})
@@ -97,6 +99,7 @@ def test_a_first_node_with_other_groups_is_still_known_by_its_peers(site):
     assert tries(site, "n2") and gave_way(site, "n1")
 
 
+@pytest.mark.slow
 def test_an_empty_majority_gives_way_to_one_node_with_data(site):
     fill_and_stop(site, "n1", "n2", auto_join=False)
     assert read(site.start("n1", "n2"), "n1") == []
@@ -104,6 +107,7 @@ def test_an_empty_majority_gives_way_to_one_node_with_data(site):
     assert tries(site, "n3") and gave_way(site, "n1", "n2")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("recoveries", [1, 2])
 def test_old_nodes_stop_before_a_recovered_one_serves(site, recoveries):
     fill_and_stop(site)
@@ -114,6 +118,7 @@ def test_old_nodes_stop_before_a_recovered_one_serves(site, recoveries):
     assert read(site, "n1") == ["kept"]
 
 
+@pytest.mark.slow
 def test_a_clean_stop_keeps_old_nodes_out_and_allows_starting_over(site):
     fill_and_stop(site)
     recover(site.root / "n1", "n1")
@@ -140,6 +145,7 @@ def test_word_of_a_recovery_outlives_a_clean_stop_in_redis(tmp_path):
             run("old")
 
 
+@pytest.mark.slow
 def test_later_members_keep_the_lineage(site):
     fill_and_stop(site)
     recover(site.root / "n1", "n1")
@@ -166,6 +172,7 @@ def restore_as_n9(site):
     site.sleep(4)
 
 
+@pytest.mark.slow
 def test_a_clone_does_not_stop_the_cluster_that_went_on_serving(site):
     restore_as_n9(site)
     with mock.patch.object(MemoryCluster, "directory", return_value=[]):
@@ -211,6 +218,7 @@ class Notes(Replicated):
         self.notes = []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("machine", "count"), [(Ledger, 2), (Ledger, 3), ("kv", 2), ("kv", 3), (Notes, 3)])
 def test_a_cluster_without_writes_stays_empty_over_clean_restarts(site, machine, count):
     write(site.start(), "n1", "kept")
@@ -233,6 +241,7 @@ def run_recover(site, id, *flags):
     return invoke("members", "recover", "--id", id, "--data-dir", str(site.root / id), *flags)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_told", [True, False])
 def test_recovering_a_removed_node_does_not_stop_its_cluster(site, is_told):
     write(site.start(), "n1", "before")
@@ -293,6 +302,7 @@ def restore_both(root):
             assert new.nodes["n1"].read(list_items, group=group) == [group, "new"]
 
 
+@pytest.mark.slow
 def test_recover_names_the_groups_that_it_leaves_out_and_backups_keep_them(tmp_path):
     with Deployment(tmp_path) as site:
         lose_quorum_of_a(site)
@@ -306,6 +316,7 @@ def test_recover_names_the_groups_that_it_leaves_out_and_backups_keep_them(tmp_p
     restore_both(tmp_path)
 
 
+@pytest.mark.slow
 def test_groups_that_a_recovery_left_out_can_be_saved_afterwards(tmp_path):
     with Deployment(tmp_path) as site:
         lose_quorum_of_a(site)
@@ -321,6 +332,7 @@ def test_groups_that_a_recovery_left_out_can_be_saved_afterwards(tmp_path):
     restore_both(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
     write(site.start(), "n1", "kept")
     site.restart("n1", groups=dict.fromkeys("ab", Ledger))

@@ -110,6 +110,7 @@ def test_unfinished_tls_handshakes_make_room(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_new_service_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, monkeypatch):
     new_plugin.write(package := tmp_path / "raftplug-tally", "service")
     assert len((package / "raftplug_tally_service.py").read_text().splitlines()) < 60

@@ -97,6 +97,7 @@ def typed(text, **names):
     return names["Shop"]()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(10, 19))
 def test_an_edit_of_reachable_code_changes_the_id(install, number):
     assert code_of(install()).id != code_of(install(str(number), "99")).id
@@ -169,6 +170,7 @@ USES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("has_file", [True, False])
 @pytest.mark.parametrize("use", USES)
 def test_arithmetic_and_zones_count_only_for_code_that_uses_them(install, monkeypatch, use, has_file):
@@ -187,6 +189,7 @@ def test_arithmetic_and_zones_count_only_for_code_that_uses_them(install, monkey
     assert changing == ([USES[use]] if USES[use] else [])
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_optimization_counts_only_for_asserts_and_docstrings_that_are_read(tmp_path):
     bodies = "pass", "assert n", "return __debug__", "return self.__doc__"
@@ -215,6 +218,7 @@ def test_nothing_is_imported_and_earlier_imports_and_values_do_not_count(install
     assert code_of(shop) == first
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_other_processes_compute_the_same(install):
     expected = f"{code_of(install()).id} {code_of(typed(TYPED)).id}\n"
@@ -253,6 +257,7 @@ def test_too_much_code_gives_a_warning_and_an_id_of_the_nearest_files(install, m
     caplog.clear()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("names", [{}, {"__name__": "gone"}, {"__name__": __name__}])
 @pytest.mark.parametrize("number", range(10, 16))
 def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, names):

@@ -51,11 +51,13 @@ def nested(depth: int) -> Any:
 # -- plain data ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(data)
 def test_plain_data_comes_back_from_its_bytes_as_it_was(value: Any) -> None:
     assert alike(codec.decode(codec.encode(value)), value)
 
 
+@pytest.mark.slow
 @given(data)
 def test_encoding_changes_nothing_and_is_always_the_same(value: Any) -> None:
     before = copy.deepcopy(value)
@@ -126,6 +128,7 @@ def test_a_snapshot_may_be_nested_deeper_than_what_it_was_made_of() -> None:
     assert codec.decode(encoded, codec.SNAPSHOT_DEPTH) == deep
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=50) | data.map(codec.encode).flatmap(lambda whole: st.sampled_from([whole[:-1], whole + b"x"]))
 )

@@ -246,6 +246,7 @@ def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machi
     story(core, stop_in_callbacks, valkey_server.url, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["callbacks", "machines"])
 def test_nodes_that_stop_each_other_both_stop_at_once(
     valkey_server: EmbeddedServer, tmp_path: Path, where: str, monkeypatch: pytest.MonkeyPatch
@@ -297,6 +298,7 @@ def three(cluster: VirtualCluster) -> list[raftplug.Node]:
     return sorted(cluster.nodes.values(), key=lambda node: not node.is_leader)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raises", [False, True])
 def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_callbacks(
     cluster: VirtualCluster, three: list[raftplug.Node], raises: bool
@@ -389,6 +391,7 @@ def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
     story(core, wait_in_machines, valkey_server.url, tmp_path)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["apply_transition", "register_transition_state", "query"])
 def test_a_state_machine_that_sleeps_costs_no_leadership(
     cluster: VirtualCluster, three: list[raftplug.Node], method: str

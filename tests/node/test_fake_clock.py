@@ -492,6 +492,7 @@ def test_a_client_chooses_the_consistency_of_a_read(core: Any) -> None:
         assert read.result(0) == 7
 
 
+@pytest.mark.slow
 def test_who_is_reluctant_leaves_the_election_to_the_others(core: Any) -> None:
     for seed in range(20):
         world = World(core, seed=seed)
@@ -541,6 +542,7 @@ class DeafWorld(World):
         return target == self.deaf or super()._drop(source, target, message)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(5))
 def test_followers_of_a_leader_that_hears_nothing_elect_another_one_in_time(core: Any, seed: int) -> None:
     """`raftplug sim --seed 622`: it asked them again and again to quiesce, and they slept until it campaigned."""

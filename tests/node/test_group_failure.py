@@ -84,6 +84,7 @@ def test_the_status_of_another_group_shows_the_failure(d):
     assert row() == ("failed", sum("group_failed" not in d.codes(id) for id in IDS))
 
 
+@pytest.mark.slow
 def test_a_failed_replica_saves_nothing_and_a_restart_mends_it(d):
     id = follower_of(d)
     fail(d, id)
@@ -133,6 +134,7 @@ def test_a_node_stops_when_it_is_removed_from_its_last_working_group(d):
     assert isinstance(failure, MachineFailed) and "disk is gone" in str(failure)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("error", [StorageFailed("the journal"), InvariantViolated("a bug")], ids=type)
 def test_an_error_of_the_journal_or_a_broken_invariant_in_a_job_stops_the_node(d, error):
     node = d.nodes["n1"]
@@ -145,6 +147,7 @@ def test_an_error_of_the_journal_or_a_broken_invariant_in_a_job_stops_the_node(d
     assert d.until(lambda: node.failure) is error
 
 
+@pytest.mark.slow
 def test_a_poisoned_entry_of_one_group_is_noted_and_skipped(d, monkeypatch):
     monkeypatch.setattr(Fragile, "poison", 13)
     assert d.nodes[leader_of(d)].propose(13).exception(20)
@@ -189,6 +192,7 @@ def test_a_stored_snapshot_that_does_not_load_refuses_the_start(d):
         d.start("n1", groups={"a": broken, "b": Fragile})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["apply", "load"])
 def test_a_replica_that_ran_out_of_space_answers_stale_reads_and_resumes(tmp_path, at):
     settings = Settings(snapshot_entries=5, keep_entries=0)

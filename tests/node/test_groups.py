@@ -20,7 +20,6 @@ from raftplug.errors import InvalidArgument, MalformedMessage, WrongDirectory
 from raftplug.node.deadlines import NEVER, TimerQueue
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import processes
-from support.cores import other_core_is_slow
 from support.groups import Adder, World
 from support.ports import REFUSED_URL
 from support.processes import PEERS, Cluster, refused
@@ -91,6 +90,7 @@ def test_an_agenda_says_the_same_as_looking_at_every_group() -> None:
             deadlines[group] = NEVER
 
 
+@pytest.mark.slow
 def test_a_turn_visits_only_the_groups_that_have_something_to_do(core: Any) -> None:
     world = World(core, groups=20)
     world.elect()
@@ -192,7 +192,7 @@ def test_idle_groups_cost_nothing_but_one_frame_from_node_to_node_a_heartbeat(qu
     assert set(quiet.frames.values()) == {5_000 // quiet.settings.heartbeat_ms}
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_the_heartbeats_of_busy_groups_share_a_frame(core: Any) -> None:
     world = World(core, groups=50, settings=Settings(quiesce_after_ms=0))
     world.elect()
@@ -219,6 +219,7 @@ def test_a_quiet_group_wakes_on_a_proposal_and_the_others_sleep_on(quiet: World)
     assert all(quiet.driver(id, "g3").machine.value == 4 for id in PEERS)
 
 
+@pytest.mark.slow_cases
 def test_a_read_at_a_quiet_leader_asks_a_quorum(quiet: World) -> None:
     leader = quiet.leader("g2")
     assert leader is not None
@@ -261,6 +262,7 @@ def test_a_quiet_group_whose_leaders_node_is_lost_elects_within_three_election_t
     assert len({quiet.driver(id, group).raft.term for group in led for id in PEERS}) <= len(led)
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_leaders_node_wakes_what_it_led_at_once(quiet: World) -> None:
     restarted, led = leader_and_led(quiet)
     others = [id for id in PEERS if id != restarted]
@@ -272,6 +274,7 @@ def test_a_restart_of_the_leaders_node_wakes_what_it_led_at_once(quiet: World) -
     quiet.until(lambda: all(quiet.leader(group) for group in quiet.names) and all_quiet(quiet))
 
 
+@pytest.mark.slow
 def test_a_follower_that_lags_keeps_its_group_awake_and_one_whose_node_is_lost_does_not(quiet: World) -> None:
     leader = quiet.leader("g0")
     assert leader is not None
@@ -288,6 +291,7 @@ def test_a_follower_that_lags_keeps_its_group_awake_and_one_whose_node_is_lost_d
     quiet.until(lambda: driver.machine.value == 1, 2_000)
 
 
+@pytest.mark.slow_cases
 def test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something(quiet: World) -> None:
     leader = str(quiet.leader("g0"))
     still = next(id for id in PEERS if id != leader)
@@ -300,6 +304,7 @@ def test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something(qu
     quiet.until(lambda: quiet.driver(still, "g0").machine.value == 1)
 
 
+@pytest.mark.slow_cases
 def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
     leader, led = leader_and_led(quiet)
     quiet.cut.update(PEERS)
@@ -307,6 +312,7 @@ def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
     assert not any(quiet.driver(leader, group).raft.role == LEADER for group in led)
 
 
+@pytest.mark.slow_cases
 def test_quiet_status_tells_when_the_leaders_node_was_heard(quiet: World) -> None:
     quiet.run(3_000)
     follower = next(id for id in PEERS if id != quiet.leader("g0"))
@@ -322,6 +328,7 @@ def test_nodes_that_cannot_keep_up_elect_one_group_after_another_and_not_all_aga
     assert sum(terms) <= 1.1 * len(world.names), "hardly any election was held twice"
 
 
+@pytest.mark.slow_cases
 def test_groups_stay_awake_where_that_is_wanted(core: Any) -> None:
     world = World(core, settings=Settings(quiesce_after_ms=0))
     world.elect()
@@ -329,6 +336,7 @@ def test_groups_stay_awake_where_that_is_wanted(core: Any) -> None:
     assert not any(driver.raft.quiesced for loop in world.nodes.values() for driver in loop.drivers.values())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("body", [b"", bytes(15), bytes(17)])
 def test_an_item_about_going_quiet_that_is_malformed_changes_nothing(world: World, body: bytes) -> None:
     for kind in (QUIESCE, QUIESCE_RESPONSE):
@@ -549,7 +557,7 @@ def sleep_well(*nodes: raftplug.Node) -> None:
     wait_until(lambda: all(node.status(group)["quiesced"] for node in nodes for group in ("a", "b")), "all quiet")
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGroups, core: Any) -> None:
     with two_in_sight(two, core.name) as (n1, n2):
         term = n1.status("b")["term"]

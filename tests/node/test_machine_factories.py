@@ -123,6 +123,7 @@ def test_the_kit_passes_a_sound_machine_and_removes_its_scratch_directories(tmp_
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_the_kit_finds_an_index_that_is_not_committed_with_the_state():
     (check,) = [each for each in machine.checks(LateIndex) if "restart" in each.name]
     with pytest.raises(CheckFailed, match="after a crash"):

@@ -202,6 +202,7 @@ def test_a_stopped_node_answers_the_reads_that_no_quorum_confirmed(
     assert all(isinstance(future.exception(timeout=0), errors.Unavailable) for future in futures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whose", ["leader", "follower"])
 def test_a_node_whose_disk_hangs_keeps_its_loop_running(
     three: SimpleNamespace, whose: str, monkeypatch: pytest.MonkeyPatch

@@ -197,6 +197,7 @@ def test_an_installed_plugin_is_found_with_its_name_and_version(installed: Any) 
     }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", BROKEN)
 def test_a_broken_plugin_is_named_with_its_error_and_the_others_work(installed: Any, name: str) -> None:
     source, text = BROKEN[name]
@@ -222,6 +223,7 @@ def test_many_broken_plugins_are_each_named(installed: Any) -> None:
     assert {entry["name"] for entry in found.listing() if entry["errors"]} == set(BROKEN)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("info", "files"),
     [
@@ -590,6 +592,7 @@ EXAMPLES = [text.split("```")[0] for text in PLUGIN_GUIDE.split("```python\n")[1
 TRANSPORT = next(text for text in EXAMPLES if "(raftplug.Cluster):" in text)
 
 
+@pytest.mark.slow
 def test_over_the_transport_of_the_documentation_nodes_decide_and_clients_find_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -782,6 +785,7 @@ def python(code: str, *arguments: str, **options: Any) -> subprocess.CompletedPr
     return subprocess.run(command, env=environment, text=True, capture_output=True, check=False, **options)
 
 
+@pytest.mark.slow
 def test_help_and_version_import_no_command_and_no_transport() -> None:
     code = (
         "import sys\nfrom raftplug.cli import main\n"
@@ -794,6 +798,7 @@ def test_help_and_version_import_no_command_and_no_transport() -> None:
     assert run("--version").stdout.startswith("raftplug ")
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_ends_a_command_quietly() -> None:
     reader, writer = os.pipe()
     os.close(reader)

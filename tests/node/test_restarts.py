@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 from click.testing import CliRunner
 
 from raftplug import Node
@@ -30,6 +31,7 @@ def run(*words: Any) -> Any:
     return CliRunner().invoke(main, list(map(str, words)))
 
 
+@pytest.mark.slow
 def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
     names = [f"g{number}" for number in range(50)]
     with sole(tmp_path, groups={name: Counter() for name in names}) as node:

@@ -87,6 +87,7 @@ def test_scrubs_can_be_disabled(tmp_path):
         assert scrub_of(site) == {"last_ms": None, "interval_ms": 0, "running": False}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Ledger, WithFiles])
 def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine, monkeypatch):
     monkeypatch.setattr(MemoryCluster, "is_metered", True, raising=False)

@@ -38,6 +38,7 @@ def cluster(root, machine, size, is_quota=False, **settings):
         yield d, disks, d.nodes["n1"].status("a")["leader"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_quota", [False, True], ids=["ENOSPC", "EDQUOT"])
 @pytest.mark.parametrize("machine", [Blob, MeasuredBlob])
 def test_a_backup_that_does_not_fit_says_so_frees_its_space_and_stops_no_write(tmp_path, machine, is_quota):
@@ -67,6 +68,7 @@ def test_a_state_of_unknown_size_that_has_shrunk_is_saved_where_its_last_snapsho
         assert "snapshot_no_room" not in d.codes(leader)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Blob, MeasuredBlob])
 def test_an_abandoned_snapshot_is_retried_less_and_less_often_and_made_once_the_state_has_shrunk(
     tmp_path, machine, caplog
@@ -82,6 +84,7 @@ def test_an_abandoned_snapshot_is_retried_less_and_less_often_and_made_once_the_
         assert "snapshot_no_room" not in d.codes(leader)
 
 
+@pytest.mark.slow
 def test_a_backup_of_keyed_objects_that_does_not_fit_stops_no_replica(tmp_path):
     groups = {"a": lambda: raftplug.keyed(Page)}
     with SmallDisks(tmp_path) as disks, Deployment(tmp_path, groups, peers=["n1"]) as d:
@@ -123,6 +126,7 @@ def test_an_abandoned_stream_is_closed_at_once(tmp_path):
         assert not open_streams
 
 
+@pytest.mark.slow
 def test_a_download_that_does_not_fit_takes_no_space_and_is_repeated(tmp_path):
     with cluster(tmp_path, Blob, 4 * MB, keep_entries=0) as (d, disks, leader):
         late = next(id for id in IDS if id != leader)

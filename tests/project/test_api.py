@@ -177,6 +177,7 @@ def test_every_release_in_the_changelog_has_a_record():
     assert releases[0] == VERSION
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_recorded_name_and_argument_still_works(release):
     record, faults = recorded(release), []
@@ -190,6 +191,7 @@ def test_every_recorded_name_and_argument_still_works(release):
     assert faults == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_recorded_name_is_still_public(release):
     private = []
@@ -241,6 +243,7 @@ def private_imports(file: Path, package: str) -> Iterator[str]:
                 yield f"{file.name}: {name}"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("package", sorted(ROOT.glob("plugins/*/src/*/__init__.py")), ids=lambda file: file.parent.name)
 def test_a_plugin_imports_only_public_names_of_other_packages(package):
     name = package.parent.name

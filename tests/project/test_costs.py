@@ -44,6 +44,7 @@ def benchmark(name: str) -> ModuleType:
     return module
 
 
+@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("role", LIMITS)
 def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(

@@ -38,6 +38,7 @@ def assert_has_everything(member):
     assert {key: member.read({"op": "get", "key": key}, timeout=30, group="kv") for key in VALUES} == VALUES
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, how, tmp_path, url):
@@ -53,6 +54,7 @@ def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, 
         assert new.read({"op": "get", "key": "in the log"}, timeout=30) == VALUES["in the log"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("unlisted", [None, "2"])
 def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url, monkeypatch, unlisted):
     directory = MemoryCluster.directory
@@ -146,6 +148,7 @@ def subclass_the_client_loop():
     assert future.result(0) == 2 and loop.turns and isinstance(loop, raftplug.client.ClientLoop)
 
 
+@pytest.mark.slow
 def test_the_client_loop_is_a_class_that_can_be_subclassed(core):
     story(core, subclass_the_client_loop)
 
@@ -157,6 +160,7 @@ def test_an_old_module_name_warns_at_the_line_that_imports_it(monkeypatch):
     assert caught[0].filename == __file__
 
 
+@pytest.mark.slow
 def test_a_storage_with_the_earlier_interface_runs(url):
     with pytest.deprecated_call():
 

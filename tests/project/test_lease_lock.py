@@ -38,6 +38,7 @@ def wait(world: World, client: Any, ticket: int) -> Future:
     return future
 
 
+@pytest.mark.slow_cases
 def test_a_lock_outlives_its_leader_and_passes_on_once_its_lease_ends(core: Any) -> None:
     world = World(core, machine=page.Locks)
     client = world.client()
@@ -90,11 +91,13 @@ def test_locks_are_given_in_order_with_tokens_that_grow() -> None:
     assert last > 1_000
 
 
+@pytest.mark.slow
 def test_the_tests_of_the_page_pass() -> None:
     page.test_the_lock_survives_its_leader()
     page.test_a_lock_passes_on_when_its_lease_of_an_hour_ends()
 
 
+@pytest.mark.slow
 def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock() -> None:
     async def use(url: str) -> None:
         async with raftplug.Client(url) as client:

@@ -202,6 +202,7 @@ def start(core: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., 
 OPERATIONS = [(1, 5, 5), (2, -51, -46), (3, -511, -557), (4, 3, -554)]
 
 
+@pytest.mark.slow_cases
 def test_on_a_stable_network_every_replica_applies_each_transition_once_in_order(start: Callable[..., Group]) -> None:
     group = start()
     leader = group.leader()

@@ -48,6 +48,7 @@ def quick_start():
     return script
 
 
+@pytest.mark.slow
 def test_the_example_of_the_readme_can_be_pasted_into_a_repl(tmp_path):
     (example,) = blocks((ROOT / "README.md").read_text(), "python")
     done = subprocess.run([sys.executable, "-i"], input=example, cwd=tmp_path, capture_output=True, text=True)
@@ -148,6 +149,7 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
     assert capsys.readouterr().out == "0\n['alice']\n"
 
 
+@pytest.mark.slow
 def test_the_page_on_replicated_classes_runs():
     define, call, wait, mirror, stored, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
@@ -201,5 +203,6 @@ def test_each_problem_code_leads_to_a_section_that_names_it():
         assert f"`{code}`" in text, f"{page} does not explain {code} under {heading!r}"
 
 
+@pytest.mark.slow
 def test_the_reference_is_not_stale():
     assert python(DOCS / "generate.py", "--check") == ""

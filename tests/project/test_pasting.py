@@ -61,10 +61,12 @@ def test_the_rule_agrees_with_the_real_shells(words, tmp_path):
     assert is_portable(f"echo {words}") == (len(outputs) == 1)
 
 
+@pytest.mark.slow
 def test_no_command_depends_on_the_shell():
     assert [each for each in (*blocks(), *remedies()) if not is_portable(each)] == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("shell", [BASH, ZSH])
 def test_every_block_is_valid_syntax(shell):
     require(shell)

@@ -53,6 +53,7 @@ class Length(Sum):
         return super().apply_transition(len(transition))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("full", "call"), [(True, F_FULLFSYNC), (False, "fsync")])
 def test_a_node_syncs_only_by_the_strongest_call_of_its_system(system, full, call, tmp_path):
     calls = system(full)
@@ -80,6 +81,7 @@ def test_a_failed_full_sync_is_not_covered_by_fsync(system):
     assert calls == [F_FULLFSYNC]
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_without_posix_all_modules_import_and_test_clusters_run_and_data_directories_are_refused():
     path = os.pathsep.join(filter(None, [str(PLATFORMS / "windows"), os.environ.get("PYTHONPATH")]))

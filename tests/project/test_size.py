@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 from raftplug._base import constants
-from support import costs
 
 SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
 
@@ -189,6 +188,7 @@ def test_the_client_imports_nothing_of_a_node_or_a_replica() -> None:
     assert not {module for module in reached if _room(module) in ("node", "replica")}
 
 
+@pytest.mark.slow_cases
 def test_a_client_process_loads_nothing_of_a_node_or_a_replica(core: Any) -> None:
     code = """
 import sys, raftplug
@@ -242,12 +242,6 @@ def test_the_code_that_a_page_names_is_there(page: str) -> None:
             owner, member = re.compile(rf"^(cdef )?class {match[1]}\b", re.MULTILINE), match[2]
             is_there = re.compile(rf"def {member}\b|\b{member}: |self\.{member} = ")
             assert any(owner.search(text) and is_there.search(text) for text in texts), name
-
-
-def test_the_list_of_costly_tests_names_only_tests_that_exist():
-    texts = functools.cache(lambda file: (ROOT / file).read_text())
-    names = [name.split("::") for name in costs.listed()]
-    assert names and not [parts for parts in names if f"def {parts[-1]}(" not in texts(parts[0])]
 
 
 def test_what_serves_earlier_releases_is_plugged_in_at_known_places():

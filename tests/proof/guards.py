@@ -56,7 +56,7 @@ class Area(NamedTuple):
     def selection(self) -> list[str]:
         """Return pytest's options for the quick tests on the Python core."""
         names = " or ".join(["cython", *self.left_out])
-        return ["-p", "no:cacheprovider", "-m", "not (slow or sim or server or process)", "-k", f"not ({names})"]
+        return ["-p", "no:cacheprovider", "-m", "not (sim or server or process)", "-k", f"not ({names})"]
 
 
 SQLITE = ("engine", "functions", "loaded", "machine", "operations", "permissions", "turns", "writer")

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.sim
 ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(2))  # `.ci/long` runs new ones.
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
@@ -29,18 +30,21 @@ def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed:
     assert report.faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     one, other = (Deployment(seed, core=each, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["edits", "twins", "refactorings"])
 def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
     one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("seed", "edit"),
     [
@@ -93,6 +97,7 @@ def test_an_answer_outside_the_history_is_a_violation(answer: Answer, violation:
         history.check("n1", ROWS, 2)
 
 
+@pytest.mark.slow
 def test_the_command_counts_answers_and_writes_a_trace(tmp_path: Path) -> None:
     trace = tmp_path / "trace.txt"
     done = invoke("sim", "--deployments", "--scenario", "unedited", "--seed", "1", "--trace", str(trace), "--json")

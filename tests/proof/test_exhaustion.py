@@ -42,6 +42,7 @@ def test_no_interleaving_with_a_snapshot_breaks_safety_to_a_small_bound() -> Non
     assert any(local.disk.base for local in search.locals)
 
 
+@pytest.mark.slow
 def test_the_search_is_the_same_each_time() -> None:
     first, second = Exhaustion(quick=True), Exhaustion(quick=True)
     first.run(3_000)
@@ -126,6 +127,7 @@ def test_wrong_rules_are_found(rules: Any, bound: dict[str, Any]) -> None:
     print(len(search.parents), str(found.value).splitlines()[0])
 
 
+@pytest.mark.slow
 def test_the_tool_tells_its_bound() -> None:
     tool = Path(__file__).with_name("exhaustion.py")
     command = [sys.executable, str(tool), "--states", "2000"]

@@ -8,11 +8,13 @@ from operator_mistakes import search
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_each_mistake_is_refused_or_harmless(seed, tmp_path):
     assert search(seed, tmp_path, "mistakes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(9), 44, 123])
 def test_no_copy_displaces_a_cluster_that_went_on_working(seed, tmp_path):
     assert search(seed, tmp_path, "copies")
@@ -55,6 +57,7 @@ def test_a_fault_of_a_theme_stays_fixed(seed, theme, tmp_path):
     assert search(seed, tmp_path, theme)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "seed",
     [

@@ -696,6 +696,7 @@ def test_no_storm_breaks_an_invariant_and_both_cores_go_through_it_alike(seeds: 
         assert (python.digest, python.highest) == (cython.digest, cython.highest), f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_a_storm_is_one() -> None:
     """Most events do something: there are leaders, commits, reads and snapshots in it.  Both cores see the same."""
     storms = [Storm(load_core(chosen_core.name), seed).run(3_000) for seed in range(10)]

@@ -590,7 +590,7 @@ def test_every_branch_of_the_rules_is_in_a_story(tmp_path: Path) -> None:
     coverage = [sys.executable, "-m", "coverage"]
     data = f"--data-file={tmp_path / 'data'}"
     measured = ["run", "--branch", "--include=*/raftplug/core/raft.py", data]
-    tests = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", chosen, *files]
+    tests = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "", "-k", chosen, *files]
     result = subprocess.run(
         [*coverage, *measured, *tests], cwd=here.parents[1], capture_output=True, text=True, timeout=100
     )

@@ -18,7 +18,6 @@ from raftplug import core as chosen_core
 from raftplug.testing.simulation import FAULTS, Register, Simulation
 from raftplug.testing.simulation.faults.table import LEASED, PARKED, THEMES, TIMED
 from raftplug.testing.simulation.report import PATHS
-from support.cores import other_core_is_slow
 from support.processes import raftplug, refused
 
 pytestmark = pytest.mark.sim
@@ -68,6 +67,7 @@ def test_seeds_with_chosen_faults_that_once_failed_pass(seed, nodes, faults):
     assert Simulation(seed, nodes=nodes, faults=faults).run().violation is None
 
 
+@pytest.mark.slow
 def test_a_leader_whose_disk_is_full_tells_of_its_resignation_in_the_same_turn():
     """Its first commit fails with pieces of a snapshot, and the turn's last one without them."""
     faults = ("disk_full", "operator_snapshot", "crash", "isolate")
@@ -88,7 +88,7 @@ def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed:
     assert (python.trace_sha256, python.faults, python.events) == (cython.trace_sha256, cython.faults, cython.events)
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_every_path_of_production_runs(core: Any) -> None:
     missing = set(PATHS) - (set() if core.name == chosen_core.name == "cython" else {"tail_commit"})
     for seed in range(60):
@@ -156,6 +156,7 @@ def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowl
     _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_nodes_rest_and_survive_faults_during_the_rest_alike_on_both_cores(both_cores, seed):
     faults = ("rest", "wrong_presence", "crash", "pause", *(("paused_lease",), ("wall_jump",), ())[seed % 3])
@@ -164,6 +165,7 @@ def test_nodes_rest_and_survive_faults_during_the_rest_alike_on_both_cores(both_
     assert python.faults["rest"] and python.trace_sha256 == cython.trace_sha256
 
 
+@pytest.mark.slow
 def test_rows_of_a_log_that_change_places_twice_violate_nothing() -> None:
     """The second damage may undo the first, while the node repairs its log."""
     _holds_until("row_swap", 2, events=4_000, faults=("crash", "row_swap", "delay", "old_inbox"))
@@ -250,5 +252,6 @@ def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
     assert set(found["faults"]) == set(FAULTS)
 
 
+@pytest.mark.slow
 def test_a_fault_of_clocks_is_refused_with_one_that_needs_leases() -> None:
     refused(raftplug("sim", "--faults", "strand_leader,late_answers"), 2, "late_answers needs leases", "strand_leader")

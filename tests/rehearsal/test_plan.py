@@ -81,6 +81,7 @@ def changes(before, after):
     return {f"{change.kind} {change.path}": change for change in plan.changes()}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_plan_has_the_counts_types_sums_and_examples(is_keyed, tmp_path):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 150), ("a", 25), ("b", 1)])
@@ -218,6 +219,7 @@ def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
             assert [each["state"] for each in raftplug.export_objects(cluster.client)] == [exported]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeypatch):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 1), ("b", 2)])
@@ -245,6 +247,7 @@ def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeyp
     assert all(name in shown for name in ("Line.price", "Line.currency", "cents"))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_what_a_migration_forgets_is_no_bare_pass(is_keyed, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:

@@ -103,6 +103,7 @@ def test_keyed_objects_open_as_independent_copies(backup):
         len(carts)
 
 
+@pytest.mark.slow
 def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
     with raftplug.open_backup(raftplug.keyed(Lenient), backup, group="many") as carts:
         assert len(dict(carts.items())) == 60
@@ -111,6 +112,7 @@ def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
         assert len(carts._replica.machine.state.captures) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_timers_count_from_the_time_of_the_backup(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart) if is_keyed else Cart) as cluster:
@@ -159,6 +161,7 @@ def test_a_machine_of_another_name_gets_a_warning(backup):
     assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart2) if is_keyed else Cart2) as cluster:
@@ -168,6 +171,7 @@ def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
     assert done.exit_code == 1 and "version 2" in done.stderr
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("group", "name", "step", "text"),
     [

@@ -96,6 +96,7 @@ def group(request):
         yield Group(cluster, machines)
 
 
+@pytest.mark.slow_cases
 @cases("role", ["leader", "follower"])
 def test_a_write_that_meets_damage_is_executed_once(group, role):
     victim = getattr(group, role)
@@ -105,6 +106,7 @@ def test_a_write_that_meets_damage_is_executed_once(group, role):
     assert not group.codes() and group.cluster.leader() != victim
 
 
+@pytest.mark.slow_cases
 def test_a_repaired_replica_rests_again(group):
     group.machines[group.follower].is_unreadable = True
     group.client.propose(1)
@@ -113,6 +115,7 @@ def test_a_repaired_replica_rests_again(group):
     assert driver.failure.deadline() == driver.file_check.deadline() == NEVER
 
 
+@pytest.mark.slow_cases
 def test_a_read_that_meets_damage_is_answered_by_another_member_while_the_disk_keeps_failing(group):
     machine = group.machines[group.leader]
     machine.is_unreadable, machine.can_reset = True, False
@@ -130,11 +133,13 @@ def test_a_backup_comes_from_the_next_leader_while_the_disk_keeps_failing(group,
     assert "state_damaged" in group.codes() and (tmp_path / "total.backup").exists()
 
 
+@pytest.mark.slow_cases
 def test_a_read_in_the_nodes_own_process_waits_for_the_rebuilt_state(group):
     group.machines[group.leader].is_unreadable = True
     assert group.cluster.nodes[group.leader].read(lambda machine: machine.query(None)) == 1000
 
 
+@pytest.mark.slow_cases
 def test_the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry(group):
     group.machines[group.leader].lose_a_write()
     entry = group.row(group.leader)["last"] + 1
@@ -149,6 +154,7 @@ def test_the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_e
     group.assert_whole(1001, repaired=None)
 
 
+@pytest.mark.slow_cases
 def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
     group.machines[group.leader].lose_a_write()
     group.machines[group.leader].can_reset = False
@@ -157,6 +163,7 @@ def test_the_majority_does_not_wait_for_a_disk_that_keeps_failing(group):
     assert group.client.propose(0) == 1001
 
 
+@pytest.mark.slow_cases
 def test_the_rebuilt_replica_counts_for_the_majority(group):
     group.cluster.kill(group.follower)
     group.machines[group.leader].lose_a_write()
@@ -165,6 +172,7 @@ def test_the_rebuilt_replica_counts_for_the_majority(group):
     assert group.client.propose(0) == 1001
 
 
+@pytest.mark.slow_cases
 @cases("restarts", [1, 2])
 def test_a_retraction_outlasts_a_restart(group, restarts):
     group.cluster.kill(group.follower)
@@ -182,12 +190,14 @@ def test_a_retraction_outlasts_a_restart(group, restarts):
     group.assert_whole(1001, repaired=group.leader)
 
 
+@pytest.mark.slow_cases
 def test_a_follower_that_differs_finds_its_damage_instead_of_blaming_the_code(group):
     group.machines[group.follower].lose_a_write()
     assert group.client.propose(1) == 1001
     group.assert_whole(1001, repaired=group.follower)
 
 
+@pytest.mark.slow_cases
 def test_an_intact_leaders_seal_stands_against_the_majority(group):
     group.machines[group.leader].noise = 7
     assert group.client.propose(1) == 1008
@@ -196,6 +206,7 @@ def test_an_intact_leaders_seal_stands_against_the_majority(group):
     assert "answers_in_doubt" not in group.codes()
 
 
+@pytest.mark.slow
 def test_replicas_that_contradict_each_other_overrule_nothing(group):
     for noise, machine in enumerate(group.machines.values()):
         machine.noise = noise
@@ -206,6 +217,7 @@ def test_replicas_that_contradict_each_other_overrule_nothing(group):
         group.client.propose(0, timeout=5)
 
 
+@pytest.mark.slow_cases
 def test_a_damaged_state_becomes_no_snapshot(group):
     group.machines[group.leader].lose_a_write()
     group.client.snapshot()
@@ -215,6 +227,7 @@ def test_a_damaged_state_becomes_no_snapshot(group):
     group.assert_whole(1000, repaired=None)
 
 
+@pytest.mark.slow
 def test_damage_that_keeps_returning_is_repaired_ever_more_rarely(group):
     machine = group.machines[group.follower]
 

@@ -60,6 +60,7 @@ def test_a_damaged_log_is_repaired_by_the_leader(core: Any) -> None:
     assert not world.raft(holder).repairing
 
 
+@pytest.mark.slow_cases
 def test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_acknowledged(core: Any) -> None:
     world, leader, holder, empty = written(core)
     damage(world, holder)
@@ -71,6 +72,7 @@ def test_a_damaged_follower_and_an_empty_node_elect_nobody_without_what_was_ackn
     world.until(lambda: [world.machines[id].value for id in (holder, empty)] == [5, 5])
 
 
+@pytest.mark.slow_cases
 def test_two_damaged_logs_are_repaired_from_the_third(core: Any) -> None:
     world, leader, holder, third = written(core)
     world.cut = set()
@@ -83,6 +85,7 @@ def test_two_damaged_logs_are_repaired_from_the_third(core: Any) -> None:
     world.until(lambda: [world.machines[id].value for id in IDS] == [5, 5, 5])
 
 
+@pytest.mark.slow_cases
 def test_two_damaged_logs_elect_no_shorter_one(core: Any) -> None:
     world, leader, holder, _ = written(core)
     damage(world, leader, -5)
@@ -94,6 +97,7 @@ def test_two_damaged_logs_elect_no_shorter_one(core: Any) -> None:
     assert world.leader() is None
 
 
+@pytest.mark.slow
 def test_the_disk_remembers_a_repair_that_is_not_over(core: Any) -> None:
     """Entry by entry, the leader is gone after the first one."""
     world, leader, holder, _ = written(core, Settings(max_append_bytes=1, window_appends=1))
@@ -107,6 +111,7 @@ def test_the_disk_remembers_a_repair_that_is_not_over(core: Any) -> None:
     assert world.leader() is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("milliseconds", range(5))
 def test_a_node_whose_log_is_whole_again_starts_in_what_became_a_group_of_two(core: Any, milliseconds: int) -> None:
     """It stops at any moment after the entry that removes the third member has reached its disk."""
@@ -139,6 +144,7 @@ def test_a_recovery_names_the_acknowledged_entries_that_damage_took(core: Any) -
     assert 0 < world.result(world.propose(world.elect(), {"add": 0})) < 5
 
 
+@pytest.mark.slow_cases
 def test_a_damaged_log_is_refused_where_repair_is_off(core: Any) -> None:
     world, _, holder, _ = written(core, Settings(repair_log=0))
     first = damage(world, holder)

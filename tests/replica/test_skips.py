@@ -104,6 +104,7 @@ class Mortal(World):
         return [self.result(self.read(id)) for id in self.nodes]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("raises", [RecursionError, MemoryError, SystemExit])
 def test_a_stop_names_the_entry(core: Any, raises: type[BaseException]) -> None:
     world = Mortal(core, type("Machine", (Fragile,), {"raises": raises}))
@@ -111,6 +112,7 @@ def test_a_stop_names_the_entry(core: Any, raises: type[BaseException]) -> None:
     assert all(f"entry {index} of group counters" in text and "raftplug skip" in text for text in world.errors.values())
 
 
+@pytest.mark.slow_cases
 def test_the_entry_in_a_batch_is_named_at_the_next_start(core: Any) -> None:
     world = Mortal(core, FragileBatches)
     index = world.poison({"add": 1}, BAD, {"add": 1}) + 1
@@ -122,6 +124,7 @@ def test_the_entry_in_a_batch_is_named_at_the_next_start(core: Any) -> None:
     assert any(f"entry {index} " in text for text in world.errors.values())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Fragile, FragileCounter, FragileBatches])
 def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, machine: Any) -> None:
     world = Mortal(core, machine)
@@ -141,6 +144,7 @@ def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, mach
         assert world.result(world.read(id, consistency=STALE)) == 3
 
 
+@pytest.mark.slow_cases
 def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(core: Any) -> None:
     world = Mortal(core, FragileCounter)
     index = world.poison(BAD)
@@ -160,6 +164,7 @@ def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(c
     assert world.values() == [1, 1] and not world.errors
 
 
+@pytest.mark.slow_cases
 def test_several_entries_are_skipped_at_once_or_one_after_the_other(core: Any) -> None:
     world = Mortal(core, Fragile)
     index = world.poison(BAD, BAD, BAD, {"add": 1})
@@ -169,6 +174,7 @@ def test_several_entries_are_skipped_at_once_or_one_after_the_other(core: Any) -
     assert world.values() == [2, 2, 2]
 
 
+@pytest.mark.slow_cases
 def test_nothing_is_skipped_while_a_member_is_missing(core: Any) -> None:
     world = Mortal(core, Fragile)
     index = world.poison(BAD)
@@ -183,6 +189,7 @@ def test_nothing_is_skipped_while_a_member_is_missing(core: Any) -> None:
     assert world.values() == [1, 1, 1]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("robust", IDS)
 @pytest.mark.usefixtures("has_seals")
 def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, robust: str) -> None:
@@ -197,6 +204,7 @@ def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, rob
     assert not any(world.driver(id).replay.record.marks for id in IDS)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("forgotten", IDS)
 def test_repaired_code_executes_a_marked_entry_on_a_forgotten_member(core: Any, forgotten: str) -> None:
     """It has no grant, so only a leader without the mark executes the entry."""
@@ -226,6 +234,7 @@ def test_only_a_transition_that_this_node_has_not_executed_is_marked(core: Any) 
         world.skip("n1", executed)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("entry_by_entry", [False, True])
 def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(
     core: Any, entry_by_entry: bool, has_seals: bool

@@ -66,6 +66,7 @@ class SlowWorld(World):
         return future
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("slow", "copies"), [("first", 2), ("follower", 1)])
 def test_a_large_entry_is_sent_once_and_costs_no_election(core, slow, copies):
     world = SlowWorld(core)
@@ -76,6 +77,7 @@ def test_a_large_entry_is_sent_once_and_costs_no_election(core, slow, copies):
     assert world.carried < 1.15 * copies * MB
 
 
+@pytest.mark.slow_cases
 def test_large_requests_and_answers_are_sent_once(core):
     world = SlowWorld(core)
     world.slow, client = "~client", world.client()
@@ -85,6 +87,7 @@ def test_large_requests_and_answers_are_sent_once(core):
     assert world.carried < 3.2 * MB
 
 
+@pytest.mark.slow_cases
 def test_a_transfer_survives_lost_fragments_and_receipts(core):
     world = SlowWorld(core)
     world.slow = world.follower
@@ -96,6 +99,7 @@ def test_a_transfer_survives_lost_fragments_and_receipts(core):
     assert not any(any(node.lanes.held().values()) for node in world.nodes.values())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("piece", [64 << 10, 1 << 20])
 def test_a_snapshot_is_sent_once(core, piece):
     world = SlowWorld(core, snapshot_entries=5, keep_entries=0, snapshot_piece_bytes=piece)

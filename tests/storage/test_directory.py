@@ -242,6 +242,7 @@ def test_what_is_committed_before_the_start_is_written_is_durable(tmp_path: Path
     assert term_of(DirectoryStorage(tmp_path / "n1", "n1", begin=False)) == 7
 
 
+@pytest.mark.slow
 def test_two_names_of_a_mounted_directory_are_one(tmp_path: Path, begin: Callable[..., Process]) -> None:
     (tmp_path / "mounted").mkdir()
     mount = f'mount --bind {tmp_path / "n1"} {tmp_path / "mounted"} && exec "$0" "$@"'
@@ -366,6 +367,7 @@ def test_what_is_done_to_the_files_during_a_commit_is_found_at_its_end(
     opened.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("looks")
 @each_damage
 def test_a_node_that_writes_nothing_finds_what_was_done_to_its_files(
@@ -505,6 +507,7 @@ def start(path: Path, options: dict[str, Any]) -> raftplug.Node:
     return raftplug.Node(given.pop("id", "n1"), **given).start()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("state", "refusal"),
     [(state, refusal) for state in STATES for refusal in (REFUSALS if state in USED else NEW_REFUSALS)],
@@ -765,6 +768,7 @@ def umask(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[int]:
     os.umask(before)
 
 
+@pytest.mark.slow_cases
 def test_no_other_user_reads_a_data_directory_whatever_the_umask(tmp_path: Path, umask: int) -> None:
     path = tmp_path / "above" / "n1"
     node = start(path, FOUNDS)
@@ -780,6 +784,7 @@ def test_no_other_user_reads_a_data_directory_whatever_the_umask(tmp_path: Path,
     with_kill.stop()
 
 
+@pytest.mark.slow_cases
 def test_no_other_user_reads_a_backup_or_what_is_restored_from_it_whatever_the_umask(
     tmp_path: Path, umask: int
 ) -> None:
@@ -893,6 +898,7 @@ def test_a_directory_without_its_newest_transactions_is_refused_after_a_clean_en
             shutil.rmtree(tmp_path / "copy")
 
 
+@pytest.mark.slow
 def test_a_storage_that_is_never_closed_keeps_what_was_committed(tmp_path: Path) -> None:
     code = f"""
 import sys
@@ -1213,6 +1219,7 @@ WORDS = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("command", WORDS)
 def test_an_empty_path_is_refused_on_the_command_line(tmp_path: Path, command: str) -> None:
     (tmp_path / "file").write_text("x")

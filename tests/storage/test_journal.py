@@ -79,6 +79,7 @@ def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
     assert seen.keys() == {"create", "allocate", "write", "sync", "rename", "remove", "sync_names"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,6 +148,7 @@ def test_a_transaction_is_one_write_and_one_sync() -> None:
     assert calls == ["write", "sync"] * 100
 
 
+@pytest.mark.slow
 def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> None:
     files = RecordedFiles()
     opened = made(files)
@@ -199,6 +201,7 @@ def test_on_a_full_disk_terms_and_votes_are_still_written() -> None:
     assert [each for each, _ in again.scan("log", "g")] == list(range(number + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_quota", [False, True], ids=["ENOSPC", "EDQUOT"])
 def test_cleaning_waits_until_its_copy_fits(tmp_path: Path, is_quota: bool) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
@@ -234,6 +237,7 @@ def test_a_copy_by_a_hard_link_is_not_written_to(tmp_path: Path) -> None:
     assert {each.name: each.read_bytes() for each in (tmp_path / "copy").iterdir()} == before
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("keeps_up", [True, False])
 def test_old_files_are_removed_by_another_thread_or_at_the_next_start(

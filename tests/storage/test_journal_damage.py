@@ -72,6 +72,7 @@ def test_a_log_is_cut_after_a_damaged_entry(storage, log, tmp_path):
     assert_restorable(storage, log, tmp_path)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("lane", "ab")
 @pytest.mark.parametrize("pair", [1, 2])
 def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_record(storage, log, tmp_path, pair, lane):

@@ -121,6 +121,7 @@ def test_only_a_backup_that_overwrites_is_given_away(data):
     assert (data.parent / "old").stat().st_size and foreign(data.parent) == ["new"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["", "machines", "machines/group-default", "machines/group-default/first"])
 def test_a_link_to_a_directory_of_root_is_refused(data, tmp_path, name):
     (tmp_path / "private").mkdir()

@@ -393,6 +393,7 @@ def test_an_overtaken_snapshot_stays_until_it_is_discarded_from_its_end_on(disk:
     assert (loaded(disk.open()).leftovers, data_of(disk.open())) == ((), b"the new state")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("write", "why"),
     [
@@ -945,6 +946,7 @@ store.close()
 """
 
 
+@pytest.mark.slow
 def test_a_locked_directory_refuses_a_second_process(real_disk: Disk) -> None:
     real_disk.found()
     real_disk.close()
@@ -1028,6 +1030,7 @@ def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Dis
             assert b"".join(pieces) == b"state at %d" % stored.snapshot.index
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGCONT], ids=["killed", "closed"])
 def test_what_a_process_leaves_is_copied_before_it_is_believed(real_disk: Disk, how: int) -> None:
     """After a failed sync, what can be read need not be on the disk."""
@@ -1152,6 +1155,7 @@ def test_a_snapshot_is_read_while_a_commit_waits_for_its_sync(real_disk: Disk, m
     assert data_of(opened) == b"new"
 
 
+@pytest.mark.slow
 def test_snapshots_read_from_many_threads_during_commits_are_never_torn(real_disk: Disk) -> None:
     opened = real_disk.found()
     done, torn = threading.Event(), []

@@ -109,6 +109,7 @@ def test_each_level_measures_what_it_should(made: tuple[dict[str, Any], str]) ->
     assert {("e2e", f"tcp.{what}", w) for what in ("throughput", "cpu") for w in (64, 1024, 10_000)} <= names
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 def test_a_compiled_log_takes_at_most_32_bytes_an_entry_besides_the_payload(compiled: None) -> None:
     """Of this process, in one of its own: its pages, and nothing that others freed."""
@@ -339,6 +340,7 @@ def server() -> Iterator[EmbeddedServer]:
         yield server
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("disk", DISKS)
 @pytest.mark.parametrize("transport", ["tcp", "unix"])
 def test_the_floor_writes_the_bytes_on_both_sides(
@@ -485,6 +487,7 @@ def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_p
     assert titles[0] == titles[1] and len(titles[0]) > 10
 
 
+@pytest.mark.slow
 def test_a_plot_without_matplotlib_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['matplotlib'] = None\n")
     done = raftplug("bench", "--plot", str(tmp_path / "b.svg"), PYTHONPATH=path_with(tmp_path))

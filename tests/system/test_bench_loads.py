@@ -48,6 +48,7 @@ def ask(replica, query):
     return replica.ask(codec.encode(query))[1]
 
 
+@pytest.mark.slow
 def test_kv_overwrites_a_bounded_set_of_keys(run):
     _, replica = run("kv", 10_100)
     assert "b'value-10007'" in repr(ask(replica, {"op": "range", "key": b"key-7"}))
@@ -74,6 +75,7 @@ def test_the_queue_delivers_and_deletes_every_job(run):
     assert replica.machine.store.tubes["default"].deletes == 2_065
 
 
+@pytest.mark.slow
 def test_sqlite_changes_a_row_with_every_statement(run):
     results, _ = run("sqlite", 10_100)
     assert not any("error" in statement for result in results for statement in result)

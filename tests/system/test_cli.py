@@ -110,6 +110,7 @@ def test_everything_acknowledged_is_there_after_all_nodes_were_killed(three: Clu
 # -- node ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_stops_a_node_cleanly(cluster: Cluster, number: signal.Signals) -> None:
     cluster.start("n1", bootstrap=True)
@@ -148,6 +149,7 @@ def test_a_second_process_on_a_data_directory_is_refused(cluster: Cluster) -> No
     refused(cluster.run("node", *where), 1, "n1")
 
 
+@pytest.mark.slow
 def test_a_node_accepts_a_server_that_evicts(tmp_path: Path) -> None:
     with EmbeddedServer(arguments=("--maxmemory-policy", "allkeys-lru")) as server:
         cluster = Cluster(server, tmp_path)
@@ -198,6 +200,7 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
 # -- propose and read ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_results_are_json_and_wrapped_when_an_object_is_asked_for(one: tuple[str, ...]) -> None:
     assert succeeded(raftplug("propose", *one, append("k", "é"))).stdout == '"\\u00e9"\n'
     assert json.loads(succeeded(invoke("propose", *one, "--json", append("k", "!"))).stdout) == {"result": "é!"}
@@ -373,6 +376,7 @@ def test_a_load_shows_its_progress_on_a_terminal_and_only_there(one: tuple[str, 
     assert b"acknowledged" in shown
 
 
+@pytest.mark.slow
 def test_an_interrupted_load_says_how_far_it_came_and_how_to_go_on(cluster: Cluster, one: tuple[str, ...]) -> None:
     load = cluster.begin("propose", "--session", "s", "--json", "-", stdin=subprocess.PIPE)
     feed(load, [append("k", "a")])
@@ -454,6 +458,7 @@ def test_status_of_a_group_that_nobody_carries_is_an_error(server: EmbeddedServe
     refused(invoke("status", "--redis", server.url, "--group", "nobody"), 1, "nobody")
 
 
+@pytest.mark.slow
 def test_status_of_an_unreachable_redis_is_an_error_in_time() -> None:
     refused(raftplug("status", "--redis", REFUSED_URL), 1, REFUSED)
 
@@ -555,6 +560,7 @@ def test_the_help_of_a_command_has_an_example(name: str) -> None:
     assert re.search(rf"Examples?.*\n *raftplug {name} --", command.help or "", re.DOTALL)
 
 
+@pytest.mark.slow
 def test_a_load_takes_a_file_from_a_windows_editor_and_a_timeout_with_a_unit(one):
     text = '\ufeff{"op":"put","key":"bom","value":1} \r\n\r\n{"op":"put","key":"bom","value":2}\r\n'
     done = raftplug("propose", *one, "--timeout", "1m", "-", stdin=text)

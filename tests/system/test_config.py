@@ -136,6 +136,7 @@ def test_a_secret_stays_text_in_a_url(write, tmp_path):
     assert (url.username, url.password, url.port, url.options) == ("u/1", secret, 1, {"x": secret, "y": "${z}"})
 
 
+@pytest.mark.slow
 def test_any_value_is_read_or_refused(write):
     text = st.lists(st.sampled_from(["${", "}", "id", ":-", "a://", "?key=", "%00", *"$,'@~ =\0é"])).map("".join)
 

@@ -72,6 +72,7 @@ def check(write, monkeypatch, tmp_path):
     return check
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("values", "word"),
     [
@@ -139,6 +140,7 @@ def test_what_cannot_be_checked_is_a_warning(check):
     assert "n1.key" in check("--id", "n1", **values)["errors"][0]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("written", "meant"),
     [
@@ -207,6 +209,7 @@ def test_a_likely_slip_is_a_warning(check, values, word):
     assert not report["errors"] and [word in each for each in report["warnings"]] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("in_file", "words"), [("python", ()), (None, ("--core", "python"))])
 def test_the_core_is_chosen_before_a_path_loads_a_plugin(write, in_file, words):
     file = write(**VALID | {"core": in_file, "serve": "http://127.0.0.1:1?tokens=none"})

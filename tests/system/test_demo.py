@@ -332,6 +332,7 @@ def run(load: Load, operations: int) -> None:
         raise load.error
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("fault", ["", "refuse", "unknown"])
 def test_a_load_on_a_correct_store_is_found_faultless(fault: str) -> None:
     shop = Shop(fault)
@@ -348,6 +349,7 @@ def test_a_store_that_executes_twice_is_found() -> None:
     assert run_load(shop).judge(everywhere(shop.state)).duplicated > 50
 
 
+@pytest.mark.slow
 def test_a_store_that_answers_old_values_is_found() -> None:
     shop = Shop("stale")
     assert run_load(shop).stale_reads > 0
@@ -504,6 +506,7 @@ def test_without_raftplug_kv_the_demo_says_what_to_install(
         workload.find_workload()
 
 
+@pytest.mark.slow
 def test_a_signal_during_a_destructor_ends_the_demo() -> None:
     """An exception is lost there."""
     interrupted = """if True:

@@ -40,6 +40,7 @@ def run(*arguments):
     return done.exit_code, done.output
 
 
+@pytest.mark.slow
 def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
     url = "memory://hints"
 

@@ -17,6 +17,8 @@ from support.processes import PEERS, Cluster, Running, installed, server
 from support.servers import Sum
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server"]
 
 MACHINE = """
@@ -109,7 +111,6 @@ def test_an_apply_of_two_seconds_on_every_replica_costs_no_election() -> None:
         assert seen() == (leader, 3, terms)
 
 
-@pytest.mark.slow
 def test_a_slow_machine_moves_to_its_own_thread_and_needs_no_action(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     assert client.propose_many([{"add": 1, "sleep": 2}] * 2, timeout=60) == [None, None]
@@ -119,7 +120,6 @@ def test_a_slow_machine_moves_to_its_own_thread_and_needs_no_action(odd: Odd, cl
         assert odd.problems(name) == "", "it needs no action"
 
 
-@pytest.mark.slow
 def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_nothing(
     odd: Odd, client: raftplug.Client
 ) -> None:
@@ -141,7 +141,6 @@ def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_noth
     assert json.dumps(odd.status())
 
 
-@pytest.mark.slow
 def test_a_node_stops_in_bounded_time_while_its_machine_is_at_work(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})
@@ -209,7 +208,6 @@ def raftplug_state_machines():
 """
 
 
-@pytest.mark.slow
 def test_a_machine_with_its_own_disk_is_given_batches_and_after_a_kill_nothing_twice(
     server: EmbeddedServer, tmp_path: Path
 ) -> None:

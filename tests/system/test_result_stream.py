@@ -76,6 +76,7 @@ def run(tmp_path):
     return run
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("wrap", ["early", "Wrapper()", "io.TextIOWrapper(early.detach())", "open(1, 'w')"])
 def test_what_a_plugin_prints_goes_to_stderr(run, wrap):
     done = run("plugins", "--json", WRAP=wrap)
@@ -97,6 +98,7 @@ def test_a_streamed_backup_and_a_value_stay_whole(run, tmp_path):
     run("verify", "all.backup")
 
 
+@pytest.mark.slow
 def test_a_node_leaves_standard_output_to_its_plugins(run):
     words = ["--id", "n1", "--peers", "n1", "--url", "memory://c", "--data-dir", "n1", "--machine", "absent"]
     assert run("node", *words, code=2).stdout.count(b"import") == WAYS

@@ -52,6 +52,7 @@ def providing(factory):
     return plugins
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", [Till, raftplug.keyed(Till)], ids=["one", "keyed"])
 def test_the_kit_says_what_each_method_gave(make):
     checks = {each.name: each for each in machine.checks(make) if each.name.startswith("method ")}

@@ -110,6 +110,7 @@ def test_wrong_arguments_are_refused() -> None:
             checks(make, transitions)
 
 
+@pytest.mark.slow
 def test_examples_come_from_a_function_a_strategy_or_a_list() -> None:
     def function(random: random.Random) -> Any:
         return {"set": str(random.random()), "after": 1, "tags": []}

@@ -16,6 +16,7 @@ from support.ports import REFUSED_URL
 pytestmark = [pytest.mark.server, pytest.mark.process]
 
 
+@pytest.mark.slow
 def test_a_write_survives_a_killed_and_a_paused_node_and_nothing_is_left():
     with NodeProcesses("kv") as cluster:
         kv = KV(cluster.client, timeout=60)
@@ -85,6 +86,7 @@ def test_misuse_is_refused_with_a_remedy(tmp_path, monkeypatch):
         assert cluster.nodes == {"n1": first}
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_start_is_reported_with_its_log():
     cluster = NodeProcesses("no-such-machine", ["n1"])
     with pytest.raises(AssertionError, match=r"(?s)ended with 2.*no-such-machine"), cluster:

@@ -62,6 +62,7 @@ async def ends_without_its_leader(node: Node, group: str, url: str) -> None:
 listeners: list[Any] = []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", service.checks(adds, Sum, URL), ids=str)
 def test_a_right_service_passes(check: Check) -> None:
     check()

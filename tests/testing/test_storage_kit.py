@@ -47,6 +47,7 @@ def test_rows_in_memory_keep_the_contract(check: Check) -> None:
     check()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", storage.checks(directory), ids=str)
 def test_a_directory_keeps_the_contract(check: Check) -> None:
     check()

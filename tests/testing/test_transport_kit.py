@@ -24,11 +24,13 @@ from support.processes import invoke, succeeded
 redis_server = servers.redis_server
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("check", kit.checks("memory://kit"), ids=str)
 def test_the_transport_in_memory_keeps_its_contract(check: Check) -> None:
     check()
 
 
+@pytest.mark.slow
 def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -> None:
     page = PLUGIN_GUIDE
     module = ModuleType("files")
@@ -39,6 +41,7 @@ def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -
     assert {outcome.result for outcome in outcomes} == {PASSED}, outcomes
 
 
+@pytest.mark.slow_cases
 def test_redis_streams_keep_the_contract(redis_server: EmbeddedServer) -> None:
     assert [outcome for outcome in run(kit.checks(redis_server.url)) if outcome.result == FAILED] == []
 
@@ -77,6 +80,7 @@ def checks_of(kind: Any) -> list[Check]:
     return kit.checks("other://x", plugins)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [DuckTyped, Subclass])
 def test_a_transport_may_use_any_other_name_and_repeat_and_reorder_messages(kind: Any) -> None:
     for outcome in run(checks_of(kind)):

@@ -43,6 +43,7 @@ def expire_a_lease():
         assert second.obtain() and leader_and_term(cluster) == before
 
 
+@pytest.mark.slow_cases
 @other_core_is_slow
 def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
     story(core, expire_a_lease)
@@ -59,10 +60,12 @@ def count_steps():
         assert Lease(cluster.client, "cleanup", ttl=HOUR, holder="b").obtain()
 
 
+@pytest.mark.slow
 def test_a_lease_of_an_hour_costs_a_few_hundred_thread_switches(core):
     story(core, count_steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failovers", [0, 1, 3])
 def test_skipped_time_is_logged_so_a_failover_delays_a_lease_only_by_the_election(failovers):
     with VirtualCluster("kv") as cluster:
@@ -132,6 +135,7 @@ def test_a_killed_leader_is_replaced_before_idle_time_is_skipped():
         assert cluster.nodes[killed].read(None) == 1
 
 
+@pytest.mark.slow
 def test_timeouts_are_virtual():
     with VirtualCluster(Counter) as cluster:
         cluster.kill("n1")
@@ -146,6 +150,7 @@ def test_timeouts_are_virtual():
         assert cluster.now() - began == pytest.approx(60, abs=0.1)
 
 
+@pytest.mark.slow
 def test_a_waiting_thread_gets_the_lock_of_a_closed_client_after_its_ttl():
     with VirtualCluster("primitives") as cluster:
         with Client(cluster.url) as other:
@@ -179,6 +184,7 @@ class Alarm(raftplug.Replicated):
         self.rings += 1
 
 
+@pytest.mark.slow
 def test_the_timer_of_a_replicated_object_fires_on_time():
     with VirtualCluster(Alarm) as cluster:
         raftplug.proxy(Alarm, cluster.client).set(HOUR)
@@ -299,6 +305,7 @@ def test_misuse_is_refused_with_a_remedy():
         assert cluster.leader() != killed and cluster.client.propose({"add": 1}) == 1
 
 
+@pytest.mark.slow
 def test_a_cluster_in_real_time_is_unaffected():
     with ThreeNodes("primitives") as real, VirtualCluster("primitives") as virtual:
         leases = [Lease(each.client, "a", ttl=ttl, timeout=60) for each, ttl in ((real, HOUR), (virtual, 2))]

@@ -326,6 +326,7 @@ def test_a_node_that_runs_without_a_key_says_so_once(start: Start, caplog: pytes
 # -- whole nodes -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_nodes_and_clients_with_the_same_key_agree(start: Start, connect: Callable[..., raftplug.Client]) -> None:
     nodes = [start(id, OLD) for id in PEERS]
     for number, node in enumerate(nodes):
@@ -348,6 +349,7 @@ def test_the_key_of_the_environment_is_taken(
         connect(NEW).propose(1, timeout=30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [NEW, None], ids=["another key", "no key"])
 def test_a_node_that_has_not_the_key_changes_nothing_and_is_noticed(start: Start, other: Any) -> None:
     two = [start("n1", OLD), start("n2", OLD)]
@@ -365,6 +367,7 @@ def test_a_node_that_has_not_the_key_changes_nothing_and_is_noticed(start: Start
     assert (status["term"], leader(*two).id) == (term, first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [NEW, None], ids=["another key", "no key"])
 def test_a_node_that_has_not_the_key_campaigns_without_effect(core: Any, other: Any) -> None:
     world = World(core)
@@ -442,6 +445,7 @@ def test_a_node_that_joins_without_the_key_is_told(start: Start) -> None:
         start("n2", peers=(), bootstrap=False, join=True)
 
 
+@pytest.mark.slow
 def test_the_commands_take_the_key_from_a_file(start: Start, valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     key_file = tmp_path / "key"
     succeeded(invoke("doctor", "--redis", valkey_server.url))

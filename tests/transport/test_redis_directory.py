@@ -56,6 +56,7 @@ def prefix(redis_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) -> Ite
         yield Prefix(control, node)
 
 
+@pytest.mark.slow_cases
 def test_the_stream_keeps_the_last_entry_of_each_process_and_little_else(prefix: Prefix) -> None:
     prefix.add("killed", ahead_s=-60)
     prefix.add("stopped")
@@ -72,6 +73,7 @@ def test_the_stream_keeps_the_last_entry_of_each_process_and_little_else(prefix:
     assert prefix.stored("foreign")[-1]["count"] == 899
 
 
+@pytest.mark.slow_cases
 def test_a_copied_record_expires_ten_minutes_after_its_original(prefix: Prefix) -> None:
     prefix.add("killed", ahead_s=-400)
     prefix.age()
@@ -89,6 +91,7 @@ def test_a_record_supersedes_none_of_another_key(prefix: Prefix) -> None:
     assert [record.get("key") for record in prefix.stored("killed")] == [None, 7]
 
 
+@pytest.mark.slow_cases
 def test_a_write_during_a_compaction_is_not_hidden_and_loses_no_record(
     prefix: Prefix, monkeypatch: pytest.MonkeyPatch
 ) -> None:

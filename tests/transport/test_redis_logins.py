@@ -62,6 +62,7 @@ def rotate(request, valkey_server, tmp_path):
     return rotate
 
 
+@pytest.mark.slow_cases
 def test_a_node_and_the_clients_of_its_services_follow_a_rotation(rotate, tmp_path):
     where = {"url": configured(tmp_path), "data_dir": tmp_path / "n1"}
     with (
@@ -74,6 +75,7 @@ def test_a_node_and_the_clients_of_its_services_follow_a_rotation(rotate, tmp_pa
             assert (old.propose(1, timeout=30), new.propose(1, timeout=30)) == (2, 3)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["secret", "toml"])
 def test_a_file_that_is_early_or_damaged_loses_nothing(rotate, tmp_path, name):
     url, file = configured(tmp_path), tmp_path / name
@@ -126,6 +128,7 @@ def test_the_password_of_the_sentinels_is_rotated_too(tmp_path):
         assert user_of(url) == "default"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("error", [*map(reply_text, ("WRONGPASS", "NOAUTH", "ERR token expired", "LOADING")), REFUSED])
 def test_only_refused_logins_back_off_and_new_credentials_do_not_wait(tmp_path, monkeypatch, error):
     (tmp_path / "secret").write_text("old")
@@ -152,6 +155,7 @@ def test_only_refused_logins_back_off_and_new_credentials_do_not_wait(tmp_path, 
     assert own.open(0, dict)["password"] == "new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("certified", "in_url", "redirect", "is_trusted", "connects"),
     [

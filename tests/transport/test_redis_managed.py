@@ -28,6 +28,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(trial, "_PROBLEM_S", 0.5)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -58,6 +59,7 @@ def test_doctor_fails_without_blocking_reads(start_server, monkeypatch, words):
     assert (code, checks["frames"][:4]) == (1, "FAIL")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -77,6 +79,7 @@ def test_doctor_notes_what_is_optional_and_leaves_no_key(start_server, arguments
         assert control.keys() == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [shapes.Single, shapes.Sentinel, pytest.param(shapes.Cluster, marks=pytest.mark.slow)])
 def test_doctor_misses_nothing_in_the_documented_acl_and_accepts_the_former(tmp_path, kind):
     with kind(tmp_path, "acl") as shape:

@@ -89,6 +89,7 @@ def test_a_peer_that_restarts_without_a_subscription_is_neither_reported_nor_sou
     assert sightings.due() == math.inf
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("kind", "access", "query"),
     [
@@ -160,6 +161,7 @@ def test_rights_that_are_granted_later_reach_running_nodes(single, nodes, monkey
     nodes.until(lambda: nodes.gone == ["b"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("access", ["plain", "acl", "tls"])
 def test_subscriptions_give_way_on_a_full_server_and_return(tmp_path, nodes, monkeypatch, access):
     for name in ("_FIRST_REVIEW_S", "_REVIEW_S", "_REFUSED_S"):
@@ -194,6 +196,7 @@ def test_a_namesake_in_another_database_hides_no_end(single, nodes):
     nodes.until(lambda: nodes.gone == ["b"])
 
 
+@pytest.mark.slow
 def test_a_forked_child_does_not_keep_the_subscription(single, nodes):
     program = """if True:
         import os, select, sys
@@ -214,6 +217,7 @@ def test_a_forked_child_does_not_keep_the_subscription(single, nodes):
         nodes.until(lambda: nodes.gone == ["b"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("lack", ["resetchannels", "-subscribe", "-pubsub", "fakeredis"])
 def test_a_refusal_is_no_problem_and_is_not_repeated(single, nodes, caplog, lack):
     caplog.set_level(logging.DEBUG, "raftplug")

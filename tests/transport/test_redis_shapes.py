@@ -49,6 +49,7 @@ def test_the_tested_acls_are_the_documented_ones():
     assert shapes.SENTINEL_ACL in page
 
 
+@pytest.mark.slow
 def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answers(tmp_path):
     with shapes.Sentinel(tmp_path, "acl") as shape, opened(shape.url) as streams:
         until(lambda: "db3" in shape.primary.says("INFO"), streams)
@@ -146,6 +147,7 @@ def test_redis_6_0_is_refused_by_name(info):
     assert not caught.value.may_pass
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", [{"protocol": 3}, {"protocol": 2, "decode_responses": True}])
 def test_fakeredis_carries_a_cluster_also_after_an_outage(options, tmp_path):
     carries(fakeredis.FakeRedis(**options), tmp_path / "own server")

@@ -248,6 +248,7 @@ def test_a_process_starts_at_the_end_of_its_inbox(
 # ----------------------------------------------------- what comes back by itself
 
 
+@pytest.mark.slow_cases
 def test_messages_flow_again_after_the_server_was_killed_and_restarted(
     redis_server: EmbeddedServer, open_streams: Open
 ) -> None:
@@ -364,6 +365,7 @@ def test_what_is_flushed_leaves_though_its_sender_never_waits(redis_server: Embe
     wait_until(lambda: b"now" in pump_and_receive(second), "it arrives")
 
 
+@pytest.mark.slow_cases
 def test_who_flushes_is_sent_what_comes_while_it_is_busy(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -413,6 +415,7 @@ def test_a_failover_to_a_stale_replica_is_named_and_survived(
     flow(second, first, "n1")
 
 
+@pytest.mark.slow
 def test_a_server_that_stands_still_blocks_nobody_costs_no_memory_and_comes_back(
     valkey_server: EmbeddedServer, open_streams: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -464,6 +467,7 @@ def test_an_idle_pair_costs_a_few_commands_a_second(
     assert control.info("stats")["total_commands_processed"] - before < 50
 
 
+@pytest.mark.slow
 def test_an_inbox_that_nobody_reads_stays_small(valkey_server: EmbeddedServer, open_streams: Open) -> None:
     first, second = open_streams(valkey_server.url, "n1"), open_streams(valkey_server.url, "n2")
     flow(first, second, "n2")
@@ -483,6 +487,7 @@ def store(sender: RedisStreams, own_id: str, to_id: str, size: int) -> None:
     flow(sender, sender, own_id)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("size", "count", "idle_s"), [(500_000, 3, NEVER_S), (4000, 100, NEVER_S), (10, 3, 0.02)])
 def test_what_was_read_leaves_the_server(redis_server, control, open_streams, size, count, idle_s) -> None:
     first, second = open_streams(redis_server.url, "n1"), open_streams(redis_server.url, "n2", idle_s=idle_s)
@@ -497,6 +502,7 @@ def test_what_was_read_leaves_the_server(redis_server, control, open_streams, si
     wait_until(lambda: left() <= (64 << 10 if idle_s == NEVER_S else 0), "it is trimmed", pump(second))
 
 
+@pytest.mark.slow
 def test_an_inbox_has_one_budget_for_all_senders_and_a_successor_empties_it(
     redis_server, control, open_streams
 ) -> None:
@@ -512,6 +518,7 @@ def test_an_inbox_has_one_budget_for_all_senders_and_a_successor_empties_it(
     assert control.memory_usage(inbox("dead"), samples=0) < 1 << 20
 
 
+@pytest.mark.slow_cases
 def test_dead_clients_share_one_budget_and_their_answers_expire(redis_server, control, open_streams) -> None:
     control.execute_command("ACL", "SETUSER", "raftplug", *ACL.replace("PASSWORD", "s3cret").split())
     ahead = 0
@@ -573,6 +580,7 @@ def test_every_key_expires_by_itself(redis_server: EmbeddedServer, control: redi
     assert all(0 < seconds <= 600 for seconds in keys.values())
 
 
+@pytest.mark.slow
 def test_an_inbox_in_use_does_not_expire(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -793,6 +801,7 @@ def test_a_wrong_password_is_named(
     flow(open_streams(url, "n1"), open_streams(url, "n2"), "n2")
 
 
+@pytest.mark.slow_cases
 @PROTOCOLS
 def test_a_server_that_is_no_redis_is_named(http_server: servers.TcpServer, open_streams: Open, protocol: str) -> None:
     refused(open_streams(f"redis://:s3cret@127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "Redis protocol")
@@ -896,6 +905,7 @@ def test_a_url_that_cannot_be_is_refused_without_repeating_it(url: str) -> None:
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", ["redis", "rediss", "redis+sentinel", "redis+cluster", "unix"])
 @pytest.mark.parametrize("character", ["@", ":", "/", "?", "#", "%", " ", "[", "]", "/@", "#1?", "\n"])
 @pytest.mark.usefixtures("offline")
@@ -978,6 +988,7 @@ def test_a_prefix_that_would_break_the_hash_tags_is_refused() -> None:
 # ------------------------------------------------------ other ways to a server
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="no openssl to make a certificate with")
 def test_tls_works_and_an_untrusted_certificate_is_named(
     valkey_server: EmbeddedServer, open_streams: Open, tmp_path: Path
@@ -1067,6 +1078,7 @@ def test_a_sentinel_says_where_the_primary_is(valkey_server: EmbeddedServer, ope
         ignorant.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("binary", servers.BINARIES)
 def test_a_redis_cluster_carries_the_messages_of_nodes_in_different_slots(
     start_redis_cluster: Callable[..., servers.RedisCluster], open_streams: Open, binary: str | None
@@ -1097,6 +1109,7 @@ def test_a_redis_cluster_carries_the_messages_of_nodes_in_different_slots(
     assert not any(list(client.scan_iter(match="*inbox")) for client in clients)
 
 
+@pytest.mark.slow
 def test_an_inbox_is_read_again_after_its_server_of_a_redis_cluster_was_silent(
     start_redis_cluster: Callable[..., servers.RedisCluster], open_streams: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1117,6 +1130,7 @@ def test_an_inbox_is_read_again_after_its_server_of_a_redis_cluster_was_silent(
     flow(first, second, high)
 
 
+@pytest.mark.slow
 def test_the_first_frames_to_every_process_of_a_redis_cluster_arrive_in_order(
     start_redis_cluster: Callable[..., servers.RedisCluster], open_streams: Open
 ) -> None:

@@ -13,6 +13,7 @@ from support import shapes
 from support.waiting import wait_until
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("step", ["flush", "read"])
 def test_a_broken_tls_connection_disturbs_no_other_one(tmp_path, step):
     with shapes.Single(tmp_path, "tls") as shape:

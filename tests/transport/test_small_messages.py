@@ -18,6 +18,7 @@ class Echo(raftplug.StateMachine):
         return bytes(size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [64 << 10, 1 << 20])
 def test_large_requests_and_results_are_split_to_fit(limit, tmp_path):
     hub = MemoryHub()

@@ -161,6 +161,7 @@ def same(one, other):
     return (type(one), one, repr(one)) == (type(other), other, repr(other))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("value", VALUES, ids=repr)
 def test_a_value_survives_in_every_place_and_a_restart_changes_no_checksum(value, is_keyed, tmp_path):
@@ -298,6 +299,7 @@ def test_the_kit_finds_no_hazard_in_sorting_the_values():
     assert not found
 
 
+@pytest.mark.slow
 def test_a_new_group_takes_the_values_and_proxies_read_properties():
     async def read(shelf):
         waited = await raftplug.wait(raftplug.getter(shelf, Shelf.share))
@@ -319,6 +321,7 @@ def test_a_new_group_takes_the_values_and_proxies_read_properties():
             raftplug.getter(shelf, Shelf.keep)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_later_version_adds_a_field_and_a_stored_class(is_keyed, tmp_path):
     def version(number, *stored, **fields):

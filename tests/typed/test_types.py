@@ -52,6 +52,7 @@ def containers(values):
     )
 
 
+@pytest.mark.slow
 @given(st.recursive(keys | st.floats(), containers, max_leaves=8))
 def test_a_value_arrives_equal_in_type_and_order(value):
     sent = codec.decode(codec.encode(TYPES.encode(value)))
@@ -146,12 +147,14 @@ class BatchBank(Bank):
         return results
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks(BatchBank), ids=str)
 def test_a_machine_with_types_keeps_the_contract(check):
     check()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Bank, BatchBank])
 def test_a_state_machine_takes_returns_and_stores_values(kind):
     with ThreeNodes(kind) as three:

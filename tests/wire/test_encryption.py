@@ -158,6 +158,7 @@ def test_two_keys_with_one_id_are_both_accepted(core, texts):
         assert parse_frame(core.open_frame(frame(core, key), keys)).items == ITEMS
 
 
+@pytest.mark.slow_cases
 def test_changed_cut_and_repeated_frames_are_refused(core):
     keys = cluster_keys(ENCRYPTING)
     world = World(core)

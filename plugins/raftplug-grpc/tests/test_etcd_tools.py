@@ -95,6 +95,7 @@ def test_the_extreme_values_of_etcd_are_accepted(etcd):
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_each_watcher_gets_its_events_once_and_in_order_whether_it_keeps_up_or_not(cluster, etcd, seed):
     draw, prefix, log = random.Random(seed), b"fan%d/" % seed, []
@@ -198,6 +199,7 @@ def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
         assert "watches=" in cluster.log() and "watches=" in str(cluster.client.status()["nodes"][0]["problems"])
 
 
+@pytest.mark.slow
 def test_a_revoked_token_loses_its_streams_and_mistakes_are_logged():
     with credentials() as (pem, tokens):
         tokens.write_text(f"{TOKEN}\n{'k' * 16}")
@@ -244,6 +246,7 @@ def test_a_node_that_stops_answers_every_put_that_it_applies():
         assert put(Stubs(cluster.addresses["n2"]), b"b") == len(answered) + 2
 
 
+@pytest.mark.slow
 def test_a_password_is_refused_as_by_etcd_while_there_are_no_tokens(etcd):
     refused = refusal(etcd.Authenticate, rpc.AuthenticateRequest(name="a", password="b"))
     assert refused == (9, "etcdserver: authentication is not enabled")

@@ -187,6 +187,7 @@ def test_without_a_quorum_only_watches_that_require_a_leader_end():
             assert put(etcd, b"a") == next(patient).events[0].kv.mod_revision
 
 
+@pytest.mark.slow
 def test_a_txn_beyond_the_limit_is_not_converted():
     large = {"success": [{"request_put": {"key": b"k"}}] * 128}
     service = SimpleNamespace(_backend=SimpleNamespace(limits=Limits()), _ask=lambda *_: asked.append(1))

@@ -16,6 +16,7 @@ from raftplug_grpc.frames import frame
 quick = settings(max_examples=60, derandomize=True, deadline=None)
 
 
+@pytest.mark.slow
 @quick
 @given(
     st.lists(
@@ -62,6 +63,7 @@ FRAMES = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(quick, max_examples=300)
 @given(st.lists(FRAMES, max_size=12), st.integers(1, 100))
 def test_any_frames_get_an_answer_or_an_error_and_leave_nothing_behind(some, cut):

@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from raftplug_grpc import frames as f
 from raftplug_grpc import http2
 
+pytestmark = pytest.mark.slow
+
 HEAD = [(":method", "POST"), (":scheme", "http"), (":authority", "node"), (":path", "/many")]
 
 

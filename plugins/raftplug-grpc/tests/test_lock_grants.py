@@ -12,6 +12,7 @@ from raftplug_kv import AsyncKV, Machine
 from raftplug.testing import VirtualCluster
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
 @pytest.mark.parametrize("end", ["deadline", "cancel", "disconnect", "answer"])
 def test_a_grant_is_kept_only_if_its_response_was_sent(path, end, monkeypatch):

@@ -115,6 +115,7 @@ def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow_cases
 def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(WRITER)

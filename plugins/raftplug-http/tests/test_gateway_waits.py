@@ -85,6 +85,7 @@ def test_a_body_that_is_cut_off_is_no_request(parts):
         asyncio.run(data_of(lambda: asyncio.sleep(0, next(messages))))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("op", ["lock", "campaign"])
 def test_a_grant_that_meets_a_disconnect_is_withdrawn(op, monkeypatch):
     async def run():

@@ -59,6 +59,7 @@ def test_a_large_range_shows_one_revision(url, headers):
         assert [b64decode(kv["key"]) for kv in json.load(response)["kvs"]] == KEYS[:-4:-1]
 
 
+@pytest.mark.slow
 @both_paths
 def test_a_stalled_reader_makes_room_and_sees_that_its_answer_is_incomplete(url, headers, monkeypatch):
     with opened(url, "/v3/kv/range", ALL, headers) as stalled:
@@ -70,6 +71,7 @@ def test_a_stalled_reader_makes_room_and_sees_that_its_answer_is_incomplete(url,
             stalled.read()
 
 
+@pytest.mark.slow
 def test_a_large_revision_reaches_every_kind_of_watch(url):
     revision = int(ask(f"{url}/v3/kv/deleterange", ALL)[1]["header"]["revision"])
     for fragment in (False, True):
@@ -102,6 +104,7 @@ def test_the_quota_is_reported_as_etcd_does():
     assert (status, body["code"], body["error"]) == (429, 8, "etcdserver: mvcc: database space exceeded")
 
 
+@pytest.mark.slow
 def test_paged_and_deferred_ranges_equal_the_direct_ones(url, monkeypatch):
     filters = [{}, {"min_mod_revision": 5, "max_create_revision": 8}, {"min_mod_revision": 99}, {"sort_target": "MOD"}]
     requests = [

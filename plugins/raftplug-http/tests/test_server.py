@@ -178,6 +178,7 @@ def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_p
     assert options and all(options)
 
 
+@pytest.mark.slow
 def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()

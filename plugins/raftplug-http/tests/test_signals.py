@@ -61,6 +61,7 @@ def until(condition):
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_the_service_finds_the_store_and_measures_every_group(make, url):
     began = time.time()
     with make({"jobs": Tubes(), "store": "kv"}, settings=Settings(snapshot_entries=5)):
@@ -76,6 +77,7 @@ def test_the_service_finds_the_store_and_measures_every_group(make, url):
         assert [(each["group"], each["value"]) for each in ask(f"{url}/status")[1]["gauges"]] == [("jobs", 3)]
 
 
+@pytest.mark.slow
 def test_invalid_gauges_are_omitted_and_reported(make, url):
     def exiting():
         yield Gauge("text", 1, {"a": "\ud800"})

@@ -44,6 +44,7 @@ def play(scenario):
         cluster.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["n1", "n2"])
 @pytest.mark.parametrize("order", [1, -1])
 def test_overlapping_calls_that_all_give_up_leave_the_queue(second, order):
@@ -57,6 +58,7 @@ def test_overlapping_calls_that_all_give_up_leave_the_queue(second, order):
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["n1", "n2"])
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_call_that_gives_up_never_ends_a_lock_that_another_was_told_of(second, is_late, monkeypatch):
@@ -77,6 +79,7 @@ def test_a_call_that_gives_up_never_ends_a_lock_that_another_was_told_of(second,
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["write", "wait"])
 def test_a_call_that_gives_up_in_an_outage_leaves_the_queue_after_it(step, monkeypatch):
     async def scenario(services):
@@ -99,6 +102,7 @@ def test_a_call_that_gives_up_in_an_outage_leaves_the_queue_after_it(step, monke
 PUT = {"op": "put", "key": b"k"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "request_",
     [{"op": "put", "key": b""}, {"op": "delete_range"}, *({"op": "txn", "success": [PUT] * n} for n in (2, 129))],

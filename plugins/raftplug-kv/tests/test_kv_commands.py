@@ -225,6 +225,7 @@ def test_a_huge_file_is_refused_before_it_is_read(shell: Shell, tmp_path: Path, 
     assert done.exit_code and text in done.stderr
 
 
+@pytest.mark.slow
 def test_a_text_that_outgrew_a_transition_is_loaded(shell):
     client, part = shell.three.client, "a€😀" * 100_000
     for _ in range(3):

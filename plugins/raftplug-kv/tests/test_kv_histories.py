@@ -15,6 +15,7 @@ from kv_histories import History
 from transactions import Operation, violation
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(3))
 def test_transactions_are_linearizable_and_watchers_miss_nothing_under_faults(seed: int) -> None:

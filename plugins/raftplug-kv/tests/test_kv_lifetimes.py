@@ -60,6 +60,7 @@ def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
         virtual.sleep(61)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("make", [AsyncKV.watch, AsyncKV.watch_revisions])
 def test_frameworks_recognize_a_watch_as_an_asynchronous_generator(virtual, make):
     watch = make(AsyncKV(virtual.client), b"quiet")
@@ -76,6 +77,7 @@ def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):
         assert (len(items) > before) is (answer is None)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "make",
     [
@@ -96,6 +98,7 @@ def test_closing_a_watch_ends_its_thread_and_its_query(virtual, make):
     assert virtual.client._loop.waiting == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "make",
     [

@@ -76,12 +76,14 @@ def outcome(function: Any, *arguments: Any) -> Any:
         return "refused"
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks("kv"), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
     check()
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_it_keeps_the_contract_with_the_transitions_of_a_strategy() -> None:
     """The checks are not parameters, since each worker would draw the examples while it collects."""
@@ -89,6 +91,7 @@ def test_it_keeps_the_contract_with_the_transitions_of_a_strategy() -> None:
     assert outcomes and [outcome for outcome in outcomes if outcome.result == FAILED] == []
 
 
+@pytest.mark.slow
 @given(st.lists(transitions, max_size=30), st.integers(0, 30))
 def test_it_behaves_like_a_dict_also_when_restored_from_a_snapshot_at_any_point(
     history: list[dict[str, Any]], restored_at: int
@@ -106,6 +109,7 @@ def test_it_behaves_like_a_dict_also_when_restored_from_a_snapshot_at_any_point(
             assert canonical(machine.query({"op": "get", "key": key})) == canonical(state.get(key))
 
 
+@pytest.mark.slow
 @given(st.lists(transitions, max_size=10), st.lists(transitions, max_size=10))
 def test_a_snapshot_does_not_change_when_the_machine_that_made_it_goes_on(
     before: list[dict[str, Any]], after: list[dict[str, Any]]
@@ -123,6 +127,7 @@ def test_a_snapshot_does_not_change_when_the_machine_that_made_it_goes_on(
     assert canonical(snapshot.data) == kept
 
 
+@pytest.mark.slow
 @given(st.lists(transitions), st.lists(st.booleans()), st.integers(0, 5))
 def test_the_digest_is_the_same_wherever_the_items_are_whenever_it_was_asked_for(
     history: list[dict[str, Any]], asked: list[bool], restored_at: int
@@ -144,6 +149,7 @@ def test_the_digest_is_the_same_wherever_the_items_are_whenever_it_was_asked_for
     assert machine.digest() == before
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("key", ["text {}".format, lambda number: b"%d" % number], ids=["text", "bytes"])
 def test_the_digest_of_many_changes_is_that_of_a_restored_state(key: Any) -> None:
     machine, restored = KV(), KV()
@@ -210,6 +216,7 @@ def test_a_snapshot_of_something_else_is_refused_and_changes_nothing(data: Any) 
     assert machine.query({"op": "get", "key": "k"}) == 1
 
 
+@pytest.mark.slow
 @given(values, values)
 def test_same_means_the_same_plain_data(a: Any, b: Any) -> None:
     assert same(a, copy.deepcopy(a))
@@ -233,6 +240,7 @@ def test_the_plugin_names_its_machine() -> None:
     assert raftplug_state_machines() == {"kv": Machine}
 
 
+@pytest.mark.slow
 @given(st.lists(transitions, max_size=20), st.lists(transitions, max_size=10), st.integers(1, 30))
 def test_what_was_streamed_is_the_state_when_it_was_asked_for_however_it_is_cut(
     before: list[dict[str, Any]], after: list[dict[str, Any]], size: int

@@ -128,6 +128,7 @@ def followers():
     return {each for each in threading.enumerate() if each.name.endswith("raftplug-mirror") and each.is_alive()}
 
 
+@pytest.mark.slow
 @both
 def test_an_idle_mirror_stays_fresh_with_four_requests_per_max_age(kind, cluster, store, client):
     mirror = kind.mirror(client, max_age=4)
@@ -137,6 +138,7 @@ def test_an_idle_mirror_stays_fresh_with_four_requests_per_max_age(kind, cluster
     assert (len(client.reads), len(client.waits)) == (1, 10)
 
 
+@pytest.mark.slow
 @both
 def test_changes_arrive_at_once_and_a_busy_mirror_stays_fresh(kind, cluster, store, client):
     mirror = kind.mirror(client, max_age=1)
@@ -146,6 +148,7 @@ def test_changes_arrive_at_once_and_a_busy_mirror_stays_fresh(kind, cluster, sto
         assert kind.value(mirror) == b"%d" % number
 
 
+@pytest.mark.slow_cases
 @both
 def test_replicas_without_a_quorum_do_not_keep_it_fresh(kind, cluster, store, client):
     mirror, endless = kind.mirror(client, max_age=2), kind.mirror(client, max_age=None)
@@ -209,6 +212,7 @@ def test_a_late_answer_does_not_undo_a_refresh(kind, cluster, store, client):
     assert kind.value(mirror) == b"1"
 
 
+@pytest.mark.slow
 @both
 def test_it_raises_while_it_exceeds_max_bytes(kind, cluster, store, client):
     mirror = kind.mirror(client, max_bytes=1000, max_age=2)
@@ -224,6 +228,7 @@ def test_it_raises_while_it_exceeds_max_bytes(kind, cluster, store, client):
         assert kind.value(mirror) == bytes(500 + number)
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("is_restored", [True, False])
 def test_it_follows_a_restored_cluster_but_no_other(kind, cluster, store, client, tmp_path, is_restored):
@@ -251,6 +256,7 @@ def test_it_follows_a_restored_cluster_but_no_other(kind, cluster, store, client
                 kind.value(mirror)
 
 
+@pytest.mark.slow_cases
 @both
 def test_its_thread_ends_with_close_garbage_collection_or_the_client(kind, cluster, client):
     before = followers()
@@ -270,6 +276,7 @@ def test_its_thread_ends_with_close_garbage_collection_or_the_client(kind, clust
             mirror.refresh(None)
 
 
+@pytest.mark.slow_cases
 @both
 def test_asyncio_loads_refreshes_and_cancels(kind, cluster, store, client):
     async def main():
@@ -304,6 +311,7 @@ def test_invalid_arguments_and_another_machine_are_refused(kind, client):
         (OfRead() if isinstance(kind, OfKeys) else OfKeys()).mirror(client)
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.server
 @pytest.mark.process
@@ -330,6 +338,7 @@ def fill(store, letter):
     return store.txn([], [put(b"b%d" % number, letter * 150_000) for number in range(10)]).revision
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("compacts", [False, True])
 def test_a_load_of_several_pages_is_one_revision(store, client, compacts):
     def change(query):
@@ -353,6 +362,7 @@ def test_a_revision_of_several_fragments_appears_at_once(cluster, store, client)
     assert [each[:1] for each in mirror.values()] == [b"y"] * 10
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("compacts", [False, True])
 def test_it_reloads_if_the_missed_events_are_compacted_or_outweigh_the_keys(cluster, store, client, compacts):
     client.held = []

@@ -77,6 +77,7 @@ def test_the_tables_have_every_blocking_method():
     assert blocking_methods(DistributedDict) == OF_DICT.keys()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "call",
     [*OF_KV.values(), *OF_DICT.values()],
@@ -103,6 +104,7 @@ def test_a_write_is_not_overtaken_by_an_interrupted_one_that_waited_for_a_batch(
         assert it.cluster.now() - began < AT_ONCE_S and it.kv.get(b"a") == b"later", attempt
 
 
+@pytest.mark.slow
 def test_a_lease_that_its_caller_never_got_expires(it, kinds):
     kept = [it.lease]
     for attempt in attempts(kinds):
@@ -112,6 +114,7 @@ def test_a_lease_that_its_caller_never_got_expires(it, kinds):
     assert {each.id for each in it.kv.leases()} == {each.id for each in kept}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("watch", "values"),
     [

@@ -96,6 +96,7 @@ def test_a_store_above_its_quota_refuses_growth_and_nothing_else():
     assert group.machine.size() == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(4))
 def test_blocks_and_deferred_work_show_in_no_answer_and_no_snapshot(seed, monkeypatch):
     for name in ("blocks._MOST_KEYS", "blocks._SHORT", "machine._SWEEP_KEYS", "store._MANY", "store._FEW"):
@@ -133,6 +134,7 @@ def test_blocks_and_deferred_work_show_in_no_answer_and_no_snapshot(seed, monkey
         assert events == wanted or (events is None and wanted[0][2] < old)
 
 
+@pytest.mark.slow
 def test_a_large_delete_is_one_revision_that_is_freed_in_steps_and_tracks_no_objects():
     gc.collect()
     group, objects = Group(), len(gc.get_objects())

@@ -105,6 +105,7 @@ def test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost() -> No
     assert two.believers == [[], ["~1"], [], ["~2"]]
 
 
+@pytest.mark.slow
 def test_an_acquire_outlasts_an_outage_and_an_observer_is_told_of_it():
     two, seen = Two(ttl=1), []
     world, late = two.world, two.second
@@ -143,6 +144,7 @@ def leave_barrier(client):
     return (yield from barrier._leave(1))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("call", "cut_after_s", "expected"),
     [

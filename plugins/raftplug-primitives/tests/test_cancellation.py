@@ -150,6 +150,7 @@ def test_a_block_whose_wait_cancel_ends_at_any_point_names_no_holder() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("is_free", [True, False])
 def test_a_wait_that_cancel_ends_at_any_point_leaves_no_ticket(is_free: bool, renew: bool) -> None:
@@ -176,6 +177,7 @@ def test_a_wait_that_cancel_ends_at_any_point_leaves_no_ticket(is_free: bool, re
     assert asyncio.run(run()) > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_there", [True, False])
 @pytest.mark.parametrize("queue", [AsyncQueue, AsyncLockingQueue])
 def test_a_get_that_is_cancelled_at_any_point_leaves_the_item(queue: Any, is_there: bool) -> None:
@@ -200,6 +202,7 @@ def test_a_get_that_is_cancelled_at_any_point_leaves_the_item(queue: Any, is_the
     assert len(left) > 10 and set(left) == {1}
 
 
+@pytest.mark.slow
 def test_a_request_for_a_ticket_that_is_repeated_after_its_withdrawal_leaves_none() -> None:
     async def run() -> None:
         calls = Calls()

@@ -152,6 +152,7 @@ def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, mo
     assert failed != sent and [call.args[0] for call in second.send_task.call_args_list] == [failed]
 
 
+@pytest.mark.slow
 def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(three, caplog):
     leader, blocked = overdue(three, "same", "a"), overdue(three, "same", "b")
     named = overdue(three, "same", "b", raftplug_name="other")

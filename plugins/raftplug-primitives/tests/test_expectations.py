@@ -131,6 +131,7 @@ def test_anyone_sees_who_holds_a_semaphore(client: Client) -> None:
     assert [holder.name for holder in first.holders()] == ["b", "c"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Queue, LockingQueue])
 def test_of_those_who_wait_for_one_item_one_gets_it(
     virtual: VirtualCluster, client: Client, kind: type[Queue | LockingQueue]

@@ -43,6 +43,7 @@ async def in_a_function_of_a_task(lock):
     return await asyncio.create_task(directly(lock))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_used_by_parent", [False, True])
 @pytest.mark.parametrize("acquire", [directly, in_a_task, in_a_function_of_a_task])
 @pytest.mark.parametrize("kind", [AsyncLock, AsyncRLock, partial(AsyncSemaphore, limit=1)])
@@ -78,6 +79,7 @@ def test_a_task_whose_lock_expired_cannot_use_that_of_the_next(virtual, kind, ac
     virtual.run(run())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("acquire", [directly, in_a_task, in_a_function_of_a_task])
 def test_a_task_acquires_a_lost_lock_again_without_releasing_it(virtual, acquire):
     async def run():
@@ -118,6 +120,7 @@ def test_a_task_consumes_its_own_item_before_a_prefetched_one(virtual):
     virtual.run(run())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("wrap", [asyncio.shield, partial(asyncio.wait_for, timeout=60)])
 def test_a_lost_lock_is_replaced_only_by_its_own_task(virtual, wrap):
     async def run():
@@ -155,6 +158,7 @@ def test_a_lease_excludes_a_process_with_the_same_host_name_and_id(virtual, monk
     assert not other.obtain() and not other.release()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("holder", [None, "named"])
 @pytest.mark.parametrize("end", [Lease.release, Lease.obtain])
 def test_a_lease_is_not_held_after_another_object_has_ended_it(virtual, holder, end):
@@ -182,6 +186,7 @@ def test_a_thread_that_was_refused_does_not_hold_the_lock_but_may_release_it(vir
     assert virtual.spawn(lambda: not lock.acquire(0) and lock.release()).result()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [AsyncLock, AsyncRLock])
 def test_a_task_that_timed_out_does_not_hold_the_lock(virtual, kind):
     lock = kind(virtual.client, "shared")
@@ -201,6 +206,7 @@ def test_a_task_that_timed_out_does_not_hold_the_lock(virtual, kind):
     virtual.run(run())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("acquire", [directly, in_a_task])
 def test_only_its_owner_reenters_and_releases_through_wait_for(virtual, acquire):
     async def run():

@@ -71,6 +71,7 @@ def made(cluster, name):
     return resource, getattr(resource, take), getattr(resource, give)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERY)
 def test_an_interrupted_acquisition_is_taken_back_and_an_interrupted_release_is_completed(cluster, name):
     resource, take, give = made(cluster, name)

@@ -98,6 +98,7 @@ def test_pages_show_one_moment_and_an_abandoned_listing_is_dropped(monkeypatch):
     assert state.machine.query({**FIRST, "after": after}) is None
 
 
+@pytest.mark.slow
 def test_a_map_larger_than_a_reply_is_read_observed_and_replaced(client):
     large, expected = Map(client, "large"), dict.fromkeys(range(12), "v" * 800_000)
     for key, value in expected.items():

@@ -13,7 +13,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from support.servers import PATIENCE_S
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 STUBBORN = """sh -c 'trap "" TERM; echo $$; exec sleep 100' & wait"""
 
@@ -56,7 +56,6 @@ def run(url, lock):
     ],
     ids=["killed", "stopped", "terminated", "exited"],
 )
-@pytest.mark.slow
 def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, number, job, code):
     runner = run("--ttl", "3s", "--", "sh", "-c", job)
     worker = int(runner.stdout.readline())
@@ -74,7 +73,6 @@ def test_a_broken_lock_ends_the_whole_job(run, lock):
     assert runner.returncode == 1
 
 
-@pytest.mark.slow
 def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
     with lock:
         runner = run("--ttl", "1h", "true")
@@ -83,7 +81,6 @@ def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
         assert runner.wait(PATIENCE_S) == 143 and len(lock.contenders()) == 1
 
 
-@pytest.mark.slow
 def test_hold_at_least_keeps_out_a_late_host(run):
     assert run("./missing").wait(PATIENCE_S) == 127
     assert run("--hold-at-least", "1h", "--ttl", "2", "true").wait(PATIENCE_S) == 0

@@ -16,6 +16,7 @@ from raftplug.testing.kits import Check, machine
 SECOND = 1_000_000
 
 
+@pytest.mark.slow_cases
 @pytest.mark.sim
 @pytest.mark.parametrize("check", machine.checks(Primitives), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:

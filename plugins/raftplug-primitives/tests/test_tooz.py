@@ -117,6 +117,7 @@ def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_lock
     other.stop()
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_refused_with_an_error_of_tooz(url: str) -> None:
     for timeout in ("soon", "0.5"):
         with pytest.raises(ToozError, match=f"timeout must be 1 to 86,400 seconds, not '{timeout}'"):

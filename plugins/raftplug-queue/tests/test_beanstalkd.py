@@ -93,6 +93,7 @@ def test_a_pipeline_is_answered_in_order_however_it_is_cut(connect):
     assert "total-jobs: 4\n" in connect()(f"stats-tube {connect.tube}")
 
 
+@pytest.mark.slow
 def test_greenstalk_and_pystalk_exchange_jobs(port):
     greenstalk, pystalk = pytest.importorskip("greenstalk"), pytest.importorskip("pystalk")
     with greenstalk.Client(("127.0.0.1", port)) as green, closing(pystalk.BeanstalkClient("127.0.0.1", port)) as other:

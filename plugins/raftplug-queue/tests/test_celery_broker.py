@@ -65,6 +65,7 @@ def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, 
     assert jobs.stats().ready == 2
 
 
+@pytest.mark.slow
 def test_eventlet_is_refused_by_name(cluster, monkeypatch):
     monkeypatch.setattr("raftplug_queue.celery.broker.detect_environment", lambda: "eventlet")
     with pytest.raises(InvalidArgument, match="eventlet"):

@@ -52,6 +52,7 @@ def put(tube):
     return {"op": "put", "tube": tube, "body": b""}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("insists", [False, True])
 @pytest.mark.parametrize("has_arrived", [False, True])
 def test_a_write_that_outlasts_its_session_is_stored_once(broker, jobs, monkeypatch, insists, has_arrived):

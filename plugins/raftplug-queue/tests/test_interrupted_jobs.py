@@ -9,6 +9,8 @@ from raftplug_queue import Jobs, NoJob
 from raftplug.testing import VirtualCluster
 from support.interruptions import TimeLimit, attempts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster():
@@ -32,7 +34,6 @@ def has_begun(attempt):
     return not (attempt.place or "").startswith("guarded.")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [TimeLimit, KeyboardInterrupt])
 def test_an_interrupted_reserve_leaves_the_job_and_its_attempts(cluster, jobs, kind):
     id = jobs.put("x", attempts=1)
@@ -42,7 +43,6 @@ def test_an_interrupted_reserve_leaves_the_job_and_its_attempts(cluster, jobs, k
         assert state(cluster, jobs, id) == ("ready" if attempt.place else "reserved"), attempt
 
 
-@pytest.mark.slow
 def test_an_interrupted_first_reserve_leaves_a_lease_that_is_renewed(cluster):
     for attempt in attempts([TimeLimit]):
         jobs = Jobs(cluster.client, f"t{attempt.number}", ttl=20 + attempt.number / 1000)
@@ -56,7 +56,6 @@ def test_an_interrupted_first_reserve_leaves_a_lease_that_is_renewed(cluster):
     assert sum(each.reserved for each in jobs.tubes()) >= attempt.number - 1 > 10
 
 
-@pytest.mark.slow
 def test_an_interrupted_wait_leaves_no_waiter(cluster, jobs):
     with suppress(NoJob):
         jobs.reserve(0.05)
@@ -93,7 +92,6 @@ def test_an_interrupted_block_returns_the_job_or_deletes_it_if_the_work_was_done
         jobs.purge()
 
 
-@pytest.mark.slow
 def test_other_interrupted_calls_harm_no_later_one(cluster, jobs):
     jobs.put("held", ttr=3600)
     job = jobs.reserve()

@@ -21,6 +21,7 @@ def queue():
     return Driven()
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", machine.checks(WorkQueue), ids=str)
 def test_the_machine_keeps_the_contract(check):

@@ -125,6 +125,7 @@ def test_a_query_never_writes(port):
     assert ids(port) == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", ["", "pretty&timings", "associative"])
 def test_a_large_answer_is_complete(port, options):
     _, large, failed, again = results(port, f"query?{options}", ["select 1", MANY, "oops", MANY])
@@ -132,6 +133,7 @@ def test_a_large_answer_is_complete(port, options):
     assert rows == [[n, "0" * 1000] for n in range(1, 2001)] and again == large and "syntax" in failed["error"]
 
 
+@pytest.mark.slow
 def test_a_write_succeeds_although_its_index_is_unavailable(port, monkeypatch):
     async def stopped(*_):
         raise Unavailable("the node has stopped")
@@ -150,6 +152,7 @@ def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refuse
     assert status == 504 and b"was executed" in text
 
 
+@pytest.mark.slow
 def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
     def put(n):
         return request(port, "/db/execute?queue", [["insert into t(b) values(?)", n]])[1]["sequence_number"], [n]
@@ -188,6 +191,7 @@ def test_any_json_gives_sql_values_or_one_error():
     assert accepted > 50
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("options", ["", "fmt=delete&vacuum&compress", "fmt=sql&tables=t&noleader"])
 def test_a_backup_loads_on_all_nodes(nodes, port, options):
     results(port, "execute", [insert(7)])
@@ -216,6 +220,7 @@ def test_pyrqlite_works_unchanged(port):
             db.execute(insert(1))
 
 
+@pytest.mark.slow
 def test_a_cluster_is_listed_shrinks_and_loses_its_quorum(tmp_path):
     with served(tmp_path, 3) as nodes:
         first, second, _ = nodes
@@ -240,6 +245,7 @@ def test_a_cluster_is_listed_shrinks_and_loses_its_quorum(tmp_path):
         assert status in (503, 504) and ids(first, "&level=none") == [1], text
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
 def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
     command = (
@@ -273,6 +279,7 @@ def test_the_examples_run_as_printed(tmp_path):
         assert subprocess.check_output([sys.executable, "-c", program], text=True) == "bolt\n"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("kind", "stored", "shown"),
     [
@@ -304,6 +311,7 @@ FAMILY = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("option", "earlier"),
     [

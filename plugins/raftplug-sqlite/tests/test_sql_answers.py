@@ -35,6 +35,7 @@ def forget_answers(three):
         node.read(lambda machine: machine._readers._cursors.clear(), timeout=30)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE", "SNAPSHOT", "READ COMMITTED"])
 @pytest.mark.parametrize("has_written", [False, True])
 def test_a_loop_that_changes_its_rows_outlives_what_the_nodes_keep(three, open_one, level, has_written):

@@ -170,6 +170,7 @@ def test_an_error_in_executemany_undoes_its_group_only(open_one):
     assert db.execute(ALL).fetchall() == [(1,), (2,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("autocommit", [False, True])
 def test_a_row_larger_than_a_log_entry_can_be_written(open_one, autocommit):
     db, value = open_one(autocommit=autocommit), bytes(range(256)) * 8000

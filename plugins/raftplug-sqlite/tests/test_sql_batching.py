@@ -26,6 +26,7 @@ def queued(database, statements):
     return [position for position, errors in enumerate(asyncio.run(main())) if errors]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("statements", "failed", "value"),
     [
@@ -61,6 +62,7 @@ def test_a_queued_request_outlasts_a_transaction_that_exceeds_its_timeout(three,
     assert other.execute("select a from t").fetchall() == [(1_005,)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [OutcomeUnknown, SessionExpired])
 def test_a_queued_request_outlasts_the_loss_of_its_ticket(three, open_one, monkeypatch, kind):
     other = open_one()

@@ -49,6 +49,7 @@ def content(db):
     ]
 
 
+@pytest.mark.slow
 def test_results_are_tables_or_json(sql):
     assert sql("create table t(a, b); insert into t values(10, char(27)), (null, x'ff')") == "2 rows changed\n"
     assert sql("select * from t").splitlines() == ["a     b", "----  -----", "  10  \\x1b", "NULL  x'ff'"]
@@ -79,6 +80,7 @@ def test_the_shell_goes_on_after_errors(sql, three, monkeypatch, capsys):
     assert "".join(prompts) == "sql> ...> sql> sql> sql> sql*> sql*> sql> sql> "
 
 
+@pytest.mark.slow
 def test_every_format_keeps_every_value(sql):
     with closing(sqlite3.connect("live.db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal;" + SCHEMA)
@@ -113,6 +115,7 @@ def test_a_dump_by_sqlite3_loads(sql):
     assert json.loads(sql("--json", "select seq, id from sqlite_sequence, seen"))["rows"] == [[9, 1], [9, 9]]
 
 
+@pytest.mark.slow
 def test_a_load_is_all_or_nothing(sql):
     sql("create table kept(a)")
     sql("dump", "whole.db")
@@ -131,6 +134,7 @@ def test_a_load_is_all_or_nothing(sql):
         assert sql(".tables") == "kept\n"
 
 
+@pytest.mark.slow
 def test_what_can_be_stored_is_dumped_and_loaded_again(sql):
     sql(
         "create table t(v); insert into t values(cast(x'61ff' as text)), (randomblob(2000000))",
@@ -180,6 +184,7 @@ def test_a_transaction_is_listed_and_killed(sql, three):
         database.commit()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("drop", ["drop table p", "begin; drop table p; commit"])
 @pytest.mark.parametrize(("options", "left"), [((), [[1]]), (("--drop-cascades",), [])])
 def test_drop_table_cascades_only_with_its_option(sql, drop, options, left):

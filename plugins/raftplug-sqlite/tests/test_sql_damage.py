@@ -60,6 +60,7 @@ def assert_found_and_repaired(db, use, snapshot):
     assert db.values() == [1] and verify(db)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("suffix", ["", "-wal"])
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damage_is_found_before_any_answer(newest, damage, suffix):
@@ -157,6 +158,7 @@ def test_healthy_files_verify_while_they_change(newest, page_bytes):
             assert newest.errors(sql) == [None] and all(done)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("rows", ["select a from wide order by a", "select distinct a from wide"])
 def test_what_a_statement_spills_is_checked(newest, monkeypatch, rows):
     snapshot = USES["snapshot"](newest)

@@ -63,6 +63,7 @@ def oracle():
         yield local
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case[0])
 def test_a_function_has_the_result_of_djangos_wherever_that_has_one(db, oracle, case):
     name, *domains = case

@@ -167,6 +167,7 @@ def test_atomic_takes_the_turn_on_entry_unless_an_option_postpones_it(tmp_path):
     subprocess.run([sys.executable, "-c", SETUP + TURNS], cwd=tmp_path, check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_test_database_has_the_installed_functions_and_the_batches_of_django(tmp_path):
     (tmp_path / "shop_sql.py").write_text(LIBRARY)

@@ -80,6 +80,7 @@ def test_a_version_neither_drops_a_function_nor_replaces_a_foreign_one(make, ver
     assert "lacks slug()" in install(db, 2) and "count() exists" in install(db, 3) and not install(db, 1)
 
 
+@pytest.mark.slow
 def test_a_library_is_logged_only_if_every_member_has_it(versions):
     with ThreeNodes("sqlite") as three, closing(connect(three.client, autocommit=True)) as db:
         with pytest.raises(sqlite3.OperationalError, match="node n1: version 2"):
@@ -117,6 +118,7 @@ def test_a_pattern_that_makes_re_backtrack_takes_few_steps(make):
     assert make().query("select repeat('a', 100) || '!' regexp '^(a+)+$'")["rows"] == [[0]]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("rows", "words"), [(100, 80), (1, 33_000)])
 @pytest.mark.parametrize("source", ["^.*$", r"^(\w+\s?)*$", "^((?!foo).)*$", r"^(?=.*m\b).{8,999999}$"])
 def test_a_pattern_takes_a_few_steps_for_each_character(source, rows, words):
@@ -139,6 +141,7 @@ def test_backtracking_has_a_limit_of_memory(make, monkeypatch):
     assert "memory" in make().query(r"select repeat('a', 9000) regexp '(a).*\1\d'")["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [2000, 1 << 20])
 def test_regexp_agrees_with_re(monkeypatch, cache_bytes):
     monkeypatch.setattr(regexp, "_CACHE_BYTES", cache_bytes)
@@ -226,6 +229,7 @@ def test_each_statement_pays_once_for_compiling_a_pattern(make):
     assert db.query("select 'a' regexp repeat('(a|', 100) || repeat(')*', 100)")["rows"] == [[1]]
 
 
+@pytest.mark.slow
 def test_a_compact_dump_needs_no_function(versions, tmp_path):
     with ThreeNodes("sqlite") as three, closing(connect(three.client, autocommit=True)) as db:
         (database := Database(three.client)).install_functions("shop", 1)
@@ -259,6 +263,7 @@ def test_deep_input_fails_its_statement_whatever_the_callers_stack(make, version
         assert below(frames, lambda: db.errors(*calls, atomic=False)) == [None, "SQLError"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [Deployment.stop, Deployment.kill])
 def test_a_node_that_starts_without_a_library_runs_its_other_groups(tmp_path, versions, end):
     with Deployment(tmp_path, {"a": "sqlite", "b": Ledger}) as d:
@@ -308,6 +313,7 @@ def upgrade(monkeypatch):
     return upgrade
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [Deployment.stop, Deployment.kill])
 @pytest.mark.parametrize("column", ["stored", "virtual"])
 def test_replicas_stay_equal_through_an_upgrade_of_tzdata(tmp_path, upgrade, end, column):
@@ -327,6 +333,7 @@ def test_replicas_stay_equal_through_an_upgrade_of_tzdata(tmp_path, upgrade, end
         assert [1] in told and [4] not in told and not any(map(d.codes, IDS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "is_same"), [("'Europe/Rome'", True), ("'Europe/Paris'", False)])
 def test_a_replay_with_another_tzdata_changes_no_row(tmp_path, upgrade, zone, is_same):
     with Deployment(tmp_path, {"a": "sqlite"}) as d:
@@ -390,6 +397,7 @@ def test_a_database_depends_on_the_functions_of_its_writes_and_its_schema(make, 
     assert copy.machine.used_parts == (used if statements[0].startswith("create") else set())
 
 
+@pytest.mark.slow
 def test_a_database_without_zones_returns_from_a_power_loss_with_another_tzdata(tmp_path, upgrade):
     with Deployment(tmp_path, {"a": "sqlite"}) as d:
         d.start().sleep(3)

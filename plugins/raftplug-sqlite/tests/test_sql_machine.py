@@ -46,11 +46,13 @@ def db(tmp_path, monkeypatch):
     driven.machine.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 2))])
 def test_replicas_agree_with_a_local_sqlite(seed):
     assert sql_oracle.run(seed) > 300
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "sql",
     [

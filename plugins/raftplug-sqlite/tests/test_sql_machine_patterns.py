@@ -50,6 +50,7 @@ def test_a_long_pattern_is_bounded(db):
     assert db.query("select ? like ?", parameters=["x" * 25_000, "%x" * 24_999 + "_"], steps=10**8)["rows"] == [[1]]
 
 
+@pytest.mark.slow
 def test_patterns_match_as_in_sqlite():
     chance = random.Random(0)
 
@@ -85,6 +86,7 @@ def test_the_plan_of_a_write_does_not_depend_on_earlier_parameters(db, analyze):
         assert cached == [db.apply(**each, keys=[True]) for each in calls]  # With `keys` it is prepared anew.
 
 
+@pytest.mark.slow
 def test_a_list_has_more_values_than_sqlite_has_variables(open_one):
     connection, many = open_one(), [*range(2, 40_002)]
     connection.execute(f"insert into t values {','.join(['(?)'] * len(many))}", many)

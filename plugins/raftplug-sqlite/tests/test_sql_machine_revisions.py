@@ -61,11 +61,13 @@ def test_a_transaction_keeps_its_rules_through_the_upgrade_and_a_snapshot(tmp_pa
 # -- no input stops a replica ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both
 def test_a_long_list_of_ids_runs(db):
     assert db(f"delete from t where a in ({','.join(map(str, range(235_000)))})", steps=10**8)[0]["changes"] == 1
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("inside", [False, True])
 def test_a_statement_that_needs_too_much_memory_is_a_result(db, monkeypatch, inside):
@@ -306,6 +308,7 @@ def test_a_transaction_that_holds_up_another_is_a_problem(db, monkeypatch):
     assert [f"transaction {ticket} of web1:7" in each for each in db.machine.state_problems()] == [True]
 
 
+@pytest.mark.slow
 def test_the_readers_of_a_busy_application_all_keep_their_snapshots(db):
     tickets = [(db.begin(view=True), db("update t set a = a + 1"))[0] for _ in range(150)]
     assert [db.values(ticket=each) for each in tickets] == [[number] for number in range(1, 151)]

@@ -27,6 +27,7 @@ CHANGED = [
 ]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("begin", ["", "begin", "begin immediate"])
 def test_every_pragma_can_be_set_to_what_it_reads(open_one, begin):
     db, tried = open_one(autocommit=True), set()
@@ -39,6 +40,7 @@ def test_every_pragma_can_be_set_to_what_it_reads(open_one, begin):
     assert tried > {"legacy_alter_table", "max_page_count", "soft_heap_limit", "schema_version", "encoding"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("pragma", UNCHANGED)
 def test_each_spelling_is_accepted_with_the_answer_of_sqlite(three, open_one, pragma):
     expected = apsw.Connection(":memory:").execute(sql := f"pragma {pragma}").fetchall()
@@ -47,6 +49,7 @@ def test_each_spelling_is_accepted_with_the_answer_of_sqlite(three, open_one, pr
     assert [each["rows"] for each in results] == [[*map(list, expected)], [[1]]]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("pragma", CHANGED)
 def test_a_change_is_refused(three, open_one, pragma):
     with pytest.raises(sqlite3.OperationalError, match="not supported"):

@@ -28,6 +28,7 @@ def run(db, statement):
     return db.execute(statement).fetchall()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("script", "entries"),
     [
@@ -77,6 +78,7 @@ def test_no_write_is_kept_whose_savepoint_has_failed(open_one):
     assert db.execute("select a from t").fetchall() == [(1,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_transactions_end_as_in_sqlite3(open_one, monkeypatch, seed):
     monkeypatch.setattr(savepoints, "_MOST_UNSENT", 3 if seed % 2 else 1000)

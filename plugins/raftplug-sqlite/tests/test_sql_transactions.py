@@ -125,6 +125,7 @@ def test_the_machine_of_a_wrong_group_is_named():
                 connect(nodes.client, autocommit=autocommit).execute("select 1")
 
 
+@pytest.mark.slow
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):
     monkeypatch.setattr(session, "PATIENCE", 60)
 
@@ -162,6 +163,7 @@ def test_the_rest_of_a_rolled_back_transaction_is_not_committed(db):
             call()
 
 
+@pytest.mark.slow
 def test_large_answers_and_files_arrive_in_pages(three, db):
     rows = [(number.to_bytes(3000),) for number in range(400)]
     assert db.executemany("insert into t values(?)", rows).rowcount == 400
@@ -189,6 +191,7 @@ def test_a_call_whose_errors_are_too_large_to_deliver_is_executed_once(three, db
     assert db.execute("select a from t").fetchall() == [(2,)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("end", "names"), [("commit", ["b", "c"]), ("rollback", ["a"])])
 def test_an_alembic_migration_is_all_or_nothing(engine, end, names):
     with engine.connect() as connection:
@@ -240,6 +243,7 @@ def test_a_full_disk_stops_only_its_replica():
         apsw.set_default_vfs("unix")
 
 
+@pytest.mark.slow
 def test_the_directories_open_after_an_upgrade_of_sqlite():
     versions, options = set(), {}
 

@@ -55,6 +55,7 @@ def test_damage_to_the_file_fails_although_the_plugin_meets_it_first(backups, en
     assert done.exit_code == 1 and "is damaged in group" in done.output
 
 
+@pytest.mark.slow
 def test_a_lack_of_temporary_space_is_only_a_warning(backups, monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     done = verify(backups["intact"])

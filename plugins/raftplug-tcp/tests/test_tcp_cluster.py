@@ -80,6 +80,7 @@ def test_a_node_that_revises_its_guess_keeps_its_port(url, start):
     assert waiting.failure is None and read(waiting) == length
 
 
+@pytest.mark.slow
 def test_commands_work_and_the_key_rotates(url, start, tmp_path):
     nodes = [start(id, url) for id in IDS]
     assert append(url) == 1
@@ -99,6 +100,7 @@ def test_commands_work_and_the_key_rotates(url, start, tmp_path):
         start("n4", url)
 
 
+@pytest.mark.slow
 def test_with_one_seed_a_new_node_joins_and_the_seed_survives_a_lost_volume(url, start, tmp_path):
     seed = url.partition(",")[0]
     nodes = [start(id, seed) for id in IDS]

@@ -86,6 +86,7 @@ def certify(directory, names="IP:127.0.0.1"):
     return f"&certificate={directory}/c&key={directory}/k&ca={directory}/ca"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("variant", ["plain", "tls", pytest.param("poll", marks=pytest.mark.slow)])
 def test_the_contract_holds(variant, tmp_path, monkeypatch):
     options = certify(tmp_path) if variant == "tls" else ""
@@ -245,6 +246,7 @@ def test_strangers_and_clients_cannot_crowd_out_nodes(net, monkeypatch):
     net.flow(a, net.open("b", a))
 
 
+@pytest.mark.slow
 def test_a_member_that_connects_but_accepts_no_connection_is_reported(net, monkeypatch):
     monkeypatch.setattr(transport, "TICK_S", 0.2)
     a = net.open("a")

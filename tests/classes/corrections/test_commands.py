@@ -100,6 +100,7 @@ def group(request, monkeypatch):
         yield group
 
 
+@pytest.mark.slow_cases
 def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     refused(group.run("set", '{"cents": 5}', "--yes"), 2, "--reason")
     refused(group.set('{"cents": 5}'), 2, "--yes")
@@ -128,6 +129,7 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     assert group.account.balance() == 6
 
 
+@pytest.mark.slow_cases
 def test_a_rerun_after_a_lost_answer_reports_no_conflict(group, monkeypatch):
     correct = corrections.correct
 
@@ -140,6 +142,7 @@ def test_a_rerun_after_a_lost_answer_reports_no_conflict(group, monkeypatch):
     assert "already has" in succeeded(group.set('{"cents": 5}', "--yes", "--revision", revision)).stdout
 
 
+@pytest.mark.slow_cases
 def test_timers_are_listed_retried_and_discarded(group):
     for seconds in (0, 0, 0, 3600):
         group.account.plan(seconds)

@@ -174,6 +174,7 @@ CONVERSIONS = [
 ]
 
 
+@pytest.mark.slow_cases
 def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
     for name, text, expected in CONVERSIONS:
         correct(driven, f'{{"{name}": {text}}}')

@@ -96,6 +96,7 @@ def correct(shop, **attributes):
     return [difference["path"] for difference in seen["differences"]]
 
 
+@pytest.mark.slow_cases
 def test_every_place_of_a_shared_object_is_shown_and_goes_on_sharing_it(shop):
     shop.call("s", "pack", "a")
     queue = shown(shop, "queue")
@@ -107,6 +108,7 @@ def test_every_place_of_a_shared_object_is_shown_and_goes_on_sharing_it(shop):
     assert shop.read("s", "is_shared") and shown(shop, "by_id")["a"]["count"] == 5
 
 
+@pytest.mark.slow_cases
 def test_edits_moves_and_renames_keep_sharing_zones_and_the_size(shop):
     random = Random(1)
     for step in range(12):
@@ -144,6 +146,7 @@ def test_a_correction_of_a_shared_object_with_two_meanings_is_refused(shop):
     assert shown(shop, "queue") == [first, *others]
 
 
+@pytest.mark.slow_cases
 def test_the_validators_of_a_later_version_do_not_convert_an_unmigrated_value(shop):
     shop.restart(type("Shop", (Shop,), {"version": 2}))
     correct(shop, owner=shown(shop, "owner") | {"name": "B"})

@@ -97,6 +97,7 @@ def node(request, edition, tmp_path):
     driven.machine.store.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("statement", "name", "value"),
     [
@@ -112,6 +113,7 @@ def test_stored_nested_objects_gain_an_attribute_with_a_default(edition, node, s
     assert node.read("a", "of_parts", name) == [value] * 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [("# attribute", "self.notes = []"), ("# body", "notes = []")])
 def test_each_nested_object_gets_its_own_container_and_keeps_it_through_a_rollback(edition, node, edit):
     node.restart(edition(*edit))
@@ -121,6 +123,7 @@ def test_each_nested_object_gets_its_own_container_and_keeps_it_through_a_rollba
     assert node.read("a", "of_parts", "notes") == [[1], []]
 
 
+@pytest.mark.slow_cases
 def test_a_canary_neither_stores_nor_sends_a_nested_attribute(edition, node):
     before = node.machine.query(node.addressed("a", ["part", 0]))
     node.logs_schemas = False
@@ -132,12 +135,14 @@ def test_a_canary_neither_stores_nor_sends_a_nested_attribute(edition, node):
     assert node.read("a", "of_parts", "n") == [2, 2]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("statement", ["self.n = id + 1", "self.n = logged.time()", "if id: self.n = 1"])
 def test_a_nested_attribute_without_a_default_is_refused(edition, node, statement):
     with pytest.raises(errors.RaftplugError, match=r"stored objects lack Part\.n"):
         node.restart(edition("# attribute", statement))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("edit", "text"),
     [
@@ -155,12 +160,14 @@ def test_an_edit_that_would_lose_a_nested_value_or_timer_is_refused(edition, nod
     assert node.read("a", "of_parts", "balance") == [3, 0]
 
 
+@pytest.mark.slow_cases
 def test_a_failed_timer_of_a_nested_object_has_its_own_name(edition, node):
     node.restart(edition("+= amount", "/= 0"))
     node.sleep(20)
     assert [each[1] for each in node.machine.query({calls.FAILED_TIMERS: None})] == ["Part._pay"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["# above", "# below"])
 @pytest.mark.parametrize("delay", ["(10,", "(11,"])
 @pytest.mark.parametrize("passed", [0, 15])
@@ -174,12 +181,14 @@ def test_only_the_added_timer_of_a_method_is_set(edition, node, place, delay, pa
     assert sorted(node.read("a", "get")) == ["fee", "interest", "payout", "tax"]
 
 
+@pytest.mark.slow_cases
 def test_a_timer_that_may_be_an_edited_one_is_not_set(edition, node, caplog):
     node.restart(edition("# above", INTEREST, '"fee"', '"charge"'))
     node.sleep(30)
     assert node.read("a", "get") == ["fee", "payout"] and "cannot tell which timer App._book" in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("passed", "booked"), [(0, ["interest", "payout"]), (11, ["fee", "interest", "payout"])])
 def test_a_new_attribute_with_the_id_of_an_old_timer_cancels_no_other(edition, node, passed, booked):
     node.sleep(passed)
@@ -190,6 +199,7 @@ def test_a_new_attribute_with_the_id_of_an_old_timer_cancels_no_other(edition, n
     assert [*dict.fromkeys(node.read("a", "get"))] == booked
 
 
+@pytest.mark.slow
 def test_a_field_can_be_rolled_back_unless_an_object_with_it_is_stored(edition, node):
     node.restart(edition("# field", "memo: int = 3"))
     node.call("a", "slip", False)

@@ -44,6 +44,7 @@ def shelf(key_kind, container, are_equal):
     return Shelf
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("container", CONTAINERS)
 @pytest.mark.parametrize("key_kind", ["enum", "record"])

@@ -66,6 +66,7 @@ def start(request, tmp_path):
     del sys.modules["faithful"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("row", "old", "new"),
     [
@@ -98,6 +99,7 @@ def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
     assert driven.read("a", "read") == 101
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS])
 @pytest.mark.parametrize(("default", "path"), [("[]", ""), ("([],)", "[0]"), ("collections.defaultdict(list)", "[0]")])
 def test_each_object_gets_its_own_copy_of_a_default_in_the_class_body(start, row, default, path):
@@ -125,6 +127,7 @@ MEMO = """
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("row", [PLAIN, FROZEN])
 @pytest.mark.parametrize("name", ["_memo", "memo"])
 @pytest.mark.parametrize(("empty", "add"), [("{}", "update({size: size**2})"), ("[]", "append(size**2)")])
@@ -138,6 +141,7 @@ def test_the_caches_and_tables_of_a_class_stay_shared(start, row, name, empty, a
     assert stored.state(False) == {"rows": [{"n": 1}] * 2}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("migrate", [None, "pass"])
 @pytest.mark.parametrize("row", [ATTRS, ATTRS.replace("False", "True")])
 def test_a_mutable_attrs_class_gains_fields_with_defaults(start, row, migrate):
@@ -186,6 +190,7 @@ def test_a_table_that_calls_only_read_stays_a_part_of_the_code(start):
     assert driven.call("a", "change") == 9
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("target", ["Row(n=1)", "self.rows[0]"])
 @pytest.mark.parametrize("row", [PLAIN, FROZEN])
 def test_a_call_cannot_change_a_list_that_objects_share(start, row, target):
@@ -205,6 +210,7 @@ def test_a_copy_of_an_old_object_cannot_change_the_default_of_its_class(start):
     assert driven.read("a", "read") == []
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("last_version", [2, 3])
 @pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS, MODEL])
 def test_an_export_lacks_the_old_names_of_a_rename(start, row, last_version):
@@ -242,6 +248,7 @@ def compared(rows):
 """
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS.replace("False", "True"), MODEL])
 @pytest.mark.parametrize(
     "test", ["type(self) is type(other)", "isinstance(other, type(self))", "type(other) == self.__class__"]

@@ -46,6 +46,7 @@ def bank(request, tmp_path):
     driven.machine.store.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
 def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_delays(bank, seed):
     chance, names, had = Random(seed), ["fee"], {"fee"}
@@ -59,6 +60,7 @@ def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_d
     assert bank.read("a", "get") == sorted(had)
 
 
+@pytest.mark.slow_cases
 def test_a_second_timer_with_the_same_arguments_is_set(bank):
     bank.restart(edition(("fee", 20), ("fee", 10)))
     bank.restart(edition(("fee", 30), ("fee", 20), ("fee", 10)))
@@ -73,6 +75,7 @@ def test_a_timer_in_the_place_of_another_is_reported_and_does_not_get_its_id(ban
     assert bank.read("a", "get") == ["fee"] and "cannot tell which timer Bank._book" in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("passed", [0, 15])
 @pytest.mark.parametrize("name", ["fee", "tax"])
 def test_a_stored_id_never_names_the_equal_timer_of_a_call(bank, name, passed):

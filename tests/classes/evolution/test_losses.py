@@ -34,6 +34,7 @@ PROPERTY = STAND_INS["property"]
 BOTH = "self.balance = self.total = 0"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [4, 5])
 @pytest.mark.parametrize("stand_in", STAND_INS)
 def test_a_member_of_the_same_name_is_not_the_stored_attribute(group, stand_in, protocol):
@@ -42,6 +43,7 @@ def test_a_member_of_the_same_name_is_not_the_stored_attribute(group, stand_in, 
     group.refuses(wallet("_balance", STAND_INS[stand_in], version=2), r"the state has App\.balance")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("member", ["@property\ndef balance(self): return 0", "def balance(self): return 0"])
 @pytest.mark.parametrize("stored", [wallet(init="self.balance, self.owner = 0, None"), lazy("balance")])
 def test_a_property_or_method_cannot_take_the_name_of_a_stored_attribute(group, stored, member):
@@ -98,6 +100,7 @@ def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
     group.start(wallet())
@@ -108,6 +111,7 @@ def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 def test_an_edit_after_a_rollback_may_add_another_attribute(group):
     group.start(wallet())
     for source in (wallet(init=BOTH), wallet(), wallet(init="self.balance = self.fee = 0")):
@@ -130,6 +134,7 @@ def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
     group.refuses(wallet(**SWITCHING), "move the values in migrate")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "last", [wallet("total", version=3), wallet("total", PROPERTY.replace("_balance", "total"), 3)]
 )
@@ -179,12 +184,14 @@ def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
         assert outcome == [100, True] or "it must stay" in outcome, new
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("form", RECORDS)
 def test_a_field_cannot_become_a_property(group, form):
     group.start(rows(form, "id: int = 0\namount: int = 0"))
     group.refuses(rows(form, "id: int = 0\n@property\ndef amount(self): return 0", "Row()"), r"Row\.amount")
 
 
+@pytest.mark.slow_cases
 def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group):
     def model(name, form="model"):
         deposit = f"self.rows.append(Row()); self.rows[0].{name} = amount"
@@ -215,6 +222,7 @@ def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [5, 6])
 def test_the_numbers_of_a_flag_cannot_move(group, protocol):
     def rights(members):
@@ -240,6 +248,7 @@ def nested(statements, signature="amount", body="", read="getattr(self.rows[0], 
     return rows(NESTED, constructor, read=read, more="rows: list[Row]\n" + parts.pop("more", ""), **parts)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("statements", "default"),
     [
@@ -257,6 +266,7 @@ def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_ever
     assert group.read() == default
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "statements",
     [
@@ -289,6 +299,7 @@ def plain(*names, body=""):
 AS_PROPERTY = "\n@property\ndef amount(self): return self._amount\n"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("decorator", "old", "new"),
     [
@@ -309,6 +320,7 @@ def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
     group.refuses(listed("@attrs.define", "@property\ndef amount(self): return 0"), r"Row\.amount.*property")
 
 
+@pytest.mark.slow_cases
 def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(group):
     group.start(listed("", plain("amount")))
     group.deploy(listed("", plain("amount", "fee", body="fee = 0")))
@@ -318,6 +330,7 @@ def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(gro
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("decorator", "old", "new"),
     [
@@ -343,6 +356,7 @@ def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(grou
         assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("other", [{"decorator": "@dataclass"}, {"decorator": "", "base": "(pydantic.BaseModel)"}])
 def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
@@ -367,6 +381,7 @@ def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_t
     assert group.read() == 7
 
 
+@pytest.mark.slow_cases
 def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
     group.start(nested([], "amount=5"))
     group.refuses(nested(["self.new = 2 * amount"], "amount=5"), "the argument amount")
@@ -400,6 +415,7 @@ def test_a_state_that_skips_a_version_warns_of_what_no_step_assigns(caplog):
     assert "skips from version 1 to 3, and App.migrate does not assign total" in caplog.text
 
 
+@pytest.mark.slow_cases
 def test_the_rename_in_the_manual_keeps_every_balance(group):
     page = (Path(__file__).parents[3] / "docs" / "migrations.md").read_text()
     second = re.search(r"```python\n(class Bank.*?)```", page, re.DOTALL)[1].replace("Bank", "App")
@@ -416,6 +432,7 @@ def test_the_rename_in_the_manual_keeps_every_balance(group):
         group.driven.call("a", "deposit", 1)
 
 
+@pytest.mark.slow_cases
 def test_an_attribute_goes_behind_a_method_once_migrate_has_deleted_it(group):
     group.start(wallet())
     both = "self.balance = self._balance = 0"
@@ -506,6 +523,7 @@ RECIPES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_takes_effect(group, recipe):
     first, *edits = RECIPES[recipe]
@@ -517,6 +535,7 @@ def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_ta
             assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_effect(group):
     old = rows("tuple", "amount: int = 0\nnote: str = ''")
     group.start(old)
@@ -531,6 +550,7 @@ def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_eff
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_method(group):
     def with_method(step):
         body = "def __init__(self, amount): self.sum = amount\ndef amount(self): return self.sum"
@@ -547,6 +567,7 @@ def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_me
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [5, 6])
 def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
     def rights(members):
@@ -560,6 +581,7 @@ def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
     assert group.read() == "P1"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "statement",
     [

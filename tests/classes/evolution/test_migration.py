@@ -96,6 +96,7 @@ def observed(subject):
     return graph(dict(vars(subject))), snapshot_of(subject), machine.digest(), machine.due(), machine.take_effects()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("has_field", [False, True])
 @pytest.mark.parametrize(
     ("fault", "text"),
@@ -160,6 +161,7 @@ def with_row(row):
 DEPLOYMENTS = pytest.mark.parametrize("how", [{}, {"number": 2}, {"number": 2, "migration": ""}], ids=str)
 
 
+@pytest.mark.slow_cases
 @DEPLOYMENTS
 def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
     initial = "s.old = {'a': Item('a')}"
@@ -170,6 +172,7 @@ def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
     assert graph(dict(vars(deployed(old, kind)))) == graph(dict(vars(new)))
 
 
+@pytest.mark.slow_cases
 @DEPLOYMENTS
 def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how):
     initial, methods = "logged.call_later(1, s._old)", ("_old", "_new", "_other")
@@ -185,6 +188,7 @@ def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how)
     assert driven(deployed(fired, kind)).due() is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("migration", ["", "logged.call_later(5, s._new)"])
 def test_a_new_timer_runs_once_and_counts_from_the_upgrade(migration):
     kind = edition("logged.call_later(5, s._new)", methods=["_new"], number=2, migration=migration)
@@ -194,6 +198,7 @@ def test_a_new_timer_runs_once_and_counts_from_the_upgrade(migration):
     assert subject.rows == ["_new"]
 
 
+@pytest.mark.slow_cases
 def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
     kind = edition("logged.call_later(5, s._new)", methods=["_new"])
     subject = kind()
@@ -203,6 +208,7 @@ def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
     assert subject.rows == ["_new"]
 
 
+@pytest.mark.slow_cases
 @DEPLOYMENTS
 @pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}], ids=str)
 def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, options):
@@ -222,6 +228,7 @@ def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(c
     assert "without the field Row.own" in caplog.text
 
 
+@pytest.mark.slow_cases
 @DEPLOYMENTS
 @pytest.mark.parametrize("had_one", [False, True])
 def test_stored_models_get_new_private_attributes(how, had_one):
@@ -247,6 +254,7 @@ def row_class(form, *fields):
     return make_dataclass("Row", ["id", *((each, object, None) for each in fields)], **{form: True})
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "ignore", "forbid", "allow"])
 def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, caplog):
     old = edition("", row_class(form))
@@ -263,6 +271,7 @@ def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, cap
     assert "App.counts, Row.note, which this code lacks" in caplog.text and "version" not in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("note", "options"), [("note", {}), (("note", str, ""), {"frozen": True, "slots": True})])
 def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note, options):
     subject = with_row(make_dataclass("Row", ["id"], **options))
@@ -273,6 +282,7 @@ def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note
     assert snapshot_of(subject) == before
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("held", [0, 1, 2])
 @pytest.mark.parametrize("loaded", [1, 2])
 def test_a_used_machine_loads_a_snapshot_as_a_fresh_one_does(held, loaded):
@@ -297,6 +307,7 @@ def sealed(old, kind):
     return subject
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("migration", "expected"),
     [(None, (2, [1])), ("", (2, [1])), ("s.seq += 7", (7, [1])), ("s.seq = 0; s.seen['a'].append(5)", (0, [5]))],
@@ -310,6 +321,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves
     assert body_of(copies[0]) == body_of(copies[1])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", [1, 2])
 def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_its_own(number):
     kinds = row_class("eq"), make_dataclass("Key", ["id"], frozen=True), enum.Enum("Kind", "A B")
@@ -323,6 +335,7 @@ def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_
         sealed(subject, edition())
 
 
+@pytest.mark.slow_cases
 def test_a_timer_of_a_later_version_waits_through_a_rollback():
     new = edition(number=2, methods=["_new"])
     subject = sealed(edition()(), new)
@@ -342,6 +355,7 @@ def counted(form, is_new):
     return make_dataclass("Row", fields, **dict.fromkeys(form.split(), True))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("migration", [None, ""])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "frozen slots", "tuple", "forbid", "allow"])
 def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_until_then(form, migration):
@@ -360,6 +374,7 @@ def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_unt
     assert [row.seq for row in upgrade(sealed(back, new)).rows] == [[kind.A], 0, 0]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("migration", "expected"),
     [
@@ -387,6 +402,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alo
         assert [(row.seq, row.seen) for row in each.rows] == expected
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("holder", ["set", "frozenset", "dict.fromkeys"])
 def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
     old = edition("", row_class("frozen"))
@@ -397,6 +413,7 @@ def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
     assert len(upgrade(subject).rows) == 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", ["1", "what=1"])
 def test_a_rollback_withdraws_no_timer_with_arguments(arguments):
     kind = type("App", (edition(f"logged.call_later(5, s._new, {arguments})"),), {"_new": lambda s, what: None})
@@ -410,6 +427,7 @@ def test_a_rollback_keeps_the_timers_of_methods_that_remain():
     assert subject.rows == ["_old"]
 
 
+@pytest.mark.slow_cases
 def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_not_set(caplog):
     old, new = (edition(f"logged.call_later(1, s.{name})", methods="ab") for name in "ab")
     advance(subject := deployed(old(), new), 9)
@@ -418,6 +436,7 @@ def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_no
         deployed(old(), edition("logged.call_later(1, s.b)", methods="b"))
 
 
+@pytest.mark.slow_cases
 def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
     subject = sealed(edition("logged.call_later(1, s.a)", methods="a")(), edition(methods="a", number=2))
     subject.run("")
@@ -425,6 +444,7 @@ def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
         sealed(subject, edition(number=2))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("has_seals", [False, True])
 @pytest.mark.parametrize("by_timer", [False, True])
 @EARLIER
@@ -435,6 +455,7 @@ def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_se
     assert (subject.seq, upgrade(subject).seq) == (1, has_seals)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("has_seals", [False, True])
 def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_seals):
     kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
@@ -447,6 +468,7 @@ def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_s
     upgrade(subject).run("s.rows += [Kind.B, Row(1)]")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("frozen", "migration"), [(False, None), (True, "")])
 def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migration):
     old, new = (make_dataclass("Row", fields, frozen=frozen) for fields in (["id"], ["id", "more"]))
@@ -455,6 +477,7 @@ def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migra
     assert ("assign it in migrate" in str(raised.value)) == (not frozen)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])
 def test_an_edit_calls_no_default_factory_that_replicas_may_differ_in(factory):
     row = make_dataclass("Row", ["id", ("more", object, field(default_factory=factory))])
@@ -468,6 +491,7 @@ def test_a_later_version_may_drop_a_required_field_and_an_unused_class():
     assert deployed(old, edition("", row_class("eq"), number=2)).rows[0].id == 1
 
 
+@pytest.mark.slow
 def test_stored_values_need_their_class_frozen_and_their_default_factory():
     with pytest.raises(errors.InvalidTransition, match="must stay frozen"):
         deployed(with_row(row_class("frozen")), edition("", row_class("eq")))
@@ -553,6 +577,7 @@ def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constan
     assert deployed(old(), type("App", (edition("s.more = 2", row_class("eq")),), {"limit": 1})).more == 2
 
 
+@pytest.mark.slow
 def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_migration():
     short, long = row_class("eq"), make_dataclass("Row", ["id", "more"])
     tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
@@ -563,6 +588,7 @@ def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_mi
             deployed(stored, new)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_dropped_attribute_gets_a_warning_only_without_a_new_version(caplog, number):
     deployed(edition("s.gone = 1")(), edition(number=number))
@@ -660,6 +686,7 @@ def test_a_failed_move_to_the_base_class_is_named():
         upgrade(subject)
 
 
+@pytest.mark.slow_cases
 def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
     (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
     kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]

@@ -22,6 +22,7 @@ def annotated(annotation, value="amount", **parts):
     return wallet(above=above, init=f"self.balance: {annotation} = 0", deposit=f"self.balance = {value}", **parts)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("old", "value", "unfit", "fit"),
     [
@@ -46,6 +47,7 @@ def test_stored_values_must_fit_a_changed_annotation_unless_it_is_a_rollback(gro
         assert group.read() == before
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("form", [*RECORDS, "class Row:"])
 def test_the_annotations_of_every_kind_of_record_count(group, form):
     body = "amount: {}" if form in RECORDS else "def __init__(self, amount: {}): self.amount = amount"
@@ -77,6 +79,7 @@ SENT = [(f"{RECORDS[form]}\n    vat: int", "vat", "tax") for form in ("frozen", 
 SENT.append(("Row = enum.Flag('Row', 'A B')", "A B", "B A"))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("above", "old", "new"), SENT)
 def test_a_class_can_be_edited_freely_until_a_value_of_it_is_kept(group, above, old, new):
     source = wallet(above=above, more="@replicated\ndef send(self): logged.emit(Row(1))")
@@ -92,6 +95,7 @@ def test_a_flag_that_callers_send_keeps_its_numbers(group):
     group.refuses(source.replace("A B", "B A"), r"Right\.A was stored as 1")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("value", ["None", "{}", "'code'", "5"])
 def test_a_dropped_value_that_cannot_belong_in_a_later_attribute_is_no_obstacle(group, value):
     group.start(wallet(init=f"self.balance = 0; self.coupon = {value}"), protocol=6)
@@ -118,6 +122,7 @@ def flag_class(members):
     return wallet(above=above, deposit="self.balance = Right.B", read="100 * (self.balance is Right.B)")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -139,6 +144,7 @@ PROPERTY = "@property\ndef total(self): return self.balance\n"
 METHOD = "def total(self): return self.balance\n"
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -76,6 +76,7 @@ def shapes_in(fleet):
     return sum(kind == TICK and shape_in(payload) is not None for kind, _, payload in entries)
 
 
+@pytest.mark.slow
 def test_a_canary_answers_with_its_values_but_stores_none_and_copies_nothing(core):
     fleet = Fleet(core, app())
     canary, other = fleet.followers
@@ -90,6 +91,7 @@ def test_a_canary_answers_with_its_values_but_stores_none_and_copies_nothing(cor
     assert answers(fleet, "[s.fee, s.calls, s.rows[0].notes]") == [[7, [], [7]]] * 3
 
 
+@pytest.mark.slow_cases
 def test_a_canary_that_is_elected_leaves_no_value(core):
     fleet = Fleet(core, app())
     fleet.deploy(app("s.fee = 5"), canary := fleet.followers[0])
@@ -100,6 +102,7 @@ def test_a_canary_that_is_elected_leaves_no_value(core):
     assert answers(fleet, "[*vars(s)]") == [["rows"]] * 3 and not copies(fleet)
 
 
+@pytest.mark.slow
 def test_a_timer_counts_from_its_shape_and_an_edit_of_behavior_logs_none(core):
     fleet = Fleet(core, app())
     fleet.run(3_000)
@@ -113,6 +116,7 @@ def test_a_timer_counts_from_its_shape_and_an_edit_of_behavior_logs_none(core):
     assert shapes_in(fleet) <= count
 
 
+@pytest.mark.slow_cases
 def test_a_call_that_was_logged_before_the_shape_of_its_code_keeps_its_changes(core):
     fleet = Fleet(core, app())
     new = app("s.count = 0", each="s.count += 1")
@@ -128,6 +132,7 @@ def test_a_call_that_was_logged_before_the_shape_of_its_code_keeps_its_changes(c
     assert answers(fleet, "[s.count, s.rows]") == [[1, [1]]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("initial", "notes"), [("s.fee = {}", lambda _: ()), ("", lambda number: [number])])
 def test_replicas_that_differ_before_the_first_shape_copy_the_leader(core, initial, notes):
     def edition(number):
@@ -146,6 +151,7 @@ def test_replicas_that_differ_before_the_first_shape_copy_the_leader(core, initi
     assert len({*map(repr, answers(fleet, read))}) == 1
 
 
+@pytest.mark.slow_cases
 def test_a_new_group_starts_with_an_edit_after_a_crash(core):
     fleet = Fleet(core, app())
     fleet.add(["run", "s.rows.append(1)"])
@@ -154,6 +160,7 @@ def test_a_new_group_starts_with_an_edit_after_a_crash(core):
     assert answers(fleet, "[s.rows, s.fee]") == [[[1], 5]] * 3
 
 
+@pytest.mark.slow
 def test_a_shape_that_is_too_large_for_the_log_still_takes_effect(core):
     fleet = Fleet(core, app())
     fleet.deploy(app("s.blob = bytes(2 << 20)"), *IDS)
@@ -175,6 +182,7 @@ def follower_of(leader, kind, directory=None, **options):
     return follower
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "model"])
 def test_a_load_changes_no_byte_and_any_code_takes_a_shape_alike(form, version):
@@ -208,6 +216,7 @@ def test_code_that_cannot_hold_a_shape_differs_and_keeps_its_state(caplog):
     assert "cannot take the shape" in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "tuple", "model"])
 def test_a_stored_object_has_the_values_of_the_shapes_that_it_missed(tmp_path, form, version):
@@ -238,6 +247,7 @@ def test_a_keyed_canary_writes_the_rows_of_the_leader(tmp_path):
     assert canary.snapshot()[1:] == leader.snapshot()[1:] and canary.machine.digest() == leader.machine.digest()
 
 
+@pytest.mark.slow
 def test_rows_that_differ_before_the_first_shape_get_other_checksums(tmp_path):
     digests = []
     for name, fees in enumerate([(5, 7), (7, 7), (7, 7)]):
@@ -262,6 +272,7 @@ def test_only_an_edit_that_changes_objects_sweeps_them(tmp_path):
     assert [driven.read(key, "ask", "s.fee") for key in "ab"] == [5, 7]
 
 
+@pytest.mark.slow
 def test_frequent_edits_do_not_keep_the_sweep_from_forgetting_shapes(tmp_path, monkeypatch):
     monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     driven, sizes = Driven(app(), tmp_path), []
@@ -286,6 +297,7 @@ def test_a_corrected_migration_of_a_stored_object_can_assign_what_the_correction
     assert [driven.read(key, "ask", "[s.fee, s.rows[0].notes]") for key in "ab"] == [[5, [5]], [6, [5, 6]]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_backup_opens_with_the_shape_of_edited_code_as_of_its_time(tmp_path, is_keyed):
     def machine(kind):
@@ -306,6 +318,7 @@ def test_a_backup_opens_with_the_shape_of_edited_code_as_of_its_time(tmp_path, i
     assert len(copy.rows) == 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("form", ["eq", "frozen", "model"])
 def test_a_canary_keeps_no_provisional_value_that_a_call_gave_to_a_new_record(core, form):
     fleet = Fleet(core, app(form=form))
@@ -325,6 +338,7 @@ def test_an_attribute_that_a_pending_upgrade_drops_is_not_taken_for_a_renamed_on
     assert driven.read("a", "ask", "[s.rows, s.fee]") == [[2], 5]
 
 
+@pytest.mark.slow_cases
 def test_a_running_group_logs_the_usage_of_its_code_once_it_has_protocol_5(core):
     def have_usage():
         return ["usage" in fleet.driver(id).applier.machine.state.interface for id in IDS]
@@ -338,6 +352,7 @@ def test_a_running_group_logs_the_usage_of_its_code_once_it_has_protocol_5(core)
     assert all(have_usage()) and not copies(fleet)
 
 
+@pytest.mark.slow
 def test_an_edit_that_release_050_accepted_still_starts_from_an_older_snapshot(core):
     edited = app("s.count = 0")  # It drops a field of `Row` and adds an attribute, which looks like a rename today.
     with patch("raftplug.wire.releases.SUPPORTED", 4), patch.object(LossCheck, "is_needed", return_value=False):

@@ -103,6 +103,7 @@ def payments(node):
     return node.read("a", "payments")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["later", "nested"])
 @pytest.mark.parametrize(
     "edit",
@@ -116,11 +117,13 @@ def test_parameters_can_move_only_once_their_timers_have_run(edition, node, meth
     assert payments(node) == [PAYMENT]
 
 
+@pytest.mark.slow_cases
 def test_a_timer_on_the_wall_clock_keeps_its_parameters(edition, node):
     node.call("a", "at")
     refuse(node, edition(**REORDERED), edition())
 
 
+@pytest.mark.slow_cases
 def test_a_failed_timer_keeps_its_parameters_until_it_is_retried(edition, node):
     node.restart(edition(paid="1 / 0"))
     node.call("a", "later")
@@ -132,6 +135,7 @@ def test_a_failed_timer_keeps_its_parameters_until_it_is_retried(edition, node):
     node.restart(edition(**REORDERED))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "edit",
     [
@@ -149,6 +153,7 @@ def test_a_parameter_can_be_renamed_or_appended_and_rolled_back(edition, node, e
     assert payments(node) == [PAYMENT] * 2
 
 
+@pytest.mark.slow_cases
 def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
     node.call("a", "later")
     node.restart(edition(**RENAMED))
@@ -156,6 +161,7 @@ def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
     assert payments(node) == [PAYMENT]
 
 
+@pytest.mark.slow_cases
 def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, node):
     keywords = {"arguments": "src='alice', dst='bob', amount=50"}
     node.restart(edition(**keywords))
@@ -165,6 +171,7 @@ def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, no
     assert payments(node) == [PAYMENT]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
 def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edition, node, logs_schemas, version):
     node.logs_schemas = logs_schemas
@@ -182,6 +189,7 @@ def test_a_new_version_must_fit_the_timers_that_new_objects_get_until_it_takes_e
     node.machine.store.close()
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_without_parameters_still_tells_those_of_public_methods(edition, node, monkeypatch):
     for module in (state, machine):
         monkeypatch.setattr(module, "PARAMETERS", "ignored")

@@ -167,6 +167,7 @@ def notebook(version=1, attribute="notes", fields=("text",), timer="_ring", slot
     )
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("edit", "text"),
     [

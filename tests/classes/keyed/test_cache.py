@@ -18,6 +18,7 @@ def fill(cache, count, size):
     return sum(map(cache.has, keys))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("options", "size", "kept"),
     [({}, 1, 65_536), ({}, 1024, 16_384), ({"cache_objects": 70}, 1, 70), ({"cache_bytes": 2560}, 1, 10)],

@@ -86,6 +86,7 @@ def rows(tmp_path, monkeypatch):
     rows.store.close()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_a_file_that_passes_verification_has_the_right_rows(rows, seed):
     chance, found = Random(seed), 0
@@ -123,6 +124,7 @@ def test_a_flipped_bit_in_an_index_hides_no_row(rows, wrong, use):
         getattr(rows.table, use)(*arguments[use])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_read", [True, False])
 @pytest.mark.parametrize("damage", ["DELETE FROM objects", *(f"UPDATE objects SET {n} = 3" for n in Row._fields[:3])])
 @pytest.mark.parametrize("check", ["verify", "snapshot", "offline"])

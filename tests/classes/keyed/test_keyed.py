@@ -48,6 +48,7 @@ def carts(tmp_path, request):
     return Driven(Cart, tmp_path, request.param == "shapes")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(STEPS, LOCAL), min_size=15, max_size=50), st.sampled_from([0, 1_200]))
 def test_caches_of_1_and_of_10_000_objects_give_equal_results(steps, quota):
     """Only the replica with the small cache also reads, makes snapshots and restarts on its own."""
@@ -164,6 +165,7 @@ def test_an_object_cannot_call_another_one():
         assert callers.count() == 0
 
 
+@pytest.mark.slow
 def test_timers_that_fall_due_together_run_once_each_with_different_ids(carts):
     keys = [*map(str, range(600))]
     for key in keys:
@@ -262,6 +264,7 @@ def test_after_a_full_disk_nothing_is_stored_until_a_reset(carts):
     assert (carts.call("a", "add", "tea"), carts.machine.query({calls.COUNT: None})) == (2, 1)
 
 
+@pytest.mark.slow_cases
 def test_a_read_a_call_and_the_sweep_see_the_same_migration(carts):
     carts.call("a", "add", "tea", 2)
     carts.restart(Cart2)
@@ -297,6 +300,7 @@ def test_a_migration_that_fails_for_the_first_objects_can_be_rolled_back(carts):
     assert carts.call("a", "add", "tea") == 1
 
 
+@pytest.mark.slow
 def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
     for key in range(60):
         carts.call(str(key), "add", "tea")
@@ -314,6 +318,7 @@ def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
     assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("remedy", ["correction", "deletion"])
 def test_a_failed_migration_is_not_reported_for_long_after_its_cause_has_ended(carts, remedy):
     for key in range(60):
@@ -345,6 +350,7 @@ def lamp(colors="RED BLUE", name="color", timer="_off"):
     return type("Lamp", (raftplug.Replicated,), {**members, "types": raftplug.Types(color)})
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("edit", "text"), [({"colors": "RED"}, "Color.BLUE"), ({"name": "hue"}, "hue"), ({"timer": "_end"}, "_off")]
 )
@@ -467,6 +473,7 @@ def test_an_upgrade_to_the_present_version_starts_no_sweep(carts):
     assert carts.machine.due() is None
 
 
+@pytest.mark.slow_cases
 def test_each_object_passes_each_version_once_and_a_new_one_starts_at_the_group_s(carts):
     class Cart3(Cart):
         version = 3
@@ -491,6 +498,7 @@ def test_earlier_code_is_refused_for_its_version_even_without_objects(carts):
         carts.restart(Cart)
 
 
+@pytest.mark.slow_cases
 def test_an_edit_gives_all_objects_its_new_attributes_and_new_objects_its_values(carts):
     class Edited(Cart):
         def __init__(self):
@@ -557,6 +565,7 @@ def test_objects_share_one_edition_and_a_snapshot_alone_is_no_checkpoint(carts):
     assert carts.make(Cart).last_checkpoint() is None
 
 
+@pytest.mark.slow_cases
 def test_a_new_attribute_that_a_call_sets_before_the_upgrade_outlasts_a_restart(carts):
     carts.restart(type("Cart", (Cart2,), {"close": lambda self: setattr(self, "mark", 1), "migrate": None}))
     carts.call("a", "close")
@@ -572,6 +581,7 @@ def test_objects_have_their_rules_and_their_keys_before_any_time_is_logged(carts
     assert carts.apply({calls.RECEIVE: 1})[2] == "b"
 
 
+@pytest.mark.slow_cases
 def test_the_timers_of_a_later_version_wait_in_every_object_through_a_rollback(carts):
     members = {"close": lambda self: logged.call_later(1, self._new), "_new": lambda self: self.add("milk")}
     carts.restart(later := type("Cart", (Cart,), {**members, "version": 2}))
@@ -663,6 +673,7 @@ def test_a_tick_ends_with_the_object_that_uses_up_its_bytes(carts, monkeypatch):
     assert carts.machine.due() == carts.at.time_us
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_of_many_objects_comes_in_small_pieces(carts):
     for number in range(200):
         carts.call(str(number), "add", Random(number).randbytes(1000).hex())

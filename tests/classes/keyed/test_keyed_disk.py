@@ -57,6 +57,7 @@ def test_the_space_of_deleted_objects_returns_with_the_next_checkpoint(blobs, tm
     assert blobs.read("0", "get") == Random(0).randbytes(MB // 2)
 
 
+@pytest.mark.slow
 def test_a_snapshot_in_the_making_delays_that_and_stays_whole(blobs, tmp_path):
     stream = blobs.machine.stream_snapshot(blobs.at.index, 1)
     empty_out(blobs)
@@ -67,6 +68,7 @@ def test_a_snapshot_in_the_making_delays_that_and_stays_whole(blobs, tmp_path):
     assert blobs.read("7", "get") == Random(7).randbytes(MB // 2)
 
 
+@pytest.mark.slow
 def test_a_file_of_an_earlier_release_shrinks_and_keeps_its_rows(blobs, tmp_path, monkeypatch):
     pieces = blobs.snapshot()
     blobs.machine.close()
@@ -115,6 +117,7 @@ def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_
     assert blobs.machine.patches.doubtful(after).low == after
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(6))
 def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, seed):
     chance, keys = Random(seed), [f"key {number}" for number in range(12)]

@@ -62,11 +62,13 @@ def alone(path, groups, **options):
     return raftplug.Node("n1", peers=["n1"], url=f"memory://tools-{path.name}", data_dir=path, groups=groups, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", machine.checks(raftplug.keyed(Cart)), ids=str)
 def test_keyed_objects_keep_the_contract(check):
     check()
 
 
+@pytest.mark.slow
 def test_the_kit_finds_a_fault_of_a_keyed_class():
     ((_, result, why),) = run([each for each in machine.checks(raftplug.keyed(Hashing)) if "processes" in str(each)])
     assert result == "failed" and "PYTHONHASHSEED" in why
@@ -104,6 +106,7 @@ def test_an_added_group_can_be_keyed(tmp_path):
             assert raftplug.objects(Cart, node, group="b")["alice"].add("tea") == count
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_restore_keeps_objects_receipts_and_messages_and_repeats_no_id(tmp_path, is_keyed):
     ids = []
@@ -151,6 +154,7 @@ def test_dev_runs_it_and_the_backup_of_all_its_groups_is_rehearsed(env, tmp_path
         assert carts["alice"].count("tea") == 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("damage", ["row", "page", "cut"])
 def test_verify_finds_damaged_objects_and_its_remedy_repairs_them(tmp_path, damage):
     def files():

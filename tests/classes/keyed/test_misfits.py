@@ -79,6 +79,7 @@ def baskets(tmp_path, request, monkeypatch):
     return driven
 
 
+@pytest.mark.slow_cases
 def test_an_object_that_does_not_fit_fails_alone_until_a_rollback(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine))
@@ -94,6 +95,7 @@ def test_an_object_that_does_not_fit_fails_alone_until_a_rollback(baskets):
     assert (baskets.read("bob", "summary"), problems(baskets)) == ([["tea"], 1], [])
 
 
+@pytest.mark.slow_cases
 def test_a_transaction_with_an_object_that_does_not_fit_changes_nothing(baskets):
     baskets.restart(basket(MutableLine))
     request = {calls.ATOMICALLY: [{"key": key, "call": ["ring"]} for key in ("alice", "bob")]}
@@ -101,6 +103,7 @@ def test_a_transaction_with_an_object_that_does_not_fit_changes_nothing(baskets)
     assert baskets.read("alice", "summary") == [[], 1]
 
 
+@pytest.mark.slow_cases
 def test_an_object_that_does_not_fit_can_be_deleted(baskets):
     baskets.call("bob", "ring_in", 1)
     baskets.restart(basket(MutableLine))
@@ -110,6 +113,7 @@ def test_an_object_that_does_not_fit_can_be_deleted(baskets):
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([[], 0], [], None)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("timer", [("ring_in", 1), ("ring_on_the_clock",)], ids=["timer", "alarm"])
 def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, timer):
     def pass_time(seconds):
@@ -130,6 +134,7 @@ def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, 
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([["tea"], 2], [], None)
 
 
+@pytest.mark.slow_cases
 def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine, tags=[]))
@@ -140,6 +145,7 @@ def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets)
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([["tea"], 1], [], None)
 
 
+@pytest.mark.slow_cases
 def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(baskets):
     baskets.restart(basket(MutableLine, version=2))
     with pytest.raises(MigrationFailed, match="does not fit"):
@@ -148,6 +154,7 @@ def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(ba
     assert baskets.read("bob", "summary") == [["tea"], 1]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("column", ["body", "tag"])
 def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, column):
     baskets.restart()
@@ -157,6 +164,7 @@ def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, 
         baskets.outcome("call", "bob", "ring")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("protocol", "is_refused"), [(4, False), (5, True)])
 def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, protocol, is_refused):
     baskets.call("carol", "ring_in", 60)
@@ -169,6 +177,7 @@ def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, protocol, 
     assert (baskets.outcome("read", "carol", "summary")[0] == "MigrationFailed") is is_refused
 
 
+@pytest.mark.slow
 def test_a_start_loads_every_object_for_another_kind_of_record_and_none_for_an_addition(tmp_path, monkeypatch):
     baskets = Driven(basket(FrozenLine), tmp_path)
     baskets.call("alice", "ring")
@@ -281,6 +290,7 @@ def wallets(tmp_path):
     return driven
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [DropsStep, ReplacesStep, ChangesHelper, HidesAttribute, EmptiesStep])
 def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
     pieces = wallets.snapshot()
@@ -293,6 +303,7 @@ def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
     assert wallets.read("59", "balance") == 500
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [AddsStep, MatchesStep])
 def test_a_later_version_that_keeps_the_step_need_not_wait_for_the_sweep(wallets, edit):
     wallets.restart(edit)
@@ -330,6 +341,7 @@ class Wallet3(raftplug.Replicated):
         return self.cents
 
 
+@pytest.mark.slow
 def test_a_pending_step_still_finds_an_attribute_that_a_later_version_has_dropped(wallets):
     wallets.restart(Wallet3)
     assert [wallets.read(key, "balance") for key in ("00", "58")] == [500, 500]

@@ -37,6 +37,7 @@ def request(chance):
     return chance.choice([{"key": key, "call": call}, {"key": key, "call": keyed}, {calls.DELETE: key}])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
 def test_requests_that_were_expected_have_the_results_that_they_have_alone(tmp_path, seed):
     chance, together, alone = Random(seed), filled(tmp_path / "together"), filled(tmp_path / "alone")

@@ -27,6 +27,7 @@ def check_reads(table, rows, chance):
     assert [*map(table.get, KEYS)] == [*map(rows.get, KEYS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_table_behaves_like_a_dict(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(store_module, "_MOST_BYTES", 4_000 if seed % 2 else 1 << 20)

@@ -94,6 +94,7 @@ def modelled(model, requests, now):
     return (wallets, messages), results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_requests_do_all_or_nothing_whatever_the_cache(tmp_path, seed):
     random, model, now = Random(seed), ({}, []), 0
@@ -195,6 +196,7 @@ def test_a_caller_gets_one_clear_error_for_an_invalid_call():
         assert wallets.atomically(*[good] * 100)[-1] == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("request_", "kind"),
     [
@@ -240,6 +242,7 @@ def test_a_full_disk_is_no_result_and_leaves_no_part(tmp_path):
     assert (wallets.apply(request), wallets.machine.ledger.backlog.messages) == ([2, None], 2)
 
 
+@pytest.mark.slow
 def test_a_request_waits_until_every_member_executes_such_requests():
     with patch("raftplug.wire.releases.SUPPORTED", 3), VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets, began = raftplug.objects(Wallet, cluster.client, 3), cluster.now()

@@ -41,6 +41,7 @@ def handle(relay, message, branches):
     assert relay.machine.state_sizes()["history"] <= 2 * LIMIT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hops", "branches"), [(2, 1), (12, 1), (3, 3), (2, 20)])
 @pytest.mark.parametrize("workers", [1, 50])
 def test_chains_of_messages_drain_within_twice_the_limit(tmp_path, hops, branches, workers):

@@ -123,6 +123,7 @@ def reports(driven):
     return gauges.get("failed_timers_kept"), [problem.code for problem in driven.machine.state_problems()]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("how", ["later", "at", "nested"])
 def test_a_retry_after_a_restart_runs_the_timer_once_with_the_objects_of_the_state(driven, key, how):
     first = fail(driven, key, how)
@@ -296,6 +297,7 @@ def test_a_malformed_request_changes_nothing(driven, key, selection):
     assert ids(driven) == [id]
 
 
+@pytest.mark.slow_cases
 def test_an_outbox_lists_retries_and_discards_across_pages(key, monkeypatch):
     monkeypatch.setattr("raftplug.classes.ledger.failed_timers._PAGE_BYTES", 1_000)
     with VirtualCluster(raftplug.keyed(Account) if key else Account) as cluster:

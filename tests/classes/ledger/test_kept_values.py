@@ -93,6 +93,7 @@ def kept(node, app, key="", position=0):
     return result, message[0], as_declared(error, reader)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_new_field_has_the_default_of_the_edit_that_added_it(edition, directory, kind):
     node = Driven((app := edition(kind)).App, directory)
@@ -106,6 +107,7 @@ def test_a_new_field_has_the_default_of_the_edit_that_added_it(edition, director
     assert kind != "pydantic" or result.model_fields_set == {"count"}
 
 
+@pytest.mark.slow_cases
 def test_a_nested_object_gets_the_default_of_the_edit_that_added_an_attribute(edition, directory):
     def nested(assignment):
         fields = f"{assignment}\n    def __init__(self, count=0):\n        self.count = count"
@@ -118,6 +120,7 @@ def test_a_nested_object_gets_the_default_of_the_edit_that_added_an_attribute(ed
         assert [(slip.count, slip.fees) for slip in kept(node, app)[:2]] == [(7, [1])] * 2
 
 
+@pytest.mark.slow_cases
 def test_a_field_that_is_added_again_after_a_rollback_keeps_each_default(edition, directory):
     plain = edition()
     node = Driven(plain.App, directory)
@@ -142,6 +145,7 @@ def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
     assert len(node.machine.ledger.plain()) == 4
 
 
+@pytest.mark.slow_cases
 def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(edition, directory):
     node = Driven(edition().App, directory)
     node.machine.effects_for(True, 4)
@@ -157,6 +161,7 @@ def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(editi
     assert [slip.fee for slip in kept(node, app)[:2]] == [1, 1]
 
 
+@pytest.mark.slow_cases
 def test_an_edit_of_an_exception_alone_is_remembered(edition, directory):
     node = Driven((app := edition()).App, directory)
     kept(node, app)
@@ -175,6 +180,7 @@ def test_replicas_with_other_code_deliver_the_same(edition):
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("old", KINDS)
 def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
     before = edition(old, "note: str = 'old'")
@@ -184,6 +190,7 @@ def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
         assert tolerant(app.declared, substitutes=False).decode(plain) == app.Slip(count=7, note="old", fee=1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_default_takes_the_place_of_a_renamed_field(edition, directory, kind):
     app = edition(kind, "old: int = 5", "old: int = 5")
@@ -232,6 +239,7 @@ def test_a_renamed_exception_arrives_by_its_declared_name(edition):
     assert isinstance(error, app.Declined)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_message_outlasts_its_classes_but_waits_for_a_worker_that_is_as_new_as_the_nodes(edition, is_keyed):
     old, new = edition(), edition(Slip="Bill", GOOD="FINE")

@@ -43,6 +43,7 @@ def once(driven, key, *call, owner="a"):
     return driven.outcome("apply", driven.addressed(owner, {calls.ONCE: [key, 60, [*call]]}))
 
 
+@pytest.mark.slow
 def test_a_repeated_key_gives_the_first_outcome_for_its_time(group, key):
     cluster, cart, _ = group
     for _ in range(2):
@@ -83,6 +84,7 @@ def test_beside_release_0_3_the_outcomes_and_the_snapshot_stay_those_of_that_rel
     assert single.snapshot() == list(single.machine.state.capture())
 
 
+@pytest.mark.slow_cases
 def test_a_message_is_delivered_until_it_is_acknowledged(group, key):
     cluster, cart, outbox = group
     with pytest.raises(Empty):
@@ -143,6 +145,7 @@ def test_a_full_outbox_refuses_calls_and_postpones_timers(driven):
     assert driven.apply({calls.RECEIVE: 60})[0] not in ids
 
 
+@pytest.mark.slow
 def test_a_failed_timer_is_visible(group, key):
     cluster, cart, outbox = group
     cart.checkout_in(2)

@@ -57,6 +57,7 @@ ARGUMENTS = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", ARGUMENTS)
 @pytest.mark.parametrize("is_marked", [True, False])
 def test_a_receipt_counts_as_in_release_0_4_and_has_a_limit(arguments, is_marked):
@@ -94,6 +95,7 @@ def test_oversized_marks_that_no_proxy_made_are_refused_before_the_call(marks):
     assert (stored_bytes(node), node.call("", "place")) == (0, 1)
 
 
+@pytest.mark.slow
 def test_a_call_whose_marks_are_summarized_is_known_after_an_edit():
     def outcome(*more_fields, first=0):
         wide = make_dataclass("Wide", [*((f"field{number}", int) for number in range(700)), *more_fields])

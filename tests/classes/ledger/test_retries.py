@@ -89,6 +89,7 @@ def send(node, app, key, *args, is_marked=True, **kwargs):
     return outcome[0] if type(outcome) is tuple else outcome["~object"][1]["count"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("edited", ["nodes", "callers", "both", "first caller"])
 def test_only_the_same_call_gets_the_first_result_after_an_edit(edition, edit, edited):
@@ -110,6 +111,7 @@ def test_only_the_same_call_gets_the_first_result_after_an_edit(edition, edit, e
     assert set(others) == {"IdempotencyConflict"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [3, 4])
 @pytest.mark.parametrize("edit", ["new field", "new factory", "new attribute", "order of fields"])
 def test_receipts_and_callers_of_release_0_4_outlast_an_edit(edition, edit, protocol):
@@ -133,6 +135,7 @@ def test_a_value_in_a_new_field_makes_another_call_and_a_call_that_does_not_fit_
     assert send(node, wider, "b", [], more=1) == 2
 
 
+@pytest.mark.slow
 def test_a_kept_result_arrives_without_its_classes(edition):
     old = edition()
     edits = ("Slip", "Bill"), ("GOOD", "FINE"), ("mood: Mood", "feeling: Mood"), ("    mood: Mood\n", "")
@@ -143,6 +146,7 @@ def test_a_kept_result_arrives_without_its_classes(edition):
     assert (slips[1].mood.name, slips[2].mood, slips[3].mood.name, type(slips[4])) == ("GOOD",) * 3 + (apps[4].Slip,)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("keep_bugs", [True, False])
 def test_a_bug_may_stay_unkept_but_no_exception_that_was_raised_on_purpose(edition, keep_bugs):
     app = edition()

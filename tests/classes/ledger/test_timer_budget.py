@@ -148,6 +148,7 @@ def test_an_object_that_cannot_be_migrated_keeps_no_other_beyond_the_budget(tmp_
     assert ids(shop) == [stuck, latest]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(2))
 def test_restarts_and_caches_do_not_change_which_timers_are_dropped(key, tmp_path, monkeypatch, seed):
     monkeypatch.setattr("raftplug.classes.timer_budget.OBJECT_BYTES", 4_000)

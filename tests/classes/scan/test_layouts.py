@@ -128,6 +128,7 @@ def load(tmp_path, monkeypatch):
     unload()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("layout", [*LAYOUTS[1:], without_source])
 def test_every_layout_has_the_types_and_the_code_of_the_checkout(load, layout):
     expected = load(checkout)
@@ -171,6 +172,7 @@ def test_a_package_that_the_class_names_as_its_own_is_checked_in_full(load, layo
         load(layout, *CLOCK)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_raise_statement_in_another_package_is_no_bug(load, layout):
     shop = load(layout)()

@@ -27,6 +27,7 @@ def load(monkeypatch):
     return load
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
 def test_a_hazard_is_refused_or_only_warned_of_where_it_ran_before(load, caplog, advice, refused_on, body):
     finding = rf"shop\.py:\d+: .*{advice}"
@@ -75,6 +76,7 @@ def test_the_line_is_that_of_the_use(load):
         load("pass\nself.items.append(uuid.uuid4())")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("body", HARMLESS)
 def test_harmless_code_is_accepted_and_runs(load, caplog, body):
     assert load(body).change() is None and not caplog.records
@@ -127,6 +129,7 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         load("type(self).count = 1").change()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("setup", "body", "advice"),
     [

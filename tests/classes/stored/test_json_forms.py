@@ -113,6 +113,7 @@ def test_a_value_has_the_same_form_in_a_snapshot_and_in_a_message(value, form):
     assert plain_to_json(Box.types.encode(value)) == form
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(
     st.recursive(

@@ -40,6 +40,7 @@ print(ascii([played(*each) for each in ast.literal_eval(sys.stdin.read())]))
 """
 
 
+@pytest.mark.slow
 def test_a_new_process_continues_from_any_snapshot_with_equal_states_and_effects():
     cases, expected = [], []
     for random in map(Random, range(40)):
@@ -158,6 +159,7 @@ def test_each_defaultdict_is_loaded_with_its_own_factory():
     assert [each["x"] for each in vars(loaded).values()] == [1, 2, {"a": 3}, counter(), 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "model"])
 def test_storing_and_loading_an_object_runs_none_of_its_hooks(form):
     ran = []
@@ -228,6 +230,7 @@ def test_a_descriptor_that_writes_to_the_dict_of_a_stored_object_is_tracked():
     assert subject.value.size == reloaded(subject).value.size == 14
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("one", "other", "effects"),
     [

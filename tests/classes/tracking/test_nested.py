@@ -73,6 +73,7 @@ class Shop(raftplug.Replicated):
         return self.orders.add()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_nested_objects_roll_back_have_timers_and_pass_through_snapshots(tmp_path, is_keyed):
     shops = [Driven(Shop, tmp_path / name if is_keyed else None) for name in "12"]

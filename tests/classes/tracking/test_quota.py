@@ -111,6 +111,7 @@ CALLS = st.lists(st.tuples(STEPS, st.sampled_from([None, None, None, None, -99, 
 GARBAGE = ("link", 0, None), ("new", 7, None), ("new", 0, -99)  # A dropped cycle, and then growth over the quota.
 
 
+@pytest.mark.slow
 @example([([["new", 0, 0, 0]], None)] * 5 + [([[op, 0, 0, number]], room) for op, number, room in GARBAGE], False)
 @given(CALLS, st.booleans())
 def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
@@ -133,6 +134,7 @@ def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
         assert one.machine.state.size.settle() == shown(reloaded(one))
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(CALLS)
 def test_size_of_keyed_objects_does_not_depend_on_the_cache(calls):
@@ -166,6 +168,7 @@ def test_state_over_its_quota_can_be_overwritten_and_shrink(graph):
     assert 2_000 < shown(graph) < 3_000
 
 
+@pytest.mark.slow
 def test_dropped_cycles_stop_counting_far_below_the_quota(graph):
     graph.call("a", "ring", 0, 900)
     size = shown(graph)
@@ -198,6 +201,7 @@ def walks():
     return [*found, walked.call_count]
 
 
+@pytest.mark.slow
 def test_a_call_walks_a_bounded_part_of_a_large_state_and_a_refusal_not_the_collection_of_a_removed_child():
     by_calls, by_refusal = in_python_core(walks)
     assert by_calls < 3_000 and by_refusal < 10
@@ -219,6 +223,7 @@ def history(runs):
     return found
 
 
+@pytest.mark.slow
 def test_both_cores_give_equal_sizes_checksums_and_snapshots():
     if raftplug.core.compiled_classes() is None:
         pytest.skip("this process runs the Python core")
@@ -229,6 +234,7 @@ def test_both_cores_give_equal_sizes_checksums_and_snapshots():
     assert compiled[1:] == interpreted[1:] and len(compiled) > 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["measure", "track", "load"])
 def test_compiled_code_lets_other_threads_run_while_it_handles_a_large_state(work):
     if (compiled := raftplug.core.compiled_classes()) is None:
@@ -296,6 +302,7 @@ def test_each_kind_of_value_counts_the_same_in_every_release():
         assert shown(one) - empty == size, value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "calls",
     [

@@ -269,6 +269,7 @@ class Pair:
 
 
 # A keyed object is stored in the format of a snapshot, which every case goes through, so a sample suffices for it.
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("case", "is_keyed"), [(case, False) for case in CASES] + [(case, True) for case in CASES[::7]]
 )
@@ -300,6 +301,7 @@ def test_a_record_behaves_as_in_plain_python(case, is_keyed, imported, tmp_path)
         pair.compare()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("case", CACHING)
 def test_a_record_with_a_cache_is_refused_with_the_reason(case, imported):
     with pytest.raises(RaftplugError, match=r"cache .*outlast changes|no part of the state; use @property"):

@@ -250,6 +250,7 @@ EDGES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("initial", EDGES)
 def test_at_its_edges_a_tracked_value_equals_an_ordinary_one(initial):
     tracked, plain = Holder(), object.__new__(Untracked)

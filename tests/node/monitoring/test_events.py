@@ -273,6 +273,7 @@ def test_processes_tell_in_a_line_who_leads_who_is_a_member_and_who_is_silent(cl
     cluster.nodes[leader].wait_for_line(rf"^{leader}: voters (?=.*{leader})(?=.*{other}).*; learners {gone}$")
 
 
+@pytest.mark.slow
 def test_snapshots_members_divergence_and_slowness_are_told_over_a_real_server(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -73,6 +73,7 @@ def test_a_stuck_disk_is_reported_until_it_answers(tmp_path, monkeypatch, is_idl
         assert cluster.codes("n1") == set() and written.done()
 
 
+@pytest.mark.slow
 def test_the_time_of_a_backup_survives_restarts_and_lost_volumes(tmp_path):
     with Deployment(tmp_path, settings=Settings(max_backup_age_ms=15_000)) as cluster:
         cluster.start().client().propose(1)
@@ -113,6 +114,7 @@ def test_a_chain_expires_with_its_first_certificate_and_authorities_with_their_l
     assert [each.expires for each in expiries(str(both), str(both))] == [soon, late]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("user", ["raftplug_http", "raftplug_tcp"])
 def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tmp_path, user):
     pytest.importorskip(user)

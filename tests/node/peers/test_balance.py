@@ -21,6 +21,7 @@ def led(d):
     return Counter(d.nodes["n1"].leaders().values())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("end", [Deployment.stop, Deployment.kill])
 def test_leaders_are_spread_after_a_rolling_restart(d, end):
     for id in IDS:
@@ -31,12 +32,14 @@ def test_leaders_are_spread_after_a_rolling_restart(d, end):
     assert all(3 <= led(d)[id] <= 7 for id in IDS), led(d)
 
 
+@pytest.mark.slow
 def test_a_reluctant_node_asks_for_no_group(d):
     d.restart("n3", settings=Settings(lead_reluctance=1))
     d.sleep(6)
     assert not led(d)["n3"]
 
 
+@pytest.mark.slow
 def test_leaders_stay_where_an_operator_has_put_them(d):
     d.sleep(15)
     for group in GROUPS:

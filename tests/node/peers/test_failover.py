@@ -91,6 +91,7 @@ def test_probes_add_no_frames_and_wake_no_group(core):
     assert all(peer["round_trip_us"] <= 2000 for peer in world.driver(leader).status()["peer_states"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
 @pytest.mark.parametrize(("is_reported", "within_ms"), [(True, 15), (False, 515)])
 def test_the_successor_is_elected_at_once_in_one_term(core, quiesce_after_ms, is_reported, within_ms):
@@ -118,6 +119,7 @@ def test_a_late_report_to_a_follower_that_lags_delays_the_election_by_a_round(co
     world.until(lambda: world.leader() == ahead, 50)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes(core, order):
     for apart_ms in range(0, 130, 7):
@@ -198,6 +200,7 @@ def test_a_client_learns_of_the_new_leader_before_its_retry_timer(core, age_ms):
     assert future.result(0) == 2
 
 
+@pytest.mark.slow
 def test_elections_back_off_until_a_slow_network_has_a_lasting_leader(core):
     world = Links(core, settings=Settings(election_timeout_ms=50, heartbeat_ms=10, quiesce_after_ms=20))
     world.delay(60)

@@ -38,6 +38,7 @@ class Checked(World):
         self.cut.add(self.first)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("count", "pause_ms", "within_ms"), [(0, 0, 70), (2, 0, 70), (100, 0, 70), (10, 150, 170)])
 def test_a_client_of_any_age_and_pace_soon_reaches_the_successor(core, count, pause_ms, within_ms):
     world = Checked(core)
@@ -49,6 +50,7 @@ def test_a_client_of_any_age_and_pace_soon_reaches_the_successor(core, count, pa
     assert future.result(0) == count + 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("asker", ["client", "follower"])
 def test_a_waiting_request_reveals_the_end_of_an_idle_leader(core, asker):
     world = Checked(core)
@@ -74,6 +76,7 @@ def test_one_slow_answer_does_not_delay_the_next_failover(core):
     world.until(world.ask(client, ADD).done, 70)
 
 
+@pytest.mark.slow
 def test_a_follower_that_has_restarted_tells_a_busy_client_that_it_leads(core):
     world = Checked(core)
     client = world.client()
@@ -93,6 +96,7 @@ def test_a_report_to_one_follower_has_the_others_check(core):
     world.until(world.leader, 70)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
 def test_a_leader_that_is_idle_or_answers_is_not_checked(core, quiesce_after_ms):
     world = Checked(core, quiesce_after_ms=quiesce_after_ms)

@@ -72,6 +72,7 @@ def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
     assert world.frames_in(2000) == 12 and world.raft(leader).term == term
 
 
+@pytest.mark.slow_cases
 def test_nobody_rests_beside_a_node_that_does_not(core):
     world = Resting(core)
     *_, other = world.settled()
@@ -84,6 +85,7 @@ def test_nobody_rests_beside_a_node_that_does_not(core):
         assert world.frames_in(3000) == 180 and not world.alarms()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asker", ["client", "follower", "reader", "nobody"])
 def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
     for seed in range(SEEDS):
@@ -129,6 +131,7 @@ def test_requests_for_the_status_end_no_rest(core):
         assert world.frames_in(1000) < 12  # Nodes that are awake send 60.
 
 
+@pytest.mark.slow_cases
 def test_an_idle_client_sleeps_and_then_finds_the_present_leader_at_once(core):
     world = Resting(core)
     leader, *_ = world.settled()
@@ -154,6 +157,7 @@ class Timed(Counter):
         pass
 
 
+@pytest.mark.slow
 def test_nobody_rests_in_the_last_seconds_before_a_deadline(core):
     world = Resting(core, machine=Timed)
     world.elect()
@@ -186,6 +190,7 @@ class Counted(Resting):
         return super()._drop(source, target, message)
 
 
+@pytest.mark.slow_cases
 def test_a_parked_watch_costs_only_its_answers(core):
     world = Resting(core, machine=Watched)
     world.settled()
@@ -194,6 +199,7 @@ def test_a_parked_watch_costs_only_its_answers(core):
     assert world.frames_in(12_000) == 12 * 6 + 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("work", ["mirror", "read", "write"])
 def test_occasional_work_ends_no_rest(core, work):
     world = Counted(core, machine=Watched)
@@ -213,6 +219,7 @@ def test_occasional_work_ends_no_rest(core, work):
     assert world.links[one, other] == 10 and world.links[leader, other] <= 10 + 4 * each
 
 
+@pytest.mark.slow
 def test_a_distant_deadline_ends_no_rest(core):
     world = Counted(core, machine=Distant)
     leader, one, other = world.settled()
@@ -223,6 +230,7 @@ def test_a_distant_deadline_ends_no_rest(core):
     assert world.links[one, other] == 10 and world.raft(leader).log.last_index > last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", ["leader", "followers"])
 def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(core, silent):
     for pause in range(5, 450, 55):
@@ -238,6 +246,7 @@ def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(c
         assert all(world.nodes[id].inspect().lost == set(cut) for id in live), pause
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_group_quiesces_although_its_followers_agree_in_different_rounds(core, late):
     world = Resting(core)

@@ -61,6 +61,7 @@ def six(both):
     return both
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("moved", "kept", "new"), ["bac", "ab0"])
 def test_a_group_is_founded_once_by_sides_that_cannot_see_each_other(both, moved, kept, new):
     move(both, moved)
@@ -73,6 +74,7 @@ def test_a_group_is_founded_once_by_sides_that_cannot_see_each_other(both, moved
     assert has_one_log(both, new, IDS + NEW)
 
 
+@pytest.mark.slow
 def test_a_group_is_founded_outside_the_deciding_one_and_listed_by_all(six):
     restart(six, NEW, "0b")
     assert has_one_log(six, "0", NEW) and six.voters("0") == list(NEW)
@@ -84,6 +86,7 @@ def test_a_group_is_founded_outside_the_deciding_one_and_listed_by_all(six):
         six.client().remove_group("0")
 
 
+@pytest.mark.slow
 def test_a_removed_decider_passes_its_role_on_and_can_come_back(six):
     six.client("b").remove_group("a", force=True)
     six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
@@ -96,6 +99,7 @@ def test_a_removed_decider_passes_its_role_on_and_can_come_back(six):
     assert six.nodes["n1"].read(None, group="a") == [1] and not six.nodes["n1"].status("c")["voters"]
 
 
+@pytest.mark.slow
 def test_a_lost_decider_is_replaced_only_on_the_operators_word(six):
     for id in IDS:
         six.kill(id)
@@ -108,6 +112,7 @@ def test_a_lost_decider_is_replaced_only_on_the_operators_word(six):
     assert has_one_log(six, "c", NEW)
 
 
+@pytest.mark.slow
 def test_a_decider_that_was_left_out_does_not_decide_when_it_returns(both):
     restart(both, IDS, "b")
     both.sleep(2)
@@ -120,6 +125,7 @@ def test_a_decider_that_was_left_out_does_not_decide_when_it_returns(both):
     assert not both.nodes["n1"].status("c")["voters"]
 
 
+@pytest.mark.slow
 def test_a_node_that_has_left_every_group_does_not_join_a_new_one(both):
     both.stop("n3")
     for group in "ab":
@@ -129,12 +135,14 @@ def test_a_node_that_has_left_every_group_does_not_join_a_new_one(both):
     assert both.voters("c") == ["n1", "n2"]
 
 
+@pytest.mark.slow
 def test_files_may_alternate_between_groups(both):
     for names in ("bc", "ad", "ce"):
         restart(both, IDS, names)
         assert has_one_log(both, names[1], IDS)
 
 
+@pytest.mark.slow
 def test_a_group_is_founded_once_on_overlapping_groups(both):
     move(both, "b", 2)
     both.stop()
@@ -142,6 +150,7 @@ def test_a_group_is_founded_once_on_overlapping_groups(both):
     assert has_one_log(both, "c", (*IDS, "n4", "n5"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_file", [False, True])
 @pytest.mark.parametrize(("removed", "kept"), ["ab", "ba"])
 def test_a_removed_group_stops_no_later_node(both, tmp_path, removed, kept, is_in_file):
@@ -166,6 +175,7 @@ def test_a_removed_group_stops_no_later_node(both, tmp_path, removed, kept, is_i
         assert has_one_log(new.start("n1"), "d", ["n1"])
 
 
+@pytest.mark.slow
 def test_a_node_that_only_left_another_group_joins_a_new_one(six):
     six.client("b").remove_group("a", force=True)
     six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
@@ -175,6 +185,7 @@ def test_a_node_that_only_left_another_group_joins_a_new_one(six):
     assert has_one_log(six, "c", IDS + NEW)
 
 
+@pytest.mark.slow
 def test_a_removed_group_does_not_let_a_removed_node_into_a_new_one(both):
     both.client().remove_group("b", force=True)
     both.stop("n3")

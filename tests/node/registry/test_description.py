@@ -56,6 +56,7 @@ def test_the_machine_is_stored_before_the_first_write_of_a_sole_voter_is_acknowl
             one.start("n1", groups={"a": Shredder})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [("n1",), IDS])
 def test_a_machine_that_rejects_a_whole_log_without_a_name_is_refused_and_changes_nothing(tmp_path, monkeypatch, ids):
     class Deaf(Shredder):
@@ -107,6 +108,7 @@ def test_two_nodes_that_disagree_store_no_machine_and_report_it(tmp_path):
         assert "machine_differs" not in two.codes("n1")
 
 
+@pytest.mark.slow
 def test_a_renamed_machine_is_rolled_out_and_then_replaces_the_old_name(three):
     three.roll(groups={"a": Journal}, renamed={"Ledger": "Journal"})
     three.roll(renamed=None)
@@ -117,6 +119,7 @@ def test_a_renamed_machine_is_rolled_out_and_then_replaces_the_old_name(three):
         three.restart("n1", groups={"a": Ledger})
 
 
+@pytest.mark.slow
 def test_a_rename_that_is_not_complete_can_be_taken_back(three):
     for id in ("n1", "n2"):
         three.restart(id, groups={"a": Journal}, renamed={"Ledger": "Journal"})
@@ -170,6 +173,7 @@ def test_the_description_outlasts_any_number_of_former_members():
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["staging", ""])
 def test_a_new_node_without_the_name_does_not_join_a_named_cluster(prod, name):
     with pytest.raises(WrongDirectory, match="served by the cluster 'prod'"):
@@ -217,6 +221,7 @@ def test_a_client_of_another_name_is_refused(prod, monkeypatch):
         assert client.read(None) == prod.client().read(None) == [1]
 
 
+@pytest.mark.slow
 def test_a_cluster_gains_a_name_and_is_renamed_by_rolling_restarts(three):
     three.roll(cluster="prd")
     assert [three.nodes[id].status()["cluster"] for id in IDS] == ["prd"] * 3
@@ -236,6 +241,7 @@ def test_one_misspelt_name_does_not_name_the_cluster(three):
 # -- copies ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flushed", [False, True])
 def test_copies_of_running_nodes_are_refused(three, flushed):
     copies = {id: three.copy(id) for id in IDS}
@@ -275,6 +281,7 @@ def test_a_restart_after_a_kill_waits_for_nothing(three):
 # -- guesses -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_waiting_node_moves_to_the_cluster_when_it_sees_it(three, restarts):
     three.roll(groups={"a": Ledger, "b": Ledger})  # The address no longer follows from the file.
@@ -300,6 +307,7 @@ _NAMES = st.text("ab", min_size=1, max_size=2)
 _MACHINES = st.builds(MachineName, st.text("ab", max_size=1), st.tuples(_NAMES))
 
 
+@pytest.mark.slow
 @given(st.lists(_PLAIN, min_size=4, max_size=7))
 def test_any_data_reads_as_a_description_and_as_a_profile_or_as_none(data):
     description = description_of(core.Configuration(["n1"], description=codec.encode(data)))
@@ -308,6 +316,7 @@ def test_any_data_reads_as_a_description_and_as_a_profile_or_as_none(data):
     assert profile is None or Profile.from_plain(profile.plain()) == profile
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         Description,

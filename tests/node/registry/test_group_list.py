@@ -30,6 +30,7 @@ def announced(deployment):
     return {group for record in deployment.hub.records.values() for group in record["groups"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auto_join", [False, True])
 def test_a_group_is_founded_once_a_majority_has_it_and_is_hidden_until_then(three, auto_join):
     three.restart("n1", groups=BOTH, auto_join=auto_join)
@@ -44,6 +45,7 @@ def test_a_group_is_founded_once_a_majority_has_it_and_is_hidden_until_then(thre
     assert three.states() == {"a": "active", "b": "active"} and not three.codes("n3", "b")
 
 
+@pytest.mark.slow
 def test_a_group_is_founded_on_the_present_members_whatever_peers_says(three):
     for new, old in (("n4", "n1"), ("n5", "n2")):
         three.start(new).until(lambda new=new: three.has_caught_up(new))
@@ -75,6 +77,7 @@ def test_a_group_with_two_machines_waits_for_a_majority_of_one(three):
     assert three.states()["b"] == "waiting"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", ["a", "b"])
 @pytest.mark.parametrize("replaced", [2, 3])
 def test_a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again(both, left, replaced):
@@ -94,6 +97,7 @@ def test_a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_ag
         assert both.start("n3").nodes["n3"].read(None, group=left) == [{"a": 1, "b": 2}[left]]
 
 
+@pytest.mark.slow
 def test_an_added_group_is_not_founded_again_either(three):
     three.roll(groups=BOTH)
     three.client("b").propose(2)
@@ -113,6 +117,7 @@ def test_recover_does_not_found_a_group_that_the_survivor_never_had(three):
     assert [each["group"] for each in recover(three.root / "n1", "n1")] == ["a"]
 
 
+@pytest.mark.slow
 def test_without_bootstrap_a_group_needs_an_operator(three):
     three.roll(bootstrap=False, auto_join=False)
     with pytest.raises(InvalidArgument, match="raftplug groups add b"):
@@ -123,6 +128,7 @@ def test_without_bootstrap_a_group_needs_an_operator(three):
     assert three.voters("b") == list(IDS)
 
 
+@pytest.mark.slow
 def test_auto_join_alone_founds_no_group(three):
     three.roll(bootstrap=False, groups=BOTH)
     three.sleep(2)
@@ -131,6 +137,7 @@ def test_auto_join_alone_founds_no_group(three):
     assert three.voters("b") == list(IDS)
 
 
+@pytest.mark.slow
 def test_a_group_in_use_is_removed_only_by_force_and_comes_back_with_its_data(both):
     with pytest.raises(InvalidArgument, match="configured on n1, n2, n3"):
         both.client().remove_group("b")
@@ -143,6 +150,7 @@ def test_a_group_in_use_is_removed_only_by_force_and_comes_back_with_its_data(bo
     assert both.client("b").read(None) == [2]
 
 
+@pytest.mark.slow
 def test_the_first_group_can_be_removed_and_others_added_afterwards(both):
     both.roll(groups={"b": Ledger})
     both.client("b").remove_group("a")
@@ -169,6 +177,7 @@ def test_members_that_lack_a_group_are_named(both):
     assert row["lacks_nodes"] and not row["waiting"]
 
 
+@pytest.mark.slow
 def test_a_removed_group_causes_no_warning(both, caplog):
     both.roll(groups={"a": Ledger})
     assert "not started: b" in caplog.text
@@ -191,6 +200,7 @@ def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_o
         assert new.client("b").read(None) == [2]
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_logs_nothing_more(both):
     both.sleep(3)
     before = [both.nodes["n1"].status(group)["last"] for group in BOTH]

@@ -62,6 +62,7 @@ def test_a_mistaken_node_is_refused_and_clients_keep_their_cluster(start, url, t
         assert client.propose({"add": 1}) == 2
 
 
+@pytest.mark.slow
 def test_a_sole_founder_that_lost_its_volume_joins_the_cluster_that_has_grown(start, url, tmp_path):
     nodes = [start(id, peers=["n1"], auto_join=True) for id in IDS]
     add(nodes[0])
@@ -88,6 +89,7 @@ def test_clients_ignore_a_node_without_a_cluster():
     assert list(discovery.nodes) == ["n1"]
 
 
+@pytest.mark.slow
 def test_each_change_by_hand_covers_all_groups_and_can_be_repeated(start, url, tmp_path):
     def change(*words):
         outputs = [succeeded(invoke("members", *words, "--url", url, "--json")).stdout for _ in range(2)]

@@ -17,7 +17,6 @@ from raftplug.node.start.recovery import commit, sole_voter
 from raftplug.storage.interface import Write
 from raftplug.wire.frames import Sender, decode_frame
 from support import world as worlds
-from support.cores import other_core_is_slow
 from support.world import GROUP, IDS
 
 
@@ -72,6 +71,7 @@ def test_each_founding_of_the_same_names_has_its_own_id_and_all_nodes_know_it(co
         assert configuration.directory_ids == {node: world.storages[node].identity.directory_id for node in IDS}
 
 
+@pytest.mark.slow
 def test_frames_of_another_cluster_of_the_same_names_change_nothing(core: Any) -> None:
     """Of its founding, of its elections, entries and answers; whenever they come, with whatever term."""
     theirs = World(core, seed=2)
@@ -172,6 +172,7 @@ def test_a_founder_that_knows_no_id_hears_a_node_that_knows_it_again_after_its_r
     world.until(lambda: world.id(late) == founded)
 
 
+@pytest.mark.slow
 def test_a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to_do(core: Any) -> None:
     """By itself: it need not be told that the others know another one."""
     world = World(core)
@@ -287,8 +288,8 @@ def forget_clients(world: World, count: int = 10_050) -> None:
             world.nodes[node].receive(sender.encode(node, [(group_number(GROUP), REQUEST, b"")]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgotten", [False, True])
-@other_core_is_slow
 def test_a_recorded_request_to_change_members_changes_nothing_again(core: Any, forgotten: bool) -> None:
     world = World(core)
     world.founded()
@@ -333,7 +334,7 @@ def test_a_recorded_request_to_hand_over_moves_no_leadership_again(core: Any) ->
     assert world.raft(leader).transferee is None
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on(core: Any) -> None:
     world = World(core)
     world.founded()
@@ -351,6 +352,7 @@ def test_a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on(core: Any)
     assert client.inspect().boot == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("entries", [False, True])
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_directory_whose_terms_are_used_up_can_be_recovered(core: Any, entries: bool, snapshot: bool) -> None:
@@ -401,6 +403,7 @@ def test_a_removed_member_that_comes_back_on_a_new_disk_has_lost_nothing(core: A
     world.until(lambda: world.machines["n3"].value == 5)
 
 
+@pytest.mark.slow
 def test_a_client_goes_on_with_a_cluster_that_was_recovered(core: Any) -> None:
     """`Simulation(6, operations=1_050)`: clients of before asked for ever."""
     world = World(core)
@@ -437,6 +440,7 @@ def test_a_client_finds_a_recovered_cluster_whose_node_had_the_id_before_in_its_
     assert world.result(world.ask(world.client(), {"add": 1})) == 1
 
 
+@pytest.mark.slow_cases
 def test_a_client_of_a_wiped_cluster_writes_nothing_to_the_next_one_and_is_told_to_open_another(core: Any) -> None:
     world = World(core)
     world.founded()
@@ -452,6 +456,7 @@ def test_a_client_of_a_wiped_cluster_writes_nothing_to_the_next_one_and_is_told_
     assert world.machines[world.elect()].value == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ahead", [2_000, 1 << 40, LIMIT - 2])
 def test_a_forged_frame_far_ahead_keeps_no_node_from_being_heard(core: Any, ahead: int) -> None:
     """Of one, the true frames of its sender were refused until that was restarted; so nodes were deaf to a leader."""

@@ -69,6 +69,7 @@ class Fleet(World):
         return " ".join(self.driver(id).status()["problems"])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("evidence", ["frames", "records", "none"])
 def test_two_lost_volumes_found_no_second_cluster(core, evidence):
     world = Fleet(core)
@@ -83,6 +84,7 @@ def test_two_lost_volumes_found_no_second_cluster(core, evidence):
     assert "founds no cluster" in world.problems(world.first)
 
 
+@pytest.mark.slow_cases
 def test_two_lost_volumes_are_no_quorum_and_an_old_one_brings_it_back(core):
     world = Fleet(core)
     old = world.copy(world.second)
@@ -127,6 +129,7 @@ def test_a_cluster_whose_volumes_are_all_new_is_founded_again(core):
     assert world.result(world.propose(world.elect(), {"add": 1})) == 1
 
 
+@pytest.mark.slow_cases
 def test_a_lost_volume_and_a_new_node_join_all_groups_as_learners_first(core):
     world = Fleet(core, groups=(GROUP, "other"))
     world.hub.records.clear()
@@ -139,6 +142,7 @@ def test_a_lost_volume_and_a_new_node_join_all_groups_as_learners_first(core):
     assert world.members().voters == (*IDS, "n4") and not world.members().departed and not world.stopped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["voter", "learner", "witness"])
 def test_a_replacement_keeps_the_role_though_all_crash_at_each_step(core, role):
     world = Fleet(core, witnesses=["n3"] if role == "witness" else [])
@@ -183,6 +187,7 @@ def test_a_replaced_directory_that_comes_back_stops(core):
     assert isinstance(world.stopped[id], WrongDirectory) and world.members() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("during_replacement", [False, True])
 def test_a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node(core, during_replacement):
     world = Fleet(core)

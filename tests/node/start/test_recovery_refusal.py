@@ -30,6 +30,7 @@ def files(site):
     return {path: path.read_bytes() for path in (site.root / "n1").rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("source", ["option", "environment", "file"])
 def test_it_refuses_beside_a_quorum_and_changes_nothing(site, source):
     before, config = files(site), site.root / "raftplug.toml"
@@ -41,6 +42,7 @@ def test_it_refuses_beside_a_quorum_and_changes_nothing(site, source):
     assert site.start("n1").client().read(None) == ["older", "newer"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("rest", ["killed", "a minority", "empty nodes", "forced", "no transport"])
 def test_it_recovers_soon_if_it_sees_no_quorum_or_is_forced(site, rest):
     for id in {"killed": ("n2", "n3"), "a minority": ("n2",), "empty nodes": ("n2", "n3")}.get(rest, ()):
@@ -75,6 +77,7 @@ def test_a_second_survivor_is_not_recovered_beside_the_first(site):
     assert "(n1 answered)" in recover(site, "--redis", site.url, id="n2").stderr
 
 
+@pytest.mark.slow
 def test_a_quorum_of_a_group_on_other_nodes_counts(tmp_path):
     with Deployment(tmp_path, dict.fromkeys("ab", Ledger)) as site:
         site.start().client("a").propose("a", 30)

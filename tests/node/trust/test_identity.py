@@ -11,7 +11,6 @@ from raftplug.errors import WrongDirectory
 from raftplug.storage.records import MemoryStorage
 from raftplug.wire.frames import decode_frame
 from support import groups as many_groups
-from support.cores import other_core_is_slow
 from support.processes import PEERS
 
 OLDER = "a frame of an older or copied data directory of 'n1'"
@@ -62,6 +61,7 @@ def test_a_restarted_node_is_heard_at_once(world: World) -> None:
     assert all(OLDER not in world.nodes[id].refused for id in PEERS)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("restarted", [(), ("n2", "n3")])
 def test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_what_to_do(
     world: World, restarted: tuple[str, ...]
@@ -82,6 +82,7 @@ def test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_wh
     assert world.result(world.propose("n2", 1, group=world.names[0])) == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("restarted", [(), ("n2", "n3")])
 def test_of_a_directory_and_its_copy_the_one_that_was_started_first_stops(
     world: World, restarted: tuple[str, ...]
@@ -153,6 +154,7 @@ def test_a_refused_frame_is_answered_once_and_to_its_own_life_only(world: World)
     assert bodies == [frame.directory_id + frame.nonce.to_bytes(8, "little")]
 
 
+@pytest.mark.slow_cases
 def test_an_older_file_is_refused_however_often_it_was_started(world: World) -> None:
     """A counter alone would be overtaken: by a supervisor that starts it again and again while no Redis is there."""
     older = world.copy("n1")
@@ -168,6 +170,7 @@ def test_an_older_file_is_refused_however_often_it_was_started(world: World) -> 
     assert any(OLDER in loop.refused for loop in world.nodes.values())
 
 
+@pytest.mark.slow
 def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(world: World) -> None:
     older = world.copy("n1")
     for _ in range(3):
@@ -181,7 +184,7 @@ def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(wo
         world.run(2_000)
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_who_was_not_heard_for_many_lives_and_whose_first_frames_are_lost_is_asked_and_believed(world: World) -> None:
     world.cut.add("n1")
     for _ in range(150):

@@ -52,6 +52,7 @@ def test_a_new_strict_group_seals_its_first_answer_also_while_a_member_is_silent
     assert [seal.act for _, seal in seals_in(log, 0, log.last_index)] == [Act.REVOKE, Act.SEAL]
 
 
+@pytest.mark.slow
 def test_a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code(core):
     class Picky(Bank):
         def set_snapshot(self, snapshot):
@@ -92,6 +93,7 @@ def test_a_state_that_does_not_load_is_not_reported_as_copied_and_has_its_own_re
     assert "installed" not in [each["kind"] for name, each in fleet.events if name == "raftplug_snapshot"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_field", [False, True])
 def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
     before, after = make_dataclass("Account", []), make_dataclass("Account", [("seq", int, 0)] * is_field)
@@ -140,6 +142,7 @@ def test_a_strict_answer_follows_its_committed_seal(core):
     assert raft.log.kind_at(raft.commit) == SEAL and fleet.acts() == [Act.REVOKE, Act.SEAL]
 
 
+@pytest.mark.slow_cases
 def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(core):
     fleet = Fleet(core)
     del fleet.nodes[edited := fleet.followers[0]]  # A clean stop would have the grant revoked.
@@ -153,6 +156,7 @@ def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(cor
     assert shown - {0} == {10}
 
 
+@pytest.mark.slow_cases
 def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
     fleet, told = Fleet(core), []
     for machine in (doubling, Bank):
@@ -164,6 +168,7 @@ def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
     assert not any(map(fleet.problems, IDS)) and all("[old]" in fleet.driver(id).status()["code"] for id in IDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_ms", [0, 500])
 @pytest.mark.parametrize(
     ("old", "new"),
@@ -188,6 +193,7 @@ def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(c
     assert fleet.values() == [5, 5, 5]
 
 
+@pytest.mark.slow_cases
 def test_a_group_is_not_writable_from_the_moment_that_all_members_differ(core):
     fleet = Fleet(core, Bank)
     fleet.add(5)
@@ -214,6 +220,7 @@ def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(core)
     assert fleet.values() == [5, 5]
 
 
+@pytest.mark.slow
 def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
     def poisoned(value):
         if value > 10:
@@ -234,6 +241,7 @@ def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
     assert fleet.values() == [205] * 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("restarts", [False, True])
 def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, restarts):
     fleet = Fleet(core)
@@ -252,6 +260,7 @@ def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, re
     assert fleet.values() == [told] * 3 == [20] * 3
 
 
+@pytest.mark.slow_cases
 def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(core):
     fleet = Fleet(core)
     edited = fleet.followers[0]
@@ -263,6 +272,7 @@ def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(
     assert fleet.add(0, edited) == 10
 
 
+@pytest.mark.slow_cases
 def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):
     fleet = Fleet(core)
     present, away = fleet.followers
@@ -281,6 +291,7 @@ def test_the_jobs_of_a_backlog_share_a_seal(core):
     assert fleet.acts().count(Act.SEAL) <= 5
 
 
+@pytest.mark.slow
 def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapshot(core):
     class Unable(Bank):
         def set_snapshot(self, snapshot):
@@ -297,6 +308,7 @@ def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapsho
         fleet.result(fleet.ask(fleet.client(), 1))
 
 
+@pytest.mark.slow
 def test_a_client_is_told_which_code_is_needed(core):
     fleet = Fleet(core)
     fleet.add(5)
@@ -307,6 +319,7 @@ def test_a_client_is_told_which_code_is_needed(core):
     assert needs_code({"leader": fleet.leader(), "nodes": [fleet.driver(id).status() for id in IDS]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Bank, Plain])
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_changed_outcomes_are_accepted_once_and_for_all(core, kind, loses_power):
@@ -328,6 +341,7 @@ def test_changed_outcomes_are_not_accepted_while_a_member_has_the_state(core):
     assert fleet.values() == [5, 5, 5]
 
 
+@pytest.mark.slow_cases
 def test_a_harmless_edit_takes_over_unsealed_entries_unless_a_record_is_incomplete(core):
     fleet = Fleet(core)
     fleet.add(5)
@@ -400,6 +414,7 @@ def test_an_edit_of_a_machine_without_snapshots_ends_at_its_first_node(core):
         fleet.run(1_000)
 
 
+@pytest.mark.slow_cases
 def test_a_replica_that_has_differed_with_equal_code_shows_only_sealed_states(core):
     fleet = Fleet(core, Digested)
     wrong = fleet.followers[0]
@@ -410,6 +425,7 @@ def test_a_replica_that_has_differed_with_equal_code_shows_only_sealed_states(co
         assert fleet.add(1) == fleet.result(fleet.read(wrong)) == value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_a_verdict_outlasts_a_restart_though_the_wrong_state_is_saved(core, on_disk):
     class Stored(Digested):
@@ -463,6 +479,7 @@ def account(**members):
     return type(Account)("Account", (Account,), members)
 
 
+@pytest.mark.slow
 def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core):
     def broken(self, old_version):
         self.value = -1
@@ -483,6 +500,7 @@ def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core)
     assert fleet.add(["add", 1]) == 301 and not any(map(fleet.problems, IDS))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
     @dataclass(frozen=frozen)
@@ -508,6 +526,7 @@ NUMBERS = st.integers(-1, 2**63 - 1)
 CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text(), st.none(), st.none(), st.none())
 
 
+@pytest.mark.slow
 @given(st.builds(Seal, st.sampled_from(Act), CODES, st.builds(Sums, *[NUMBERS] * 4), st.booleans()))
 def test_a_seal_is_read_as_it_was_written(seal):
     assert Seal.decode(seal.encode()) == seal
@@ -523,6 +542,7 @@ def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
         assert Seal.decode(data).act == data[0]
 
 
+@pytest.mark.slow_cases
 def test_a_result_that_was_held_for_a_replaced_state_is_never_shown(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
     assert fleet.add(1) == 1

@@ -29,6 +29,7 @@ def stop_under_writes(fleet, *ids):
     return max((each.result(0) for each in futures if each.done() and not each.exception(0)), default=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(Bank, doubling), (Plain, harmless)])
 @pytest.mark.parametrize("order", [[[0], [1]], [[1], [0]], [[0, 1]]])
 @pytest.mark.parametrize("away", ["stopped", "crashed follower", "crashed leader"])
@@ -99,6 +100,7 @@ def test_a_stop_executes_what_a_lost_leader_has_sealed(core):
     assert fleet.add(1) == 7
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("witnesses", [(), ("n3",)])
 def test_no_leader_grants_until_the_stopped_voter_returns(core, witnesses):
     fleet = Fleet(core, witnesses=witnesses)
@@ -115,6 +117,7 @@ def test_no_leader_grants_until_the_stopped_voter_returns(core, witnesses):
     fleet.until(fleet.driver(fleet.elect()).agreement.verifier.has_grant, 500)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("old", "new"), [(Bank, doubling), (Plain, harmless)])
 def test_a_replica_and_a_witness_serve_with_new_code_after_clean_stops(core, old, new):
     fleet = Fleet(core, old, witnesses=["n3"])
@@ -132,6 +135,7 @@ def test_a_sole_voter_ends_its_grant_since_a_learner_may_have_shown_more(core, v
     assert a.verifier.is_leaving == leaves
 
 
+@pytest.mark.slow_cases
 def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
     class Stable(Bank):
         stable_transitions = True
@@ -148,6 +152,7 @@ def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
     assert fleet.now - began < 1_000_000
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("parts", "is_saved"), [([b" "] * 30, True), ((b"" for _ in count()), False)])
 def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, parts, is_saved):
     fleet = Fleet(core, Streaming)
@@ -160,6 +165,7 @@ def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, pa
     assert LIMIT_US < fleet.now - began < (4 if is_saved else 2) * LIMIT_US
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("took_us", "is_saved"), [(CAPTURE_US // 2, True), (2 * CAPTURE_US, False)])
 def test_one_call_for_a_snapshot_gets_a_minute(core, took_us, is_saved):
     def apply(job, done):

@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ def as_release_040():
     return mock.patch("raftplug.replica.assembly.identity_of", earlier)
 
 
+@pytest.mark.slow_cases
 def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
@@ -56,6 +58,7 @@ def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
     assert fleet.values() == [3] * 3
 
 
+@pytest.mark.slow_cases
 def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
@@ -68,6 +71,7 @@ def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
     assert not is_granted(fleet)
 
 
+@pytest.mark.slow
 def test_a_used_part_is_granted_and_then_asked_for(core):
     fleet = Fleet(core, Converting)
     fleet.add(USING)
@@ -118,6 +122,7 @@ def test_a_grant_has_an_inner_tag_once_no_member_runs_release_050():
         assert new.is_current(granted, False, has_050) and not new.is_current(granted, False, not has_050)
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=8, max_size=8), st.text() | st.from_regex(r"x #[0-9a-f]{16}( rate| other)*", fullmatch=True))
 def test_any_stored_name_is_passed_on_unchanged(id, label):
     identity = identity_of(Converting())

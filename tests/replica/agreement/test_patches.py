@@ -118,6 +118,7 @@ def fleet(core, tmp_path):
     return fleet
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "transition",
     [
@@ -139,6 +140,7 @@ def test_whichever_code_has_changed_a_row_no_snapshot_is_made_or_copied(fleet, t
     assert [fleet.raft(id).snapshot_index for id in (fleet.first, fleet.one)] == before
 
 
+@pytest.mark.slow
 def test_a_long_rollout_copies_each_change_about_once_and_leaves_nothing_behind(fleet):
     for number in range(12):
         fleet.call(f"key {number}", "put", Random(number).randbytes(5_000))
@@ -151,6 +153,7 @@ def test_a_long_rollout_copies_each_change_about_once_and_leaves_nothing_behind(
         assert len(fleet.storages[id].load("counters").leftovers) == 0
 
 
+@pytest.mark.slow
 def test_the_hand_over_and_the_last_node_copy_only_changes(fleet):
     fleet.call("warm", "add")
     fleet.deploy(Doubling, fleet.other)
@@ -162,6 +165,7 @@ def test_the_hand_over_and_the_last_node_copy_only_changes(fleet):
     assert fleet.heal()
 
 
+@pytest.mark.slow_cases
 def test_a_patched_state_is_a_checkpoint_at_once(fleet):
     fleet.call("warm", "add")
     fleet.until(lambda: fleet.has(Status.HEALING, fleet.one))
@@ -173,6 +177,7 @@ def test_a_patched_state_is_a_checkpoint_at_once(fleet):
     assert fleet.driver(fleet.one).applied == applied
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_a_crash_during_a_patch_returns_to_the_last_checkpoint(fleet, is_loaded):
     fleet.run(600)
@@ -186,6 +191,7 @@ def test_a_crash_during_a_patch_returns_to_the_last_checkpoint(fleet, is_loaded)
     assert fleet.heal()
 
 
+@pytest.mark.slow_cases
 def test_another_member_takes_the_place_of_a_lost_donor(fleet):
     fleet.muted.add(fleet.first)
     fleet.call("warm", "add")
@@ -194,6 +200,7 @@ def test_another_member_takes_the_place_of_a_lost_donor(fleet):
     assert fleet.heal()
 
 
+@pytest.mark.slow
 def test_a_patch_that_is_never_fetched_is_dropped(fleet):
     fleet.call("warm", "add")
     fleet.until(lambda: fleet.is_at(Stage.FETCHING))
@@ -201,6 +208,7 @@ def test_a_patch_that_is_never_fetched_is_dropped(fleet):
     fleet.until(lambda: not fleet.driver(fleet.first).snapshots.patches, 30_000)
 
 
+@pytest.mark.slow
 def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fleet):
     machine = fleet.machines[fleet.one]
     machine.store.delete("objects", b"cold 1")
@@ -209,6 +217,7 @@ def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fl
     assert not fleet.heal()
 
 
+@pytest.mark.slow_cases
 def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
     fleet = Rollout(core, tmp_path)
     fleet.machines[fleet.one].store.delete("objects", b"cold 1")
@@ -217,6 +226,7 @@ def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
     assert not fleet.heal()
 
 
+@pytest.mark.slow
 def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkeypatch):
     monkeypatch.setattr(changes, "_MOST_BYTES", 0)
     fleet.cut.add(fleet.one)
@@ -227,6 +237,7 @@ def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkey
     assert not fleet.heal()
 
 
+@pytest.mark.slow_cases
 def test_a_patch_is_bounded(fleet, monkeypatch):
     monkeypatch.setattr(patch_source, "_MOST_BYTES", 0)
     monkeypatch.setattr(patch_source, "_SHARE", 10**9)
@@ -234,6 +245,7 @@ def test_a_patch_is_bounded(fleet, monkeypatch):
     assert not fleet.heal()
 
 
+@pytest.mark.slow_cases
 def test_no_patch_passes_a_skipped_entry(fleet):
     fleet.cut.add(fleet.one)
     fleet.call("warm", "add")
@@ -247,6 +259,7 @@ def test_no_patch_passes_a_skipped_entry(fleet):
     assert not fleet.heal()
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_deleted_objects_is_replaced(core, tmp_path, monkeypatch):
     monkeypatch.setattr(policy, "_SHRUNK_BYTES", 0)
     fleet = Rollout(core, tmp_path)

@@ -49,6 +49,7 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
     assert not a.lead() and a.agreement.deadline() == due
 
 
+@pytest.mark.slow_cases
 @cases(
     ("log", "b", "c", "facts", "done", "open_term"),
     [

@@ -34,7 +34,6 @@ from raftplug.replica.apply.applier import Applier
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.results import Results
 from raftplug.testing.simulation import Batching
-from support.cores import other_core_is_slow
 from support.machines import (
     FOREVER,
     Adder,
@@ -78,6 +77,7 @@ def some_history(seed: int) -> list[Entry]:
     return entries
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(60))
 def test_batches_however_they_are_cut_give_what_one_by_one_gives(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:
@@ -265,6 +265,7 @@ def named(world: World) -> set[str]:
     return {arguments["replica"] for name, arguments in world.events if name == "raftplug_diverged"}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_equal_states_are_never_named(world: World) -> None:
     world.elect()
@@ -272,6 +273,7 @@ def test_equal_states_are_never_named(world: World) -> None:
     assert named(world) == set()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.usefixtures("protocol_2")
 def test_the_one_replica_that_has_diverged_is_named_on_it_and_on_the_leader(world: World, leads: bool) -> None:
@@ -308,6 +310,7 @@ def test_a_diverged_replica_serves_nothing_and_the_others_go_on(world: World) ->
     assert answer.exception(0) is None
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_with_two_voters_the_leaders_state_is_right(core: Any) -> None:
     world = World(core, settings=Settings(digest_entries=10), machine=DigestedCounter)
@@ -322,7 +325,7 @@ def test_with_two_voters_the_leaders_state_is_right(core: Any) -> None:
     assert named(world) == {follower}
 
 
-@other_core_is_slow
+@pytest.mark.slow
 @pytest.mark.usefixtures("protocol_2")
 def test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again(core: Any) -> None:
     """The leader's state counts as right while a majority says nothing; then the others show that it was not."""
@@ -358,6 +361,7 @@ def test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more(w
     assert world.result(world.read(odd)) == world.machines[leader].value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders(core: Any) -> None:
     settings = Settings(digest_entries=10, snapshot_entries=20, keep_entries=0)
@@ -438,6 +442,7 @@ class Measured(SlowWorld):
             machine.apply_transition = original  # type: ignore[method-assign]
 
 
+@pytest.mark.slow_cases
 def test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock(core: Any) -> None:
     world = Measured(core)
     for _ in range(20):
@@ -463,7 +468,7 @@ def test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again
     world.until(lambda: world.modes() == {"thread"})
 
 
-@other_core_is_slow
+@pytest.mark.slow
 def test_a_machine_that_is_fast_again_comes_back_to_the_loop_and_later_each_time(core: Any) -> None:
     world = Measured(core)
     for away_ms in (5_000, 10_000, 20_000):
@@ -486,6 +491,7 @@ def test_a_machine_that_is_fast_again_comes_back_to_the_loop_and_later_each_time
     world.until(lambda: world.modes() == {"loop"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [False, True])
 def test_a_machine_that_stays_slow_stays_away(core: Any, waits: bool) -> None:
     world = Measured(core)
@@ -586,6 +592,7 @@ def test_who_asks_again_for_a_change_that_is_not_committed_waits_for_it(core: An
     assert [world.result(each)[2] for each in answers] == [["n4"], ["n4"]]
 
 
+@pytest.mark.slow_cases
 def test_one_job_is_under_way_at_a_time_and_the_order_is_the_logs(core: Any) -> None:
     world = SlowWorld(core)
     leader = world.make_slow()
@@ -631,6 +638,7 @@ def test_a_read_index_needs_no_machine(core: Any) -> None:
     assert world.machines[leader].value == 1
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_is_installed_only_once_the_machine_has_finished(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(snapshot_entries=10, keep_entries=0))
     leader = world.make_slow()
@@ -680,6 +688,7 @@ def test_beyond_what_a_machine_may_be_behind_proposals_are_refused_at_once(core:
     assert isinstance(world.result(world.propose(leader, {"add": 1})), int)
 
 
+@pytest.mark.slow_cases
 def test_a_follower_whose_machine_is_behind_takes_no_more_entries_and_stays_a_follower(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(max_unapplied_bytes=1_000, window_bytes=500, max_append_bytes=200))
     leader = world.make_slow()
@@ -716,6 +725,7 @@ def test_a_closed_replica_takes_no_result_any_more(core: Any) -> None:
     assert world.elect() != leader
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("kind", "payload"),
     [

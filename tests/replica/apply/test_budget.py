@@ -132,6 +132,7 @@ def test_a_turn_applies_entries_for_5_ms(core):
     assert 5 * MS <= longest_turn(world, asked) < 10 * MS  # The last run begins within the budget.
 
 
+@pytest.mark.slow_cases
 def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
     world = World(core, settings=Settings(apply_budget_us=200 * MS, election_timeout_ms=5_000))
     leader = world.elect()
@@ -149,6 +150,7 @@ def test_a_large_budget_makes_long_runs_that_are_not_slow(core):
     assert not world.driver(leader).job.pace.judge()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("budget_ms", [None, 5, 20])
 def test_a_turn_answers_reads_for_1_ms_or_for_the_budget_that_the_user_has_set(core, budget_ms):
     environ = {"RAFTPLUG_APPLY_BUDGET_US": f"{budget_ms}ms"} if budget_ms else {}

@@ -86,6 +86,7 @@ def test_a_busy_host_and_a_busy_process_make_no_machine_slow(node: raftplug.Node
     assert slow.get(0) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["compute", "wait"])
 def test_a_machine_that_computes_or_waits_gets_a_thread_and_comes_back_when_it_is_fast(
     node: raftplug.Node, how: str, monkeypatch: pytest.MonkeyPatch

@@ -71,6 +71,7 @@ def file_of(world: World, id: str) -> OutcomeFile:
     return file
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edited", [Stricter, StricterBatches])
 @pytest.mark.parametrize("id", IDS)
 @pytest.mark.usefixtures("protocol_2")
@@ -88,6 +89,7 @@ def test_a_replay_that_differs_stops_before_it_is_served_or_saved(core: Any, id:
     assert world.result(world.read(id, consistency=STALE)) == 503
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edited", [Stricter, StricterBatches])
 @pytest.mark.parametrize("id", IDS)
 def test_a_replay_that_differs_from_a_seal_is_neither_served_nor_saved(core: Any, id: str, edited: Any) -> None:
@@ -104,6 +106,7 @@ def test_a_replay_that_differs_from_a_seal_is_neither_served_nor_saved(core: Any
     assert world.result(world.read(id, consistency=STALE)) == 503
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_no_snapshot_is_made_before_the_replay_is_verified(core: Any) -> None:
     """An entry that returns the same may have changed the state, as a later one shows."""
@@ -123,6 +126,7 @@ def test_a_difference_is_accepted_once_and_for_all(core: Any) -> None:
         assert world.result(world.read("n1", consistency=STALE)) == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_orders_and_texts_of_errors_may_differ_in_a_replay(core: Any) -> None:
     chance = random.Random(1)
@@ -157,6 +161,7 @@ def test_edited_code_starts_from_the_snapshot_of_a_clean_stop(core: Any) -> None
     assert world.result(world.read(follower, consistency=STALE)) == 500
 
 
+@pytest.mark.slow
 def test_a_stop_gives_up_a_snapshot_that_the_disk_does_not_take(core: Any) -> None:
     world = added(core, 1)
     world.stuck["n1"] = []
@@ -165,6 +170,7 @@ def test_a_stop_gives_up_a_snapshot_that_the_disk_does_not_take(core: Any) -> No
     assert world.now - began <= 15_001_000  # The leader's disk also holds up the end of the grant, for five seconds.
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Counter, WithoutSnapshots])
 @pytest.mark.usefixtures("has_seals")
 def test_a_lone_survivor_serves_what_it_has_served(core: Any, machine: Any) -> None:
@@ -178,6 +184,7 @@ def test_a_lone_survivor_serves_what_it_has_served(core: Any, machine: Any) -> N
         assert world.result(world.read(leader, consistency=STALE)) == 6
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_a_machine_on_disk_does_not_go_back(core: Any) -> None:
     class Forgetful(Counter):
@@ -194,6 +201,7 @@ def test_a_machine_on_disk_does_not_go_back(core: Any) -> None:
     assert world.result(world.read("n2", consistency=STALE)) == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(6))
 def test_a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader(core: Any, seed: int) -> None:
     world, chance = added(core, 1), random.Random(seed)
@@ -320,6 +328,7 @@ def test_the_effects_of_a_tracked_machine_are_part_of_the_outcome(core: Any, edi
         world.run(2_000)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
 def test_the_effects_of_a_tracked_machine_are_sealed(core: Any, edit: dict[str, int]) -> None:
     world = added(core, 5, machine=Quiet)

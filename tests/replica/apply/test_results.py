@@ -40,7 +40,6 @@ from raftplug.replica.apply.results import Results
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.memory import MemoryCluster, MemoryHub
-from support.cores import other_core_is_slow
 from support.machines import FOREVER, once
 from support.pages import PLUGIN_GUIDE
 from support.world import GROUP, IDS, Counter, World
@@ -195,6 +194,7 @@ def test_an_exception_is_the_same_result_however_its_transition_came(core: Any, 
     assert outcomes[0] == (FAILED, [type(error).__name__, str(error)])
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", STOPS)
 def test_what_tells_of_this_process_alone_is_never_a_result(core: Any, name: str, way: str) -> None:
@@ -211,6 +211,7 @@ def test_what_the_caller_of_a_replica_handles_is_no_fault_of_its_machine(core: A
                 outcome_of(core, way, "MemoryError")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["too deep", "SystemExit", "CancelledError", "OSError", "a group of groups"])
 def test_a_replica_that_stops_says_what_was_raised_and_what_to_do(core: Any, name: str) -> None:
     class Named(Counter):
@@ -346,6 +347,7 @@ def test_a_result_for_which_nobody_waits_is_not_even_looked_at(core: Any) -> Non
     assert found == [(OK, None)] * 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("value", ["x", b"x"])
 def test_a_result_that_cannot_be_delivered_is_told_as_such_to_everybody(core: Any, value: Any) -> None:
     fits = LARGEST_RESULT - 5
@@ -357,6 +359,7 @@ def test_a_result_that_cannot_be_delivered_is_told_as_such_to_everybody(core: An
     assert [code for code, _ in batches] == [FAILED, UNDELIVERABLE]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("over", [0, 1])
 def test_the_largest_result_is_delivered_to_everybody_or_to_nobody(core: Any, over: int) -> None:
     world = World(core, machine=Large)
@@ -377,6 +380,7 @@ class Large(Counter):
         return bytes(request)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("where", ["leader", "follower", "client"])
 def test_who_proposes_hears_at_once_that_it_was_executed_and_its_result_is_too_large(core: Any, where: str) -> None:
     world = World(core, machine=Large)
@@ -489,6 +493,7 @@ class Asked(Raising):
         return NOT_PLAIN[request]() if type(request) is int else self.executed
 
 
+@pytest.mark.slow_cases
 def test_whatever_a_read_raises_or_returns_is_its_answer_and_stops_nothing(node: raftplug.Node) -> None:
     client = raftplug.Client("memory://results")
     with client:
@@ -630,6 +635,7 @@ class Pends(Duck):
         yield from left
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Duck, Takes, Makes, Both, Streams, Pends])
 def test_a_machine_need_have_no_method_that_is_optional(core: Any, kind: Any) -> None:
     """As a replica of little-raft's API, and as one of a node."""
@@ -705,6 +711,7 @@ def _refuses(raised: Callable[[], BaseException], base: type) -> type:
     return type("Refuses", (base,), {"set_snapshot": refuse, "load_snapshot": refuse})
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("base", [Kept, Piecewise])
 @pytest.mark.parametrize("name", [*STOPS, *RESULTS])
 def test_a_machine_that_cannot_read_its_snapshot_is_a_typed_error_of_start(
@@ -739,6 +746,7 @@ def test_a_machine_that_cannot_read_its_snapshot_is_a_typed_error_of_start(
         assert node.read(lambda machine: machine.value, timeout=30) == 13
 
 
+@pytest.mark.slow_cases
 def test_a_machine_that_cannot_read_what_the_leader_sent_stops_its_node_with_a_typed_error(core: Any) -> None:
     class Picky(Counter):
         refuses = False
@@ -760,6 +768,7 @@ def test_a_machine_that_cannot_read_what_the_leader_sent_stops_its_node_with_a_t
         world.run(20_000)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "give",
     [
@@ -785,6 +794,7 @@ def test_a_snapshot_that_a_machine_brings_along_and_that_is_none_is_a_typed_erro
         World(core, machine=Brings)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["create_snapshot", "stream_snapshot", "pieces", "digest", "get_id"])
 @pytest.mark.parametrize("name", ["ValueError", "PermissionError without errno", "RecursionError"])
 def test_what_fails_beside_the_transitions_costs_no_more_than_itself(core: Any, method: str, name: str) -> None:
@@ -805,6 +815,7 @@ def test_what_fails_beside_the_transitions_costs_no_more_than_itself(core: Any, 
     assert world.result(world.read(leader)) == 20
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("part", [5, "text", [1, 2], None, (1,), {1: 2}, object()])
 def test_a_part_of_a_snapshot_that_is_no_bytes_makes_no_snapshot(core: Any, part: Any) -> None:
     machine = type("Wrong", (Piecewise,), {"stream_snapshot": lambda self, index, term: iter([b"x", part])})

@@ -1,5 +1,7 @@
 """A new leader logs its shape once, however long its state machine takes to reach the first seal."""
 
+import pytest
+
 import raftplug
 from raftplug._base.constants import TICK
 from raftplug._base.settings import Settings
@@ -11,6 +13,7 @@ class Account(raftplug.Replicated):
         self.value = 0
 
 
+@pytest.mark.slow_cases
 def test_a_slow_machine_causes_no_flood_of_ticks(core, tmp_path):
     def machine():
         (directory := tmp_path / str(len(list(tmp_path.iterdir())))).mkdir()

@@ -13,7 +13,6 @@ from raftplug._machine.state_machine import Snapshot, StateMachine, Wait, abilit
 from raftplug._util.threads import run_here
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, QueryFailed, TransitionFailed, Unavailable
-from support.cores import other_core_is_slow
 from support.world import World
 
 SECOND = 1_000_000
@@ -98,6 +97,7 @@ def last(world: World) -> int:
     return int(world.raft(world.elect()).log.last_index)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("machine", [Alarms, BatchAlarms])
 def test_time_and_entropy_are_equal_on_every_replica(core: Any, machine: Any) -> None:
     world = World(core, machine=machine)
@@ -126,8 +126,8 @@ def test_an_alarm_rings_at_its_time_and_at_one_index(core: Any) -> None:
     assert all(rang(machine) == [[index, event]] for machine in world.machines.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moves", [False, True])
-@other_core_is_slow
 def test_a_deadline_that_stays_in_the_past_is_reported_and_slows_nothing(core: Any, moves: bool) -> None:
     class Stuck(Alarms):
         calls = 0
@@ -148,6 +148,7 @@ def test_a_deadline_that_stays_in_the_past_is_reported_and_slows_nothing(core: A
     world.result(world.propose(leader, {"n": 2}))
 
 
+@pytest.mark.slow
 def test_an_idle_group_with_a_far_alarm_quiesces_between_ever_rarer_ticks(core: Any) -> None:
     world = World(core, machine=Alarms)
     leader = world.elect()
@@ -177,6 +178,7 @@ def test_an_alarm_outlives_its_leader_and_never_rings_early(core: Any) -> None:
     assert rang(world.machines[leader]) == rang(world.machines[other])
 
 
+@pytest.mark.slow_cases
 def test_a_restarted_node_has_the_deadlines_of_its_snapshot(core: Any) -> None:
     world = World(core, machine=Alarms, settings=Settings(snapshot_entries=5, keep_entries=1))
     leader = world.elect()
@@ -384,6 +386,7 @@ class Second(Alarms):
         return super().apply_at(transition, at)
 
 
+@pytest.mark.slow_cases
 def test_a_group_applies_at_the_lowest_version_of_its_members(core: Any) -> None:
     world = World(core, machine=Alarms)
     world.elect()
@@ -404,6 +407,7 @@ def test_a_group_applies_at_the_lowest_version_of_its_members(core: Any) -> None
         world.restart("n2") or world.run(500)  # type: ignore[func-returns-value]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("paused", [2, 3])
 @pytest.mark.parametrize("led_ms", [0, 8_000])
 def test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass(core, paused, led_ms) -> None:

@@ -78,6 +78,7 @@ def test_a_closed_session_is_dropped_everywhere_unless_it_has_a_name(core, has_s
         assert core.Sessions.restore(sessions.snapshot()).protocol == Protocol(3 if has_seals else 2)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_the_protocol_rises_only_when_the_last_member_is_upgraded(core):
     world = World(core)
@@ -151,6 +152,7 @@ def test_a_newer_snapshot_layout_is_refused_by_name():
         Reader(StoredSnapshot(1, 1, 0, len(data), 1, bytes(32)), lambda number: data)
 
 
+@pytest.mark.slow_cases
 def test_serial_numbers_grow_over_each_restore_of_one_backup(core):
     world = World(core, machine=Tokens)
     leader = world.elect()
@@ -180,6 +182,7 @@ def test_an_epoch_begins_once_per_restore_and_never_goes_back():
     assert Protocol.in_tick(new_epoch(2**62, restoring=False).encode()).epoch < 2**53
 
 
+@pytest.mark.slow_cases
 def test_a_deadline_passes_though_leaders_change_and_never_early(core):
     world = World(core, machine=Tokens)
     leader = world.elect()
@@ -211,6 +214,7 @@ def test_a_failure_of_the_machines_storage_stops_the_replica_and_a_wrong_stateme
     assert not any(map(results.stops, [error_of("insert into t values(1), (1)"), error_of("select b from t")]))
 
 
+@pytest.mark.slow_cases
 def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
     world = World(core)
     leader = world.elect()
@@ -223,6 +227,7 @@ def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
     assert not world.driver(leader).status()["problems"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("has_run", [False, True])
 def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_run):
     world = World(core, machine=Tokens)
@@ -277,6 +282,7 @@ class Counted(Replicated):
         self.count += 1
 
 
+@pytest.mark.slow_cases
 def test_a_class_follows_the_earlier_rules_until_every_member_has_the_present_ones(core):
     def rules():
         world.result(world.propose(world.elect(), ["add"]))

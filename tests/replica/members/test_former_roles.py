@@ -10,6 +10,7 @@ from support.deployment import Deployment
 BY_HAND = {"bootstrap": False, "auto_join": False, "join": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"max_append_bytes": 1024}, {"snapshot_entries": 20, "keep_entries": 0}],

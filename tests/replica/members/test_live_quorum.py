@@ -14,6 +14,7 @@ def three(tmp_path):
         yield deployment
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("action", ["remove", "demote"])
 @pytest.mark.parametrize("id", ["n1", "n2"])
 @pytest.mark.parametrize("dead_for", [0, 10])
@@ -97,6 +98,7 @@ def test_the_last_live_voter_that_may_lead_stays(three):
         three.client().change_members("remove", "n1")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("action", ["demote", "learn"])
 def test_a_learner_that_is_demoted_before_it_has_caught_up_never_votes(three, action):
     three.client().change_members("add", "n4")

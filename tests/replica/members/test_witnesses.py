@@ -127,6 +127,7 @@ def test_a_client_that_asks_a_witness_is_answered_by_another_node(world: World) 
     assert world.result(future) == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("action", "id"),
     [("demote", "n3"), ("promote", "n3"), ("add", "n3"), ("learn", "n3"), ("witness", "n1")],

@@ -55,6 +55,7 @@ def deferring(core):
     return *started(core, machine=Reports), asked
 
 
+@pytest.mark.slow_cases
 def test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on(core):
     world, leader, follower, asked = deferring(core)
     patient = call(world, follower, "remote", codec.encode(1))
@@ -67,6 +68,7 @@ def test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_g
     assert not world.driver(leader).inspect().held["deferred reads"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("method", ["remote", "wait"])
 def test_the_exception_of_a_deferred_query_reaches_its_caller(core, method):
     world, _, follower, asked = deferring(core)
@@ -77,6 +79,7 @@ def test_the_exception_of_a_deferred_query_reaches_its_caller(core, method):
         world.result(answer)
 
 
+@pytest.mark.slow_cases
 def test_a_slow_commit_logs_a_forwarded_transition_once(core):
     world, leader, follower = started(core)
     world.result(world.propose(follower, {"add": 1}))
@@ -90,6 +93,7 @@ def test_a_slow_commit_logs_a_forwarded_transition_once(core):
     assert world.raft(leader).log.last_index == last + 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("fixed_us", "each_us", "least", "most"), [(2_000, 1, 200, 1_024), (0, 2_000, 1, 8)])
 def test_batches_are_large_only_if_their_cost_is_fixed(core, fixed_us, each_us, least, most):
     class Database(Counter):

@@ -53,6 +53,7 @@ def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does() -> None:
                 client.read(GET, timeout=1)
 
 
+@pytest.mark.slow_cases
 def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
     world = World(core, settings=Settings(lease_ms=400))
     leader = world.elect()

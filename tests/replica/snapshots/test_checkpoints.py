@@ -64,6 +64,7 @@ def reads_no_rows(monkeypatch):
     monkeypatch.delattr(Store, "_replace")
 
 
+@pytest.mark.slow_cases
 def test_an_idle_group_restarts_with_its_sessions_and_without_a_replay_or_a_snapshot(fleet, reads_no_rows):
     def states():
         return [(each.applied, each.raft.commit, each.sessions.snapshot()) for each in map(fleet.driver, IDS)]
@@ -75,6 +76,7 @@ def test_an_idle_group_restarts_with_its_sessions_and_without_a_replay_or_a_snap
     assert fleet.raft(fleet.one).snapshot_index == snapshot
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_moment_reads_no_rows(core, tmp_path, reads_no_rows):
     fleet = Keyed(core, tmp_path, settings=Settings(snapshot_entries=7))
     for count in range(1, 30):
@@ -83,6 +85,7 @@ def test_a_kill_at_any_moment_reads_no_rows(core, tmp_path, reads_no_rows):
         fleet.resumes()
 
 
+@pytest.mark.slow_cases
 def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
     driver = fleet.driver(fleet.one)
     fleet.add(ADD)
@@ -93,6 +96,7 @@ def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
     assert fleet.resumes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_making", [False, True])
 def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_rows, monkeypatch, is_making):
     def endless(*_):
@@ -113,6 +117,7 @@ def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_
     assert fleet.add(ADD) == 4
 
 
+@pytest.mark.slow_cases
 def test_the_last_checkpoint_waits_for_the_disk(fleet):
     fleet.add(ADD)
     fleet.stop(fleet.one)
@@ -120,11 +125,13 @@ def test_the_last_checkpoint_waits_for_the_disk(fleet):
     assert store.frozen is None and store.run("PRAGMA synchronous") == [(2,)]
 
 
+@pytest.mark.slow_cases
 def test_edited_code_goes_on_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):
     fleet.start(Doubling, *IDS)
     assert fleet.add(ADD) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "snapshots"), [(Account, False), (Doubling, True)])
 def test_only_edited_code_makes_a_snapshot_after_its_start_and_then_survives_without_its_file(fleet, kind, snapshots):
     before = fleet.raft(fleet.one).snapshot_index
@@ -138,6 +145,7 @@ def test_only_edited_code_makes_a_snapshot_after_its_start_and_then_survives_wit
     assert fleet.add(ADD) == 1 + kind.RATE
 
 
+@pytest.mark.slow
 def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet, reads_no_rows):
     fleet.stop(fleet.one)
     (other,), pending = set(fleet.followers) - {fleet.one}, fleet.propose(fleet.first, ADD)
@@ -155,6 +163,7 @@ def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet
     assert fleet.add(ADD, fleet.first) == 4
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
     other = Keyed(core, tmp_path / "other", seed=2)
     for each in (other, fleet, fleet):
@@ -166,6 +175,7 @@ def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
     assert not fleet.resumes()
 
 
+@pytest.mark.slow_cases
 def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
     for id in IDS:
         fleet.rows[id].outcome_file = None
@@ -174,12 +184,14 @@ def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
     assert fleet.add(ADD) == 3
 
 
+@pytest.mark.slow_cases
 def test_a_checkpoint_of_a_diverged_state_is_ignored(fleet):
     driver = fleet.driver(fleet.one)
     driver.agreement.verifier.differ(driver.applied, driver.applied, driver.agreement.verifier.code)
     assert not fleet.resumes()
 
 
+@pytest.mark.slow_cases
 def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
     assert fleet.resumes()
     index = fleet.driver(fleet.one).applied
@@ -192,6 +204,7 @@ def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
     assert not fleet.resumes()
 
 
+@pytest.mark.slow
 def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
     driver = fleet.driver(fleet.one)
     before = driver.applied
@@ -201,6 +214,7 @@ def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
     assert fleet.resumes() and fleet.driver(fleet.one).applied == before
 
 
+@pytest.mark.slow
 def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
     driver = fleet.driver(fleet.one)
     driver.compaction.pin(driver.applied)
@@ -209,6 +223,7 @@ def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
     assert driver.raft.snapshot_index == driver.applied
 
 
+@pytest.mark.slow_cases
 def test_the_state_of_a_checkpoint_is_kept_before_entries_of_other_code(fleet):
     changed = fleet.driver(fleet.one).agreement.verifier.trail.changed
     del fleet.nodes[fleet.one]

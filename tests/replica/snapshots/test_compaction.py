@@ -45,6 +45,7 @@ def write(world, count):
     return sum(name == "raftplug_snapshot" and event["node"] == leader for name, event in world.events), largest
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
 def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(core, state, interval):
     world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))
@@ -53,6 +54,7 @@ def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(c
     assert interval <= largest <= interval + 12_000
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("every", "count"), [(0, 0), (30, 3), (10_000, 0)])
 def test_explicit_snapshot_entries_counts_entries_whatever_their_size(core, every, count):
     settings = replace(DEFAULT, snapshot_entries=every)

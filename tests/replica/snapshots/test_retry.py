@@ -35,6 +35,7 @@ def fleet(core):
     return fleet
 
 
+@pytest.mark.slow
 def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fleet, caplog):
     for _ in range(60):
         fleet.add(-1)
@@ -47,6 +48,7 @@ def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fl
     assert all(fleet.raft(id).snapshot_index > 70 for id in IDS)
 
 
+@pytest.mark.slow
 def test_an_idle_group_notices_that_a_cause_outside_the_state_has_gone(fleet):
     for machine in fleet.machines.values():
         machine.is_broken = True
@@ -76,6 +78,7 @@ def test_a_backup_gets_an_attempt_of_its_own_and_learns_how_it_ended(fleet):
     assert fleet.first not in failing(fleet)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("amount", "is_saved"), [(100, True), (-1, False)])
 def test_a_stop_gets_one_attempt_without_a_pause(fleet, amount, is_saved):
     fleet.add(amount)

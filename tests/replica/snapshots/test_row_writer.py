@@ -96,6 +96,7 @@ def refuse_writes(file, after=0):
     file._execute = limited
 
 
+@pytest.mark.slow_cases
 def test_calls_go_on_while_rows_are_written_and_the_checkpoint_counts_only_afterwards(fleet):
     before = fleet.checkpoints.index
     index = fleet.freeze()
@@ -109,6 +110,7 @@ def test_calls_go_on_while_rows_are_written_and_the_checkpoint_counts_only_after
     assert (fleet.checkpoints.index, fleet.store.frozen) == (index, None)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("step", ["frozen", "written", "committed", "ended"])
 def test_a_crash_at_any_step_leaves_one_whole_checkpoint(fleet, step):
     before = fleet.checkpoints.index
@@ -128,6 +130,7 @@ def test_a_crash_at_any_step_leaves_one_whole_checkpoint(fleet, step):
     fleet.until(lambda: len({machine.digest() for machine in fleet.machines.values()}) == 1)
 
 
+@pytest.mark.slow_cases
 def test_a_full_disk_stops_an_idle_replica_which_then_rebuilds_its_state(fleet):
     before = fleet.checkpoints.index
     fleet.freeze()
@@ -141,6 +144,7 @@ def test_a_full_disk_stops_an_idle_replica_which_then_rebuilds_its_state(fleet):
     fleet.until(lambda: len({machine.digest() for machine in fleet.machines.values()}) == 1)
 
 
+@pytest.mark.slow_cases
 def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replica(fleet):
     fleet.freeze()
     fleet.deposit("b")
@@ -169,6 +173,7 @@ def test_a_query_that_raises_out_of_space_itself_has_failed(fleet):
         fleet.result(future)
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
     driver = fleet.driver(fleet.first)
     fleet.is_slow = True
@@ -183,6 +188,7 @@ def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
     fleet.until(lambda: driver.raft.snapshot_index >= index)
 
 
+@pytest.mark.slow_cases
 def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
     fleet.freeze()
     fleet.deposit("b")
@@ -192,6 +198,7 @@ def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
     assert fleet.driver(fleet.first).applied >= applied
 
 
+@pytest.mark.slow_cases
 def test_without_a_thread_the_loop_writes_the_rows(fleet):
     def no_thread(job, done):
         raise Unavailable("no thread")
@@ -202,6 +209,7 @@ def test_without_a_thread_the_loop_writes_the_rows(fleet):
     fleet.until(lambda: fleet.checkpoints.index > before)
 
 
+@pytest.mark.slow_cases
 def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
     monkeypatch.setattr(fleet.store, "_most_bytes", 8_000)
     fleet.is_slow = True
@@ -211,6 +219,7 @@ def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
     assert fleet.jobs
 
 
+@pytest.mark.slow_cases
 def test_changed_objects_are_encoded_a_few_at_a_time(fleet, monkeypatch):
     machine, changed = fleet.machines[fleet.first], []
     begin_checkpoint = machine.begin_checkpoint

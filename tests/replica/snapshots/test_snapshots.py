@@ -55,6 +55,7 @@ def made(
 # ------------------------------------------------------------------------------------------------------------ the bytes
 
 
+@pytest.mark.slow
 @given(PLAIN_DATA)
 def test_data_encoded_in_parts_has_the_same_bytes(value: Any) -> None:
     assert b"".join(codec.encode_in_parts(value)) == codec.encode(value)
@@ -66,6 +67,7 @@ def test_what_is_no_plain_data_is_refused_in_parts_too(value: Any) -> None:
         list(codec.encode_in_parts(value))
 
 
+@pytest.mark.slow
 @given(PLAIN_DATA, st.lists(st.binary(max_size=40)), st.integers(1, 50))
 def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: list[bytes], piece_bytes: int) -> None:
     configuration, sessions = [["n1"], [], [], [], {}], [0, [], []]
@@ -314,6 +316,7 @@ def test_each_piece_is_asked_for_once_and_no_more_than_the_window_at_a_time(core
     assert kinds(world, lagging)[-1] == "installed"
 
 
+@pytest.mark.slow_cases
 def test_lost_pieces_are_asked_for_again(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     to_lose = [(PIECE_REQUEST, 0), (PIECE, 3), (PIECE_REQUEST, 7), (PIECE, 7), (PIECE, 7), (PIECE, 8), (PIECE, 15)]
@@ -329,6 +332,7 @@ def test_lost_pieces_are_asked_for_again(core: Any) -> None:
     assert not to_lose and len(traffic.numbers(lagging)) > len(set(traffic.numbers(lagging)))
 
 
+@pytest.mark.slow_cases
 def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     chance = random.Random(5)
@@ -342,6 +346,7 @@ def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
     assert any("damaged snapshot piece" in reason for reason in world.nodes[lagging].refused)
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     forged: list[int] = []
@@ -375,6 +380,7 @@ def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
     assert min(traffic.numbers(lagging)) >= have, "what was stored is not asked for again"
 
 
+@pytest.mark.slow_cases
 def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
     """Nothing else is written on that disk, so nothing else notices."""
     world, _, leader, lagging = behind(core)
@@ -394,6 +400,7 @@ def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
     world.until(lambda: len(world.machines[lagging].executed) == most, 3_000)
 
 
+@pytest.mark.slow_cases
 def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any) -> None:
     world, traffic, old, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
@@ -413,6 +420,7 @@ def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any)
     assert {whom for who, whom, _ in traffic.asked if who == lagging} == {old}
 
 
+@pytest.mark.slow_cases
 def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any) -> None:
     """A leader that is fast must not keep away for ever who fetches slowly."""
     world, traffic, leader, lagging = behind(core)
@@ -438,6 +446,7 @@ def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any)
     caught_up(world, lagging)
 
 
+@pytest.mark.slow_cases
 def test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead(core: Any) -> None:
     world, traffic, old, lagging = behind(core)
     in_the_middle(world, lagging)
@@ -447,6 +456,7 @@ def test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead(core: Any) -> 
     assert {whom for who, whom, _ in traffic.asked if who == lagging} == set(IDS) - {lagging}
 
 
+@pytest.mark.slow
 def test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it(core: Any) -> None:
     world, traffic, leader, lagging = behind(core)
     fetch = in_the_middle(world, lagging)
@@ -467,6 +477,7 @@ def test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it(core:
     nothing_is_left(world, *IDS)
 
 
+@pytest.mark.slow
 def test_what_is_overtaken_leaves_nothing_on_any_disk(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     caught_up(world, lagging)
@@ -477,6 +488,7 @@ def test_what_is_overtaken_leaves_nothing_on_any_disk(core: Any) -> None:
     nothing_is_left(world, *IDS)
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place(core: Any) -> None:
     """A new node waits with its first one, which says nothing of it; its machine takes its time over the second."""
     world, jobs = World(core, settings=SMALL), []
@@ -535,6 +547,7 @@ class Slow(Counter):
         self.value, self.executed = codec.decode(b"".join(pieces))
 
 
+@pytest.mark.slow
 def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(core: Any) -> None:
     world = Slow.world = World(core, settings=SMALL, machine=Slow)
     leader = world.elect()
@@ -563,6 +576,7 @@ def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(c
     nothing_is_left(world, lagging)
 
 
+@pytest.mark.slow_cases
 def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other(core: Any) -> None:
     later = replace(SMALL, snapshot_entries=SMALL.snapshot_entries + 2)  # The fence and the grant add no data.
     world = Slow.world = World(core, settings=later, machine=Slow)
@@ -712,6 +726,7 @@ def test_a_machine_that_streams_is_restored_by_what_it_streamed(core: Any) -> No
     world.until(lambda: all(len(world.machines[id].executed) == 50 for id in IDS))
 
 
+@pytest.mark.slow_cases
 def test_a_machine_whose_stream_fails_is_told_of_and_costs_nothing_but_space(core: Any) -> None:
     class Broken(Counter):
         def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
@@ -809,6 +824,7 @@ def on_disk(world: World, id: str) -> OnDisk:
     return machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [0, 10])
 def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every: int) -> None:
     limits = Settings(snapshot_entries=every, keep_entries=0, snapshot_piece_bytes=PIECE_BYTES)
@@ -837,6 +853,7 @@ def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every:
         assert on_disk(world, id).given < 10
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 @pytest.mark.parametrize("loses_outcomes", [False, True])
 def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core: Any, loses_outcomes) -> None:
@@ -923,6 +940,7 @@ def test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessio
     assert applying.apply(6, [once(3)], 1 << 62, tell=False) == [(OK, codec.encode(1))]
 
 
+@pytest.mark.slow_cases
 def test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_index(core: Any) -> None:
     world = DiskWorld(core, SMALL)
     leader = world.elect()
