@@ -93,6 +93,8 @@ def identify(
             if node != stored.node:
                 text = f"{where} belongs to node {stored.node!r}, not {node!r}"
                 raise WrongDirectory(f"{text}: start that node, or give this one a directory of its own")
+        # Bootstrap may add groups to a used directory.  Without a group in common, the directory is probably another
+        # cluster's.  The digest of the cluster's names covers its groups, so adding one changes it.
         adds_groups = bool(groups & stored_groups) and not groups <= stored_groups
         if bootstrap and not adds_groups:
             raise WrongDirectory(f"{where} is in use already: start without bootstrap=True")

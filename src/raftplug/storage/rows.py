@@ -101,7 +101,7 @@ class Transactional(ABC):
     # The remaining methods matter only for files.  Their defaults suit any other store.
 
     def require_room(self, size: int) -> None:  # noqa: B027  (Memory has no such limit.)
-        """Before an `apply` with pieces: raise DiskFull unless `size` bytes fit, and leave room for the log."""
+        """Raise DiskFull unless `size` bytes of a snapshot fit in the next `apply`, and leave room for the log."""
 
     def seal_off(self) -> int:
         """Begin to remove the bytes of all rows that are deleted by now.  Return a mark for `purge`.
@@ -111,7 +111,9 @@ class Transactional(ABC):
         return 0
 
     def purge(self, mark: int) -> bool:
-        """Return whether the rows that were deleted at `seal_off` are in no file; else have `apply` work on that.
+        """Return whether the rows that were deleted at `seal_off` are in no file.
+
+        If they may still be, the following calls of `apply` work on removing them, and the caller asks again later.
 
         Raises as `apply`, and is called by the same thread.
         """

@@ -171,6 +171,7 @@ def decode_record(data: bytes, start: int, seed: int) -> Record | None:
     if end > len(data):
         return None
     sums = core.block_sums(memoryview(data)[body:end], body)
+    # The checksum depends on the offset, so a copy of a record at another place is no record.
     checksum = crc32(sums, crc32(data[start : body - CHECKSUM.size], seed ^ start))
     if data[body - CHECKSUM.size : body] != CHECKSUM.pack(checksum):
         return None
@@ -263,7 +264,7 @@ def _refuse_swapped_blocks(data: bytes, found: Identifier, missing: Sequence[tup
     Two swapped blocks would otherwise look like a write that a crash has torn, and the record would be dropped although
     it was acknowledged.  The search covers the missing parts' blocks, and all after the identifier's first one.
     """
-    if len(missing) > 2:
+    if len(missing) > 2:  # One swap misplaces two blocks at most.
         return
     blocks = [low // BLOCK * BLOCK for low, _ in missing] + list(range(found.at + BLOCK, len(data), BLOCK))
     for low, high in missing:

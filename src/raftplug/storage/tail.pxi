@@ -77,7 +77,8 @@ cdef class Tail:
         lanes: the fields of a `Lane`, for each of the two files.
         stamp: the `segment.Stamp` of the journal's last record.
         checksum: of that record.
-        digest: the XOR of the hashes of all small rows (see `index`) except this group's state row.
+        digest: the XOR of the hashes of all small rows, such as terms and votes, except this group's state row.  By
+            it, a start that cannot read some record can tell whether a vote was lost: see `index`.
         state_hash: the hash of that row.
         needs_next_pair: whether the next pair of files has yet to be created.  The general path begins that when a
             file becomes half full, so the record that crosses the middle is declined.
@@ -200,7 +201,8 @@ cdef class Tail:
         )
         write_change(at, CHANGE_PUT, self.state_table, self.name, 0, row, value_size)
 
-        # Does it fit into its file, with its identifier?  This is the sum of `segment.written_bytes`.
+        # Does it fit into its file, with its identifier?  This is the sum of `segment.written_bytes`: the identifier
+        # has a copy of the header, a checksum for each block that the body may touch, and a block of parity.
         lane = <int>((self.stamp.sequence + 1) & 1)
         start = self.lanes[lane].end
         needed = (start + RECORD_BYTES + body_size + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES

@@ -46,7 +46,7 @@ class RedisFastPath:
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first."""
         if not self.messages and not self.waited:
-            self.wait(0)  # Only `wait` reads the sockets, and a loop in the style of little-raft never calls it.
+            self.wait(0)  # Only `wait` reads the sockets, and a caller that only polls never calls it.
         self.waited = False
         messages = self.messages
         self.messages = []
@@ -81,7 +81,8 @@ class RedisFastPath:
     def flush(self) -> None:
         """Send the queued frames."""
         channel: Channel = self.channel
-        if channel is None or not channel.housekeep_at:  # At 0, the slow path may hold frames.
+        # `RedisStreams` sets that time to 0 when it must run before the channel sends, as when it holds earlier frames.
+        if channel is None or not channel.housekeep_at:
             self._flush_queued()
         elif channel.out and not channel.flush():
             self._continue_on_slow_path()

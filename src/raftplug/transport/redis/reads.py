@@ -91,7 +91,7 @@ class Reads:
             self._abandon_group(reader)
 
         is_group_due = not self.depth and self._wanted_depth and now >= self._retry_at
-        is_group_unproven = self.depth and self._backoff_s
+        is_group_unproven = self.depth and self._backoff_s  # No read of it has succeeded, which resets the back-off.
         self.is_steady = not (is_group_due or is_group_unproven or self._has_stale_replies(reader))
 
     def queue_missing(self, reader: Link, writer: Link, now: float) -> None:

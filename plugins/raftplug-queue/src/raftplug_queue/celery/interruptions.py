@@ -36,7 +36,7 @@ def install() -> None:
     """Patch a worker before its pool starts."""
     signals.task_prerun.connect(_begin, weak=False)
     signals.worker_init.connect(lambda **_: _patch(), weak=False)
-    if "celery.apps.worker" in sys.modules:  # A result backend is loaded after that signal.
+    if "celery.apps.worker" in sys.modules:  # If only the result backend is ours, that signal has passed by now.
         _patch()
 
 
@@ -163,7 +163,8 @@ def _postpone_in_gevent() -> None:
 
         def exceeded(soft: bool, _: None) -> Any:
             timer.close()
-            worker.note_consumer()  # The failure and its errbacks wait out an outage, too.
+            # Mark this thread as a worker's, whose writes are retried through an outage: it stores the task's failure.
+            worker.note_consumer()
             return timeout_callback(soft, timeout)
 
         stalls.begin()
