@@ -252,7 +252,7 @@ def test_a_failed_nudge_is_repeated_by_the_next_wake(core):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["memory", pytest.param("redis", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("transport", ["memory", "redis"])
 def test_a_client_that_is_interrupted_while_it_opens_or_closes_leaves_no_loop_running(transport, request, monkeypatch):
     url = request.getfixturevalue("valkey_server").url if transport == "redis" else "memory://interrupted"
     running, turn = weakref.WeakSet(), raftplug.client.connection.Runner._turn
