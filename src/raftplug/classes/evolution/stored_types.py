@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import typing
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime
 from itertools import repeat
 from types import NoneType, UnionType
@@ -21,12 +21,30 @@ from raftplug.classes.tracking.carried import reached
 from raftplug.typed.annotations import annotations_of, constructor_annotations
 from raftplug.typed.kinds import has_fields, is_model
 from raftplug.typed.shapes import shape_of
+from raftplug.typed.stored import standard
 from raftplug.typed.types import STANDS_FOR
 
 _WRAPPERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _ALSO_ALLOWED: Final[dict[type, tuple[type, ...]]] = {float: (int,), complex: (int, float)}  # As for a type checker.
 _DEPTH: Final = 6  # Of the containers within one annotation, which may be recursive.
+
+_URL: Final = "Url"
+_PYDANTIC_TESTS: Final[dict[str, Callable[[Any], bool]]] = {
+    "AwareDatetime": lambda value: isinstance(value, datetime) and value.utcoffset() is not None,
+    "NaiveDatetime": lambda value: isinstance(value, datetime) and value.utcoffset() is None,
+    # No clock may take part, since all replicas must decide alike.
+    **dict.fromkeys(["PastDatetime", "FutureDatetime"], lambda value: isinstance(value, datetime)),
+    **dict.fromkeys(["PastDate", "FutureDate"], lambda value: type(value) is date),
+    "EmailStr": lambda value: isinstance(value, str),
+    **dict.fromkeys(
+        ["IPvAnyAddress", "IPvAnyInterface", "IPvAnyNetwork"], lambda value: type(value).__module__ == "ipaddress"
+    ),
+    _URL: lambda value: _name_of_class(type(value)) == _URL,
+}
+"""By `_name_of_class`, the values that pydantic makes for an annotation of which they need not be instances."""
+_PYDANTIC_CLASSES: Final = ("BaseModel", "ByteSize", "NameEmail", "PaymentCardNumber")
+"""Those that have instances, beside secrets."""
 
 
 class StoredTypes:
@@ -111,6 +129,8 @@ class _Fit:
             return value in arguments
         if typing.is_typeddict(kind):
             return isinstance(value, dict)
+        if _is_pydantic(kind) and _name_of_class(kind) in _PYDANTIC_TESTS:
+            return _PYDANTIC_TESTS[_name_of_class(kind)](value)
         if kind is date and isinstance(value, datetime):
             return False  # It is a subclass, but equals no date.
         if kind is tuple and arguments and ... not in arguments:
@@ -160,9 +180,25 @@ def _alternatives(annotation: Any) -> list[tuple[Any, tuple[Any, ...]]]:
             return _alternatives(annotation.__value__)
         except NameError:  # It has a name that only a type checker imports.
             return [(Any, ())]
-    # Many of pydantic's classes, such as EmailStr, only name a validation and have no instances.
-    is_class = isinstance(origin, type) and not origin.__module__.startswith(("pydantic.", "pydantic_"))
+    is_class = isinstance(origin, type) and _can_be_tested(origin)
     return [(origin, arguments)] if is_class or origin is typing.Literal else [(Any, ())]
+
+
+def _can_be_tested(kind: type) -> bool:
+    """Return False for those of pydantic's classes that only name a validation with any result, such as `Json`."""
+    if not _is_pydantic(kind) or standard(kind) is not None:
+        return True
+    return kind.__name__ in (*_PYDANTIC_TESTS, *_PYDANTIC_CLASSES)
+
+
+def _is_pydantic(kind: type) -> bool:
+    return kind.__module__.startswith(("pydantic.", "pydantic_core"))
+
+
+def _name_of_class(kind: type) -> str:
+    """Return a class's name.  pydantic's URLs share one: before its release 2.10, most of them were the same class."""
+    is_url = any(_is_pydantic(base) and base.__name__.endswith(_URL) for base in kind.__mro__)
+    return _URL if is_url else kind.__name__
 
 
 def _text(annotation: Any, depth: int = _DEPTH) -> str:
@@ -178,6 +214,8 @@ def _text(annotation: Any, depth: int = _DEPTH) -> str:
         else:
             parts = [_text(argument, depth - 1) for argument in arguments]
         name = "None" if kind is NoneType else kind.__name__
+        if isinstance(kind, type) and _is_pydantic(kind):
+            name = _name_of_class(kind)
         texts.add(f"{name}[{', '.join(parts)}]" if parts else name)
     return " | ".join(sorted(texts))
 
