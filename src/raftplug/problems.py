@@ -245,7 +245,8 @@ CODES: Final = {
     ),
     "migration_failed": _Code(
         "The migration of a `Replicated` class raised, so the group goes on at the earlier version.",
-        "Deploy a corrected migrate, or the earlier version.",
+        "Deploy a corrected migrate, or the earlier version. If a stored value is at fault, correct it with "
+        "`raftplug objects set`, and the group tries again. `raftplug rehearse` names the keyed objects that fail.",
     ),
     "outbox_filling": _Code(
         "Unacknowledged messages use over half of history_bytes. At that limit, calls that emit one fail.",

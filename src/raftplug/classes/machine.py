@@ -61,6 +61,8 @@ from raftplug.typed.types import Types
 _logger = logging.getLogger("raftplug.machine")
 _TIMERS_AT_ONCE: Final = 1_000  # In one tick, so that calls get their turn.
 _LARGEST_SCHEMA: Final = 1 << 20
+END_OF_STEP: Final = "the end of the step"
+"""Stands for the line of a migration that fails in one of raftplug's own checks."""
 
 
 class ReplicatedMachine(Executor, Adapter):
@@ -80,8 +82,11 @@ class ReplicatedMachine(Executor, Adapter):
         local: the last entry that the module `local` has made up, if any.
         store: holds the rows of the ledger.
         nesting: converts `Replicated` objects inside this one when the rules change.
+        is_corrected: whether there was a correction since the last upgrade, so that a failed one is worth another try.
+            It is not replicated: only a leader acts on it, by logging another upgrade.
     """
 
+    is_corrected = False
     _shape: ClassSchema | None = None  # The schema with which `_upgrade` works; its caller sets it.
     _had_earlier_rules = False  # Whether this process has seen its group before protocol 5; see `_history_is_behind`.
 
@@ -258,6 +263,7 @@ class ReplicatedMachine(Executor, Adapter):
 
     def _correct(self, correction: Any) -> int:
         self.apply_correction(correction)
+        self.is_corrected = True
         assert self.state.at is not None
         return self.state.at.index
 
@@ -384,6 +390,7 @@ class ReplicatedMachine(Executor, Adapter):
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, with the schema in this entry, or else with this code's."""
+        self.is_corrected = False
         index, logged = self._last_shape
         if index == at.index:
             self._shape = logged
@@ -527,7 +534,7 @@ class ReplicatedMachine(Executor, Adapter):
 
 def _place(raised: Exception, module: str) -> str:
     """Return the innermost line of the user's code in the traceback of a migration."""
-    place = "the end of the step"
+    place = END_OF_STEP
     for frame, line in traceback.walk_tb(raised.__traceback__):
         if frame.f_globals.get("__name__") == module or is_application(frame.f_globals):
             place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"

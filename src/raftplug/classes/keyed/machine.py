@@ -70,6 +70,8 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
     rewrites all rows: each is recorded as a *step*, which an object takes when it is next loaded (steps.py).
     """
 
+    _key_on_trial: str | None = None  # The object on which the last upgrade has failed, if it has.
+
     def open(self, directory: Path, options: Mapping[str, int], open_file: Callable[..., RowFile] = RowFile) -> None:
         """Begin without objects.  Call it after `start`, while the flyweight is as `__init__` has left it.
 
@@ -159,6 +161,9 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if row is None:
             return False
         self._table.delete(key)
+        if key == self._key_on_trial:
+            self._key_on_trial = None
+            self.is_corrected = True
         self.ledger.alarms.remove(key)
         self.ledger.failed_timers.forget_object(key)
         self._group.object_count -= 1
@@ -364,6 +369,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
+        self.is_corrected = False
         if self._group.version < at.version - 1:
             with self._numbered(at) as upgrade_entry:
                 SchemaChange(self).raise_version(upgrade_entry)

@@ -112,8 +112,10 @@ class SchemaChange:
             if bytes_left <= 0:
                 break
             here.key = key
+            machine._key_on_trial = key
             bytes_left -= machine._load_checked(key, machine._table.get(key), time_us=0).size
             machine._migrate_with(schema, key, upgrade)
+        machine._key_on_trial = None
 
     def _migrate_template(self, schema: ClassSchema | None, upgrade: Upgrade) -> None:
         """Leave the template for new objects in the flyweight, migrated to the new version."""

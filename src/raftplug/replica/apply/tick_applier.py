@@ -224,7 +224,9 @@ class TickApplier:
 
     @cython.cfunc
     def update_deadline(self, applied: cython.longlong) -> None:
-        """Set `deadline` and `alarm` for the state at the entry `applied`."""
+        """Set `deadline` and `alarm` for the state at the entry `applied`.  A correction ends a failed migration."""
+        if self.failed_migration is not None and self._tracks and self._machine.is_corrected:
+            self.failed_migration = None  # So the leader's next tick is due, and tries the migration again.
         if self._abilities.has_deadlines:
             self.deadline = (applied, self._next_deadline())
 
