@@ -16,7 +16,7 @@ import raftplug
 from raftplug import errors
 from raftplug._base import constants
 from raftplug._machine import failures
-from raftplug.testing import ThreeNodes
+from raftplug.testing import ThreeNodes, VirtualCluster
 from raftplug.testing.kits.machine import checks
 from support.plain_classes import Color, Item
 
@@ -297,3 +297,20 @@ def test_an_invalid_argument_is_named_as_the_caller_wrote_it(store):
         raftplug.idempotent(store, "key").take(["\ud800"])
     with pytest.raises(errors.InvalidArgument, match="at most 1,000,000,000"):
         raftplug.idempotent(store, "key", ttl=1e30)
+
+
+class Account(raftplug.Replicated):
+    @raftplug.replicated
+    def put(self, amount):
+        self.amount = amount
+
+
+def test_the_objects_of_a_single_instance_point_to_its_proxy():
+    with VirtualCluster(Account) as cluster:
+        objects = raftplug.objects(Account, cluster.client)
+        call = raftplug.Call("a", Account.put, "1")
+        requests = [objects.keys, objects.count, lambda: objects.delete("a"), lambda: objects.atomically(call)]
+        for request in [*requests, lambda: objects["a"].put("1")]:
+            with pytest.raises(errors.RaftplugError, match=r"use raftplug\.proxy") as raised:
+                request()
+            assert raised.value.message.startswith("a list is wanted")

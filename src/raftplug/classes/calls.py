@@ -217,13 +217,19 @@ def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple
 
 
 def explain_missing_method(error: Exception) -> None:
-    """At the caller, reword `call_in`'s refusal of a method.  Its `message` is a logged outcome, and so must stay."""
+    """At the caller, reword a refusal by `call_in`.  Its `message` is a logged outcome, and so must stay."""
     start = f"{UNKNOWN}: one of "
     if not isinstance(error, TransitionFailed | QueryFailed) or error.kind != "ValueError":
         return
     if not error.message.startswith(start):
         return
     names, _, request = error.message.removeprefix(start).partition(", and its arguments, not ")
+    if request.startswith(tuple(f"{{{form!r}: " for form in ("key", KEYS, COUNT, DELETE, ATOMICALLY))):
+        vars(error)["_raftplug_explanation"] = (
+            "this group has a single instance, not one object per key: use raftplug.proxy in place of "
+            "raftplug.objects, or send [METHOD, ARGUMENT, ...] without a key"
+        )
+        return
     if called := re.match(r"\['([^']+)", request):
         name = repr(called[1])
     elif not request and len(error.message) >= MOST:  # It was cut off within the names.
