@@ -22,7 +22,7 @@ all of its objects, frozen ones included; add attributes and timers; and then `_
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
@@ -157,7 +157,8 @@ class Shaper:
         additions = Additions(self._types, old, are_hidden=False, is_edit=False)
         loader.completers = [self._fills(Use.SHOWN, loader, schema, defaults)]
         withheld_fields = early_fields(self._types, {"early_fields": fields_to_reset})
-        self._read(loader, old, early=withheld_fields, additions=additions)
+        dropped = history.dropped_attrs_fields(old, schema.interface)
+        self._read(loader, old, early=withheld_fields, additions=additions, dropped=dropped)
         self._fit_to_code(loader)
         new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=True)
 
@@ -244,6 +245,7 @@ class Shaper:
         interface: Interface,
         early: FieldsByClass | None = None,
         additions: Additions | None = None,
+        dropped: Mapping[str, set[str]] | None = None,
     ) -> None:
         """Load the objects of a snapshot as instances of this code's classes.
 
@@ -252,10 +254,11 @@ class Shaper:
             interface: the one that the state has afterwards.
             early: in an upgrade, the fields whose stored values `migrate` must not see.
             additions: in an upgrade, adds the defaults that the schema could not carry.
+            dropped: in an upgrade, by attrs class, the required fields that go with the earlier version.
         """
         own = self.own
         is_upgrade = additions is not None
-        set_aside = self._fields_to_set_aside(interface, is_upgrade)
+        set_aside = self._fields_to_set_aside(interface, is_upgrade, dropped or {})
         for kind, names in (early or {}).items():
             set_aside[kind] = names.union(set_aside.get(kind, ()))
         provisional = self._provisional_fields(interface)
@@ -268,7 +271,9 @@ class Shaper:
         loader.keeps_rest = not is_upgrade  # After an upgrade there is no rollback that could need dropped fields.
         self._state.read(loader, interface)
 
-    def _fields_to_set_aside(self, interface: Interface, is_upgrade: bool) -> FieldsByClass:
+    def _fields_to_set_aside(
+        self, interface: Interface, is_upgrade: bool, dropped: Mapping[str, set[str]]
+    ) -> FieldsByClass:
         """Return the stored fields that this code's objects cannot take, and that snapshots must keep nevertheless."""
         set_aside = early_fields(self._types, interface, only_unknown=True)
         given = schemas.fields_of(interface)
@@ -279,7 +284,7 @@ class Shaper:
                 stored = {*given.get(name, ()), *plain.get(name, ())}
                 if not is_upgrade:  # The fields of the version in effect may go only when that version does.
                     stored.update(interface["classes"].get(name, ()))
-                without_room = stored.difference(schemas.field_names(layout))
+                without_room = stored.difference(schemas.field_names(layout), dropped.get(name, ()))
                 set_aside[kind] = set_aside.get(kind, frozenset()) | without_room
             if kind in set_aside and is_plain(kind):  # It declares no fields, but may have room for these.
                 set_aside[kind] -= constructed_attributes(kind).union(slots_of(kind))

@@ -6,6 +6,7 @@ import pytest
 
 from raftplug import errors
 from raftplug._machine.adapters import MigrationFailed
+from raftplug.classes.stored.contents import Contents
 from support.edited_wallets import RECORDS, Group, class_in, migrate, rows, wallet
 
 
@@ -18,7 +19,7 @@ def group(request, tmp_path):
 
 
 def annotated(annotation, value="amount", **parts):
-    above = "Level = enum.Enum('Level', 'LOW')\nclass Named(typing.TypedDict):\n    a: str"
+    above = "import datetime\nLevel = enum.Enum('Level', 'LOW')\nclass Named(typing.TypedDict):\n    a: str"
     return wallet(above=above, init=f"self.balance: {annotation} = 0", deposit=f"self.balance = {value}", **parts)
 
 
@@ -29,6 +30,12 @@ def annotated(annotation, value="amount", **parts):
         ("int", "1", "Decimal", "float"),
         ("str", "'LOW'", "Level", "Level | str"),
         ("str", "'a'", "typing.Literal['b']", "pydantic.EmailStr"),
+        ("str", "'a'", "pydantic.SecretStr", "pydantic.Json"),
+        ("str", "'http://a/'", "pydantic.HttpUrl", "pydantic.HttpUrl | str"),
+        ("pydantic.AnyUrl", "pydantic.AnyUrl('http://a/')", "str", "pydantic.HttpUrl | None"),
+        ("object", "pydantic.SecretStr('a')", "pydantic.SecretBytes", "pydantic.SecretStr"),
+        ("object", "datetime.datetime(2020, 1, 1)", "pydantic.AwareDatetime", "pydantic.NaiveDatetime"),
+        ("int", "1", "pydantic.EmailStr", "pydantic.PositiveInt"),
         ("list[int]", "[1]", "set[int]", "typing.Sequence[int]"),
         ("dict", "{'a': [1, 'b']}", "dict[str, list[int]]", "typing.Mapping[str, list[int | str]]"),
         ("dict", "{'a': 1}", "Named", "OnlyForTypeCheckers"),
@@ -53,6 +60,40 @@ def test_the_annotations_of_every_kind_of_record_count(group, form):
     body = "amount: {}" if form in RECORDS else "def __init__(self, amount: {}): self.amount = amount"
     group.start(rows(form, body.format("int"), more="types = Types(Row)"), protocol=6)
     group.refuses(rows(form, body.format("str"), more="types = Types(Row)"), r"Row\.amount .* str, .* stored int")
+
+
+def test_a_loose_annotation_of_pydantic_starts_while_it_is_unchanged(group):
+    group.start(annotated("pydantic.SecretStr"), protocol=6)
+    group.deploy(annotated("pydantic.SecretStr", more="def new(self): pass"))
+    assert group.read() == 100
+
+
+@pytest.mark.parametrize(
+    ("form", "words", "step"),
+    [
+        ("@attrs.define\nclass Row:", r"raise App\.version($|\.|,)", "pass"),
+        ("@attrs.define(slots=False)\nclass Row:", "delete it from each object", "del self.rows[0].note"),
+        ("dataclass", "delete it from each object", "del self.rows[0].note"),
+        ("model", "delete it from each object", "del self.rows[0].note"),
+        ("frozen", "replace each object", "self.rows = [Row(row.amount) for row in self.rows]"),
+    ],
+)
+def test_a_required_field_goes_only_with_a_version_and_the_remedy_erases_it(group, form, words, step):
+    declared = "types = Types(Row)\n"
+    group.start(rows(form, "amount: int\nnote: str", "Row(amount=amount, note='gone')", more=declared), protocol=6)
+    group.refuses(rows(form, "amount: int", more=declared), words)
+    for _ in range(2):
+        group.deploy(rows(form, "amount: int", version=2, more=declared + migrate(step)))
+        assert group.read() == 100
+    (stored,) = Contents(iter(group.driven.snapshot())).objects()
+    assert stored.state(secrets=False) == {"rows": [{"amount": 100}]}
+
+
+def test_an_export_has_the_member_for_which_an_alias_stands(group):
+    group.start(colors("RED = 1"), protocol=6)
+    group.deploy(colors("ROSE = 1; RED = ROSE", "ROSE"))
+    (stored,) = Contents(iter(group.driven.snapshot())).objects()
+    assert stored.state(secrets=False) == {"sums": {"ROSE": 100}}
 
 
 def test_calls_wait_for_a_conversion_which_must_be_complete(group):

@@ -13,7 +13,7 @@ from typing import Any
 
 from raftplug.classes.definition import Definition, definition_of, signature_in
 from raftplug.classes.evolution.additions import is_pure
-from raftplug.classes.evolution.history import MACHINE_OWNER, plain_attributes
+from raftplug.classes.evolution.history import MACHINE_OWNER, plain_attributes, recorded_types, required_by_attrs
 from raftplug.classes.evolution.obstacles import Conflict, left_behind
 from raftplug.classes.evolution.parameters import TimerCall
 from raftplug.classes.evolution.plain import constructed_attributes, has_instance_dict, is_plain
@@ -78,17 +78,25 @@ class Declarations:
         had = [*old_fields, *plain_attributes(self._stored).get(title, ())]
         removed = [name for name in old_fields if name not in kept]
         added = [name for name in layout.names if name not in had]
+        # An attrs class that is not frozen counts as plain, but its required fields are like those of a dataclass.
+        attrs_fields = required_by_attrs(self._stored).get(title, ())
+        if set(had).issuperset(kept):  # Otherwise the edit may be a rename, which is for `LossCheck` to judge.
+            removed += [name for name in attrs_fields if name not in kept and name not in removed]
 
         # Within a version, the earlier code must be able to return.  It could not if objects had no room to keep the
         # dropped field, or if new objects lacked a field for which it has no default.
         has_room = not layout.is_frozen or has_instance_dict(layout.kind)
-        was_required = self._stored.get("required", {}).get(title, ())
+        was_required = [*self._stored.get("required", {}).get(title, ()), *attrs_fields]
         for name in removed:
             if added:
                 text = left_behind(layout.kind, title, name, added, layout.is_frozen)
                 self.conflicts.append(Conflict(title, name, text))
             elif not self._is_newer and (not has_room or name in was_required):
                 text = f"the stored field {title}.{name} is gone: to drop it, raise {machine}.version"
+                # Before protocol 6 the text stays as it is, since it may be part of the logged outcome of a call.
+                if has_instance_dict(layout.kind) and recorded_types(self._stored) is not None:
+                    action = "replace" if layout.is_frozen else "delete it from"
+                    text += f"; to erase its stored values too, let migrate {action} each object that has it"
                 self.conflicts.append(Conflict(title, name, text, is_only_dropped=True))
             else:
                 self._dropped.append(f"{title}.{name}")

@@ -14,6 +14,8 @@ usage    describes the code of a schema:
          plain     by plain class, the attributes that its constructor assigns; they are places too
          flags     by Flag class, the `flag_number` of each member
          types     by place, the text of its annotation (`stored_types.py`); only from protocol 6 on
+         required  by attrs class that is not frozen, its fields without a default; likewise, and only if there are any
+         aliases   by Enum, the member for which each alias stands; likewise
 history  belongs to the state:
          since     for each place, the number of the edit that added it; 0 if the state began with it
          moved     the places that a `migrate` has mentioned
@@ -29,7 +31,7 @@ import enum
 from typing import Any, Final
 from zlib import crc32
 
-from raftplug.classes.evolution.plain import constructed_attributes, is_plain
+from raftplug.classes.evolution.plain import constructed_attributes, is_plain, required_attrs_fields
 from raftplug.classes.evolution.usage import Usage
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
 from raftplug.typed.types import Types
@@ -72,6 +74,20 @@ def plain_attributes(interface: Interface) -> dict[str, list[str]]:
     return dict(interface.get(USAGE, {}).get("plain", {}))
 
 
+def required_by_attrs(interface: Interface) -> dict[str, list[str]]:
+    """Return, by attrs class that is not frozen, the fields without a default; nothing before protocol 6."""
+    return dict(interface.get(USAGE, {}).get("required", {}))
+
+
+def dropped_attrs_fields(old: Interface, new: Interface) -> dict[str, set[str]]:
+    """Return those of the required fields of attrs classes that the schema `new` lacks."""
+    return {
+        name: set(required).difference(plain_attributes(new).get(name, ()), new["fields"][name])
+        for name, required in required_by_attrs(old).items()
+        if name in new["fields"]
+    }
+
+
 def _plain_places(attributes: dict[str, list[str]]) -> list[str]:
     return [place_of(owner, name) for owner, names in attributes.items() for name in names]
 
@@ -96,6 +112,20 @@ def described_usage(usage: Usage, interface: Interface, types: Types) -> dict[st
         "migrated": [place for place in places if usage.migrates(name_of(place))],
         "flags": flags,
     }
+
+
+def described_classes(types: Types) -> dict[str, Any]:
+    """Return the keys `required` and `aliases` of `usage`."""
+    required = {}
+    aliases = {}
+    for name, kind in sorted(types.classes().items()):
+        if fields := required_attrs_fields(kind):
+            required[name] = fields
+        if issubclass(kind, enum.Enum) and not issubclass(kind, enum.Flag):
+            found = {alias: member.name for alias, member in kind.__members__.items() if alias != member.name}
+            if found:
+                aliases[name] = found
+    return {key: part for key, part in [("required", required), ("aliases", aliases)] if part}
 
 
 def flag_number(value: Any) -> int | str:

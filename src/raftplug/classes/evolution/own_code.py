@@ -226,6 +226,7 @@ class OwnCode:
             interface[history.USAGE] = history.described_usage(self.usage, interface, self._types)
         if state.rules.has_faithful_records:
             interface[history.USAGE]["types"] = self.stored_types.texts
+            interface[history.USAGE] |= history.described_classes(self._types)
             interface[undeclared.UNDECLARED] = sorted(undeclared.among(self.usage.used, interface))
         return interface
 

@@ -46,6 +46,13 @@ def attrs_defaults(kind: Any, accepts: Callable[[Any], bool]) -> dict[str, Any]:
     return AttrsShape(kind).defaults({}, converted, accepts)
 
 
+def required_attrs_fields(kind: Any) -> list[str]:
+    """Return the fields for which the constructor of an attrs class that is not frozen needs an argument."""
+    if not is_mutable_attrs(kind):
+        return []
+    return [field.name for field in kind.__attrs_attrs__ if field.init and type(field.default).__name__ == "_Nothing"]
+
+
 def instance_attributes(kind: type) -> frozenset[str]:
     """Return the `constructed_attributes` of any class, with those that a dataclass adds in `__post_init__`."""
     hooks = [inspect.unwrap(vars(base).get("__post_init__", object)) for base in kind.__mro__]

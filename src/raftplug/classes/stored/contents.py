@@ -12,6 +12,7 @@ from raftplug.classes import bare, calls
 from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
+from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.rows import Frames
 from raftplug.classes.snapshots import FORMAT
 from raftplug.classes.stored.additions import Conversion, conversions
@@ -126,6 +127,7 @@ class Contents:
             self._version = group.version
             self._failure = group.failure
             self._conversions = conversions(head)
+            self._aliases = Steps(head.get("steps")).common.get(history.USAGE, {}).get("aliases", {})
             self.count = group.object_count
             return
         for _ledger_rows in self._frames.rows():  # They precede a single instance.
@@ -167,6 +169,7 @@ class Contents:
             yield StoredObject(None, self._version, self._decoder.next_body(), self._revision, self._superseded)
             return
         decoder = self._decoder_class()
+        decoder.aliases = self._aliases
         for encoded_key, schema_version, row_body in self._rows():
             key = encoded_key.decode()
             if only_key is not None and key != only_key:

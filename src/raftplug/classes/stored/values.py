@@ -75,10 +75,14 @@ class BodyDecoder:
 
     Args:
         pieces: the stream.
+
+    Attributes:
+        aliases: by Enum, the member for which each alias stands.  A row keeps a member's old name until it is written.
     """
 
     def __init__(self, pieces: Iterable[bytes] = ()) -> None:
         self._pieces: Iterator[bytes] = iter(pieces)
+        self.aliases: dict[str, dict[str, str]] = {}
         self._unread = memoryview(b"")
         self._table: list[Any] = []  # The mutable objects of the present body, by number.
         self._instances: list[Instance] = []
@@ -143,10 +147,17 @@ class BodyDecoder:
             if marker in ("~tuple", "~frozenset"):
                 return content
             if marker == "~enum":
-                return content[-1]  # The member's name; for a flag, or a member without a name, its value.
+                return self._member(content)
             if marker == "~object":
                 return self._frozen_object(*content)
         return Pairs(list(form.items()))  # Release 0.3.0 wrote an untracked dict as a map.
+
+    def _member(self, form: list[Any]) -> Any:
+        """Return the name of an Enum's member; for a flag, or a member without a name, its value."""
+        match form:
+            case [class_name, str(name)] if class_name in self.aliases:
+                return self.aliases[class_name].get(name, name)
+        return form[-1]
 
     def _new_object(self, kind: str | int) -> Any:
         """Add an empty object to the table.  `kind` is the name of a class, or the number of a container."""
