@@ -4,9 +4,11 @@ import copy
 import enum
 import json
 import random
+from collections import deque
 from dataclasses import dataclass
 from decimal import Decimal
 
+import pydantic
 import pytest
 from click.testing import CliRunner
 
@@ -121,6 +123,63 @@ def test_a_value_that_is_secret_on_either_side_is_hidden(other):
     secret = {"pin": Secret("4711")}
     for found in (changes(secret, other), changes(other, secret)):
         assert found and "4711" not in repr(found)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"token": "t4711"}, {"token": "", "vault": Secret("v1:t4711")}),
+        ({"token": "t4711"}, {"vault": Secret("its hash")}),
+        ({"pin": 4711}, {"vault": Secret("v1:4711")}),
+        ({"vault": Secret("1174t")}, {"reversed": "t4711"}),
+        ({"token": "t4711", "vault": Secret("v1:T4711")}, {"vault": Secret("v1:T4711")}),
+    ],
+)
+def test_a_value_from_which_a_secret_may_be_computed_is_hidden(before, after):
+    assert "4711" not in repr(changes(before, after))
+
+
+def test_an_unchanged_secret_hides_no_other_value():
+    found = changes({"pin": Secret("4711"), "name": "old"}, {"pin": Secret("4711"), "name": "new"})
+    assert found["changed name"].after.example == "new"
+
+
+class Vault(raftplug.Replicated):
+    def __init__(self):
+        self.pin = None
+
+    @raftplug.replicated
+    def put(self, pin):
+        self.pin = pydantic.SecretStr(pin)
+
+
+class Parsed(Vault):
+    version = 2
+
+    def migrate(self, old_version):
+        int(self.pin.get_secret_value().upper())
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_the_exception_of_a_migration_shows_no_secret(is_keyed, tmp_path):
+    with VirtualCluster(raftplug.keyed(Vault) if is_keyed else Vault) as cluster:
+        cluster.client.propose({"key": "a", "call": ["put", "hunter2"]} if is_keyed else ["put", "hunter2"])
+        cluster.client.backup(tmp_path / "b")
+    for options in ([], ["--json"]):
+        done = rehearse(tmp_path / "b", "Parsed", *options)
+        shown = done.stdout + done.stderr
+        assert "ValueError: [text hidden" in shown and "in migrate)" in shown and "hunter2" not in shown.lower()
+
+
+class Containers(Wallet):
+    def __init__(self):
+        super().__init__()
+        self.added = [set(), frozenset(), (), deque(), []]
+
+
+def test_a_plan_names_the_class_of_a_container(tmp_path):
+    path = backup_of(tmp_path / "b", False, [("a", 1)])
+    assert "set | frozenset | tuple | deque | list" in rehearse(path, "Containers").stdout
 
 
 def test_a_ring_takes_linear_time_and_few_paths():

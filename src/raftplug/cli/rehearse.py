@@ -16,7 +16,7 @@ import click
 
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.machine_factory import is_import_path
-from raftplug._util.foreign import described
+from raftplug._util.foreign import described, type_name
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
 
@@ -35,10 +35,12 @@ class _UserTraceback(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         output.note(record.getMessage())
         if record.exc_info and (error := record.exc_info[1]) is not None:
-            error = (error.__cause__ if type(error) is MigrationFailed else None) or error
+            cause = error.__cause__ if type(error) is MigrationFailed else None
+            text = described(error) if cause is None else type_name(cause)  # The report has the rest, without secrets.
+            error = cause or error
             frames = traceback.walk_tb(error.__traceback__)
             own = (each for each in frames if str(each[0].f_globals.get("__name__")).partition(".")[0] != "raftplug")
-            click.echo("".join(traceback.StackSummary.extract(own).format()) + output.clean(described(error)), err=True)
+            click.echo("".join(traceback.StackSummary.extract(own).format()) + output.clean(text), err=True)
 
 
 @click.command("rehearse")

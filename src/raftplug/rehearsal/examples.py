@@ -2,61 +2,68 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final
 
+from raftplug.classes.machine import END_OF_STEP
 from raftplug.classes.stored.json_forms import HIDDEN, to_json, visible_fields
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, Scalar, Secret
 from raftplug.classes.tracking.containers import TRACKED
 from raftplug.typed.shapes import VALUE
 
 CONTAINERS: Final = (list, Pairs, Instance)
-_SET: Final = "~set"
+_SETS: Final = ("~set", "~frozenset")
 _CUT: Final = "..."
 _MOST_ITEMS: Final = 4
 _MOST_LEVELS: Final = 2
 _MOST_CHARACTERS: Final = 80
 _TYPE_NAMES: Final = {"~decimal": "Decimal", "~uuid": "UUID", "Pairs": "dict", "NoneType": "None", "Secret": "secret"}
+_SHORTEST_PART: Final = 4  # A shorter text or number occurs in many secrets by chance.
+_DIGITS: Final = re.compile(rf"\d{{{_SHORTEST_PART},}}")
+# The text of a failed migration: its beginning with the exception's class, the exception's text, and the line.
+_FAILURE: Final = re.compile(r"(.*? failed, and changed nothing: \w*)(.*?)( \(at [^()]*\))?", re.DOTALL)
 
 
 class EnumDecoder(BodyDecoder):
-    """Keeps the class of an Enum's member, and marks sets.  An export does not tell them from a str and a list."""
+    """Keeps the class of an Enum's member, and that of a sequence or set.  In an export they are a str and a list."""
 
     def __init__(self, pieces: Iterable[bytes] = ()) -> None:
         super().__init__(pieces)
-        self._sets: set[int] = set()  # The ids of the present body's lists that stand for sets.
+        self._tags: dict[int, str] = {}  # By id, the classes for which some lists of the present body stand.
 
     def next_body(self) -> Body:
-        self._sets.clear()
+        self._tags.clear()
         return super().next_body()
 
     def _new_object(self, kind: str | int) -> Any:
         made = super()._new_object(kind)
-        if isinstance(kind, int) and issubclass(list(TRACKED)[kind], set):
-            self._sets.add(id(made))
+        if isinstance(kind, int) and type(made) is list and (container := list(TRACKED)[kind]) is not list:
+            self._tags[id(made)] = f"~{container.__name__}"
         return made
 
     def _value(self, form: dict[Any, Any]) -> Any:
         if len(form) == 1 and "~enum" in form:
-            class_name, *_, member = form["~enum"]
-            return Instance(class_name, {VALUE: member})
+            return Instance(form["~enum"][0], {VALUE: self._member(form["~enum"])})
         value = super()._value(form)
-        if type(value) is list and ("~frozenset" in form or id(value) in self._sets):
-            return Instance(_SET, {VALUE: value})
-        return value
+        if type(value) is not list:
+            return value
+        (marker,) = form
+        tag = marker if marker in ("~frozenset", "~tuple") else self._tags.get(id(value))
+        return value if tag is None else Instance(tag, {VALUE: value})
 
 
 def is_set(value: Any) -> bool:
     """Return whether `EnumDecoder` has marked a value as a set."""
-    return type(value) is Instance and value.class_name == _SET
+    return type(value) is Instance and value.class_name in _SETS
 
 
 def type_of(value: Any) -> str:
-    """Return the name of a value's type.  As in an export, any sequence or set is a list."""
+    """Return the name of a value's type."""
     if type(value) is Instance:
-        return "list" if is_set(value) else value.class_name
+        return value.class_name.removeprefix("~")
     name = value.tag if type(value) is Scalar else type(value).__name__
     return _TYPE_NAMES.get(name, name.removeprefix("~"))
 
@@ -72,19 +79,24 @@ class Examples:
     """Shortens the values of one object, given its states before and after an edit.
 
     A migration may wrap a password in a secret, or unwrap it, also under another name.  So a value is hidden wherever
-    it occurs if it is a secret in either state.
+    it occurs if it is a secret in either state, and so is a text that contains a secret or is a part of one.
+
+    It may also hash or encode the password, and nothing tells from which value a secret was computed.  So if the edit
+    changes the object's secrets, all of its texts are hidden.
     """
 
-    def __init__(self, *states: Instance) -> None:
-        self._states = states
+    def __init__(self, before: Instance, after: Instance) -> None:
+        self._states = before, after
 
     def of(self, value: Any) -> Any:
         """Return JSON data of a bounded size."""
         return to_json(self._shortened(value, _MOST_LEVELS))
 
     def is_secret(self, scalar: Any) -> bool:
-        """Return whether a value that is no container is a secret, or equals one."""
-        return type(scalar) is Secret or (bool(self._secrets) and _text(scalar) in self._secrets)
+        """Return whether a value that is no container is a secret, equals one, or is a number in a changed one."""
+        if type(scalar) is Secret:
+            return True
+        return bool(self._secrets) and (_text(scalar) in self._secrets or _text(scalar) in self._changed_numbers)
 
     def _shortened(self, value: Any, levels: int) -> Any:
         value = unwrapped(value)
@@ -107,29 +119,70 @@ class Examples:
         if self.is_secret(scalar):
             return HIDDEN
         text = _text(scalar)
-        if type(scalar) in (str, bytes):  # It may contain a secret, as a URL does.
-            for secret in self._secrets:
-                if secret in text[: _MOST_CHARACTERS + len(secret)]:
-                    return HIDDEN
+        if type(scalar) in (str, bytes) and text and (self._changed_secrets or self._overlaps_secret(text)):
+            return HIDDEN
         return scalar if len(text) <= _MOST_CHARACTERS else text[:_MOST_CHARACTERS] + _CUT
+
+    def _overlaps_secret(self, text: str) -> bool:
+        """Return whether the visible beginning of a text contains a secret, as a URL does, or is a part of one."""
+        for secret in map(str.casefold, self._secrets):
+            shown = text[: _MOST_CHARACTERS + len(secret)].casefold()
+            if secret in shown or (len(shown) >= _SHORTEST_PART and shown in secret):
+                return True
+        return False
+
+    @cached_property
+    def _secrets_by_state(self) -> list[set[str]]:
+        return [_secrets_in(state) for state in self._states]
 
     @cached_property
     def _secrets(self) -> set[str]:
-        """The texts of all scalars within secrets."""
-        found = set()
-        visited = set()
-        pending: list[tuple[Any, bool]] = [(state, False) for state in self._states]
-        while pending:
-            value, is_within_secret = pending.pop()
-            if type(value) is Secret:
-                pending.append((value.value, True))
-            elif type(value) not in CONTAINERS:
-                if is_within_secret:
-                    found.add(_text(value))
-            elif id(value) not in visited:
-                visited.add(id(value))
-                pending += [(part, is_within_secret) for part in _parts(value)]
-        return found - {""}
+        before, after = self._secrets_by_state
+        return before | after
+
+    @cached_property
+    def _changed_secrets(self) -> set[str]:
+        before, after = self._secrets_by_state
+        return before ^ after
+
+    @cached_property
+    def _changed_numbers(self) -> set[str]:
+        """The long numbers within changed secrets, as the PIN in "v1:4711"."""
+        return {digits.lstrip("0") for secret in self._changed_secrets for digits in _DIGITS.findall(secret)}
+
+
+def without_secrets(failure: str, state: Instance) -> str:
+    """Return the text of a failed migration.  If the object has a secret, hide the text of the user's exception.
+
+    That may quote the secret in any form, as those of `int` and `bytes.decode` do.  Its class and line remain.
+    """
+    parts = _FAILURE.fullmatch(failure)
+    if parts is None or not _secrets_in(state):
+        return failure
+    beginning, text, line = parts.groups("")
+    is_own_check = line == f" (at {END_OF_STEP})"
+    quotes_only_names = beginning.endswith((" AttributeError", " NameError"))
+    if is_own_check or quotes_only_names or not text:
+        return failure
+    return f"{beginning}: [text hidden, since the object has a secret]{line}"
+
+
+def _secrets_in(state: Instance) -> set[str]:
+    """Return the texts of all scalars within secrets."""
+    found = set()
+    visited = set()
+    pending: list[tuple[Any, bool]] = [(state, False)]
+    while pending:
+        value, is_within_secret = pending.pop()
+        if type(value) is Secret:
+            pending.append((value.value, True))
+        elif type(value) not in CONTAINERS:
+            if is_within_secret:
+                found.add(_text(value))
+        elif id(value) not in visited:
+            visited.add(id(value))
+            pending += [(part, is_within_secret) for part in _parts(value)]
+    return found - {""}
 
 
 def _parts(container: Any) -> Any:

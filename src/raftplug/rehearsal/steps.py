@@ -20,7 +20,7 @@ from raftplug.classes.stored.contents import Contents, StoredObject, object_in_p
 from raftplug.classes.stored.values import Instance
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
-from raftplug.rehearsal.examples import EnumDecoder
+from raftplug.rehearsal.examples import EnumDecoder, without_secrets
 from raftplug.rehearsal.misfits import misfits_in
 from raftplug.rehearsal.plan import Change, Plan
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
@@ -142,7 +142,12 @@ def _convert(
                 return None
         is_single = isinstance(replica.machine, ReplicatedMachine) and not is_keyed
         has_recorded_types = is_single and recorded_types(replica.machine.state.interface) is not None
-        replica.upgrade()
+        try:
+            replica.upgrade()
+        except MigrationFailed as error:
+            if not is_single:
+                raise
+            raise MigrationFailed(without_secrets(str(error), next(_states(backup.reader())))) from None
         report.begin(Step.SNAPSHOT)
         saved = replica.save(file)
         if is_single:
@@ -191,10 +196,11 @@ def _try_objects(replica: LocalReplica, backup: Backup, report: Report, progress
             with explained():
                 pieces = machine.rehearse(key, at)
         except MachineFailed as error:
-            report.add_obstacles(error)
+            text = without_secrets(str(error), before)
+            report.add_obstacles(error if text == str(error) else MachineFailed(text))
             report.failed_objects += 1
             if report.failed_objects <= _MOST_NAMED:
-                report.failures[key] = str(error)
+                report.failures[key] = text
         else:
             report.add_misfits(misfits_in(machine.state, machine.has_recorded_types()))
             plan.compare(key, before, _state_in(pieces))
