@@ -68,6 +68,7 @@ def _check(kind: Any, fields: dict[str, Any]) -> None:
 def _validated_model(kind: Any, fields: dict[str, Any], path: str) -> Any:
     private = {name: value for name, value in fields.items() if name in kind.__private_attributes__}
     public = {name: value for name, value in fields.items() if name not in private}
+    aliases: dict[str, str] = {}
     try:
         if "by_name" in inspect.signature(kind.model_validate).parameters:
             model = kind.model_validate(public, by_alias=False, by_name=True)
@@ -76,7 +77,10 @@ def _validated_model(kind: Any, fields: dict[str, Any], path: str) -> Any:
             model = kind.model_validate({aliases.get(name, name): value for name, value in public.items()})
     except import_module("pydantic").ValidationError as error:
         first = error.errors()[0]  # The text of the whole error would quote the input.
-        raise InvalidArgument(f"{'.'.join([path, *map(str, first['loc'])])}: {first['msg']}") from None
+        location = [str(part) for part in first["loc"]]
+        if location:  # A correction knows a field by its name, and not by its alias.
+            location[0] = {alias: name for name, alias in aliases.items()}.get(location[0], location[0])
+        raise InvalidArgument(f"{'.'.join([path, *location])}: {first['msg']}") from None
     if private:
         model.__pydantic_private__.update(private)
     return model
