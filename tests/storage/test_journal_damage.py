@@ -76,7 +76,7 @@ def test_a_log_is_cut_after_a_damaged_entry(storage, log, tmp_path):
 @pytest.mark.parametrize("lane", "ab")
 @pytest.mark.parametrize("pair", [1, 2])
 def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_record(storage, log, tmp_path, pair, lane):
-    storage.rows.seal_off()
+    storage._apply(None, lambda _: storage.rows.seal_off())  # A write past the storage would seem to be foreign.
     storage.forget_founders(["g"], b"the members")
     storage.commit([Write("g", 2, "n3")], [])
     storage.commit([], [])
