@@ -122,6 +122,10 @@ def test_a_copy_was_made_by_the_readers_clock_and_before_it_ran(fields, is_outli
     assert lineage.is_outlived(copy(**fields), original(led_ms=150)) is is_outlived
 
 
+def test_a_copy_that_has_not_run_yet_keeps_the_time_of_its_mark():
+    assert lineage.follows_loss(copy(since_ms=0), original(led_ms=50))
+
+
 @cases(("written_ms", "is_outlived"), [(100, False), (101, True)])
 def test_a_write_after_the_copy_was_made_outlives_it(written_ms, is_outlived):
     returned = original(led_ms=500, written_ms=written_ms, paused_ms=50, resumed_ms=101)

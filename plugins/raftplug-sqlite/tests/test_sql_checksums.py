@@ -1,11 +1,12 @@
 """The checksums of a file accept any range of what was written to it, and nothing else."""
 
 import errno
+import os
 import random
 
 import apsw
 import pytest
-from raftplug_sqlite.checksums import Ledger
+from raftplug_sqlite.checksums import Ledger, TemporaryChecksums
 
 from raftplug.errors import StateDamaged
 
@@ -126,3 +127,52 @@ def test_a_file_is_missing_only_if_it_should_have_bytes(file):
     file.write_page(0)
     with pytest.raises(StateDamaged, match="is missing"), file.ledger:
         raise apsw.CantOpenError
+
+
+def test_work_that_has_ignored_a_failed_read_gives_no_result(tmp_path):
+    ledger = Ledger.of(tmp_path)
+    with pytest.raises(StateDamaged), ledger:
+        ledger.damage = "a bad page"
+
+
+@cases("act", ["forgotten", "emptied"])
+def test_a_file_that_another_thread_gives_up_meanwhile_is_not_missing(file, tmp_path, monkeypatch, act):
+    def give_up(path):
+        if act == "forgotten":
+            file.ledger.forget(tmp_path / "a.db")
+        else:
+            file.truncate(0)
+        return False
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "exists", give_up)
+        file.ledger.look_for_missing_files()
+    assert not file.ledger.damage
+
+
+def test_a_file_that_was_never_written_can_be_truncated_and_verified(tmp_path):
+    checksums = Ledger(tmp_path).add(tmp_path / "a.db")
+    checksums.truncate(lambda size: None, 0)
+    assert list(checksums.verify()) == []
+
+
+def test_the_first_bytes_are_read_even_if_they_belong_to_no_page(file):
+    assert file.read(10, 0) == file.data[:10]
+
+
+def test_discarding_beyond_the_end_of_a_temporary_file_changes_nothing(tmp_path):
+    checksums = TemporaryChecksums(Ledger(tmp_path), tmp_path)
+    checksums.discard_from(lambda count, offset: b"", 10_000)
+    assert checksums.size == 0
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fadvise"), reason="the cache cannot be dropped")
+def test_verification_finds_damage_that_the_page_cache_hides_and_opens_the_file_once(file, monkeypatch):
+    path = file.checksums.path
+    path.write_bytes(file.data)
+    assert sum(file.checksums.verify()) == len(file.data)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "posix_fadvise", lambda *_: path.write_bytes(bytes(len(file.data))))
+        patch.setattr(os, "open", None)
+        with pytest.raises(apsw.IOError):
+            sum(file.checksums.verify())

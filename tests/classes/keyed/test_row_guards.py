@@ -396,3 +396,34 @@ def test_the_check_of_a_large_file_compares_each_index_with_its_table(store, pat
         file.write(key)
     with pytest.raises(StateDamaged, match=text):
         list(store.file.verify())
+
+
+def test_a_wrong_row_that_a_call_has_read_is_found_even_if_the_file_is_right_again(store):
+    store.file.run("UPDATE objects SET size = 3")
+    assert get(store, "old").size == 3
+    store.file.run("UPDATE objects SET size = 0")
+    put(store, "old")
+    store.commit(NEXT_HEAD)
+    with pytest.raises(StateDamaged, match="outdated"):
+        list(store.file.verify())
+
+
+def test_a_backward_scan_that_begins_too_late_is_found(store, path):
+    put(store, "oak")
+    put(store, "odd")
+    store.commit(HEAD)
+    ((page,),) = store.run("SELECT rootpage FROM sqlite_master WHERE name = 'sqlite_autoindex_objects_1'")
+    store.close()
+    start(store)
+    store.run("PRAGMA shrink_memory")
+    with path.open("r+b") as file:
+        file.seek(path.read_bytes().index(b"old", 1024 * (page - 1)))
+        file.write(b"pld")
+    with pytest.raises(StateDamaged, match="an index is damaged"):
+        Table(store, "objects").last_keys("o", 9)
+
+
+def test_a_file_of_an_earlier_release_needs_no_list_of_changed_rows(store, path):
+    store.close()
+    edit(path, "DROP TABLE changes; ALTER TABLE saved DROP COLUMN row_sum")
+    assert damage_of(path) is None
