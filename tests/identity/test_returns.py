@@ -161,6 +161,7 @@ def test_catching_up_on_old_writes_does_not_count(site):
 # -- a successor keeps its place ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("restarts", [0, 6])
 def test_a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down(site, restarts):
     site.stop(*OLD)
@@ -187,6 +188,7 @@ def slip(site, ids, *prefixes):
         site.sleep(5)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("ids", [IDS[:1], IDS[:2], IDS], ids=len)
 @pytest.mark.parametrize("prefixes", [["wrong"], ["wrong", "worse"]], ids=["once", "twice"])
 def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):

@@ -340,6 +340,7 @@ def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
     assert "members recover" not in caplog.text and "waits until a majority" in caplog.text
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("take_over", [False, True])
 def test_nodes_that_were_restored_from_different_backups_say_so_and_the_remedy_works(site, take_over):
     site.start()

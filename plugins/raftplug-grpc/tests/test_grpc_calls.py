@@ -131,6 +131,7 @@ def test_each_method_that_is_left_out_names_a_command(etcd):
             assert (code == 3 and "is not a valid" in text) or (code == 12 and "use `raftplug " in text), method.name
 
 
+@pytest.mark.slow
 def test_a_damaged_message_gets_an_answer_or_one_of_etcds_errors(etcd):
     draw, inner = random.Random(1), [{"request_range": {"key": b"f", "sort_order": 1}}, {"request_put": {"key": b"f"}}]
     valid = rpc.TxnRequest(compare=[{"key": b"f", "target": 3, "value": b"x"}], failure=inner).SerializeToString()

@@ -142,6 +142,7 @@ def test_a_write_succeeds_although_its_index_is_unavailable(port, monkeypatch):
     assert results(port, "execute?raft_index", ["insert into t(b) values(1)"])[0]["rows_affected"] == 1
 
 
+@pytest.mark.slow
 def test_a_write_whose_errors_are_too_large_to_deliver_is_not_reported_as_refused(port):
     """9,000 messages of 1,000 characters exceed the 8 MiB of a result."""
     results(

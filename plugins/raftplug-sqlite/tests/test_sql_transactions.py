@@ -177,6 +177,7 @@ def test_large_answers_and_files_arrive_in_pages(three, db):
     assert db.execute("select a from t where a != 1 order by a").fetchall() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_call_whose_errors_are_too_large_to_deliver_is_executed_once(three, db, in_transaction):
     """9,000 messages of 1,000 characters exceed the 8 MiB of a result."""
