@@ -29,6 +29,8 @@ class _PlainCalls:
     def propose(self, request: Any) -> Steps[Any]:
         return (yield self._client.propose_async(request, self._timeout))
 
+    propose_for_any_class = propose
+
 
 class GroupTimers(FailedTimerSteps):
     """The timers of one group.  Where a method takes a key, None stands for all objects."""
