@@ -228,7 +228,7 @@ class Plugins:
         except BaseException as error:
             if is_interrupt(error):
                 raise
-            record.errors.append(located(error))
+            record.errors.append(located(error) + _entry_point_remedy(error, pending.entry))
             blocker = None if is_partial else unfinished_module(error)
         with self._lock:
             if pending not in self._pending:
@@ -754,6 +754,15 @@ def _is_remnant(distribution: metadata.Distribution | None) -> bool:
         return distribution is not None and not any(map(distribution.read_text, ("METADATA", "PKG-INFO", "")))
     except Exception:
         return True
+
+
+def _entry_point_remedy(error: BaseException, entry: metadata.EntryPoint) -> str:
+    """Return the end of an import error's text, if the module that is missing is the one that the entry point names."""
+    if not isinstance(error, ModuleNotFoundError) or not f"{entry.value.partition(':')[0]}.".startswith(
+        f"{error.name}."
+    ):
+        return ""
+    return f"; its entry point is {entry.name} = {entry.value!r}: correct that in pyproject.toml, and install it again"
 
 
 def _near(name: str, names: Iterable[str]) -> str:

@@ -118,6 +118,8 @@ class _Commands(click.Group):
         is_raftplug = program.stem == "raftplug" or program.match("raftplug/__main__.py")
         if is_raftplug and _has_result(sys.argv[1:]):  # Another program keeps its stdout.
             result_stream.reserve()
+        elif is_raftplug and isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)  # What a plugin prints reaches a node's log in order.
         # Else click would replace `*`, `~` and `$NAME` in keys and values on Windows.
         return super().__call__(*args, **{"windows_expand_args": False, **kwargs})
 

@@ -19,6 +19,7 @@ import click
 from raftplug import reading
 from raftplug._util.foreign import text_of
 from raftplug.cli import INTERRUPTED, options, output
+from raftplug.cli.requests import RequestCommand, parse_request
 from raftplug.cli.typed_calls import TypedCalls
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
 
@@ -39,7 +40,7 @@ _BATCH_LINES: Final = 200
 _BATCH_BYTES: Final = 32 << 10
 
 
-@click.command("propose")
+@click.command("propose", cls=RequestCommand)
 @options.target
 @click.option(
     "--timeout",
@@ -97,7 +98,7 @@ def command(
             load.run(client)
         load.tell(as_json)
         return
-    value = options.parse_json(transition, "the transition")
+    value = parse_request(transition, "the transition")
     with target.connect(session) as client:
         # In a named session, a single transition is line 1.
         sequence = None if session is None else 1

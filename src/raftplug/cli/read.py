@@ -6,10 +6,11 @@ import click
 
 from raftplug._base.constants import Consistency
 from raftplug.cli import options
+from raftplug.cli.requests import RequestCommand, parse_request
 from raftplug.cli.typed_calls import TypedCalls
 
 
-@click.command("read")
+@click.command("read", cls=RequestCommand)
 @options.request_options()
 @click.option(
     "--consistency",
@@ -33,7 +34,7 @@ def command(target: options.Target, timeout: float, consistency: Consistency, as
     Example:
       raftplug read --redis redis://localhost:6379 --group accounts '["balance","alice"]'
     """
-    request = options.parse_json(query, "the query")
+    request = parse_request(query, "the query")
     with target.connect() as client:
         calls = TypedCalls(client, timeout, consistency)
         value = client.read(calls.convert(query, request), timeout=timeout, consistency=consistency)

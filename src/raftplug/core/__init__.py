@@ -71,7 +71,7 @@ def _why_missing(error: ImportError) -> str:
     try:
         reason = Path(__file__).with_name("not_compiled.txt").read_text(encoding="utf-8")
     except OSError:
-        return f"the compiled core is not installed ({error})"
+        return f"the compiled core is not installed ({error}) in {Path(__file__).parents[1]}"
     return (
         f"the compiled core is not installed; its build said: {reason}; `raftplug doctor` shows how to build it again"
     )

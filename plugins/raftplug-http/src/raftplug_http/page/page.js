@@ -18,6 +18,11 @@ function make(tag, attributes = {}, ...children) {
   return found;
 }
 
+/** The nodes of a text in which commands stand between backticks. */
+function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? make("code", {}, part) : part));
+}
+
 /** Change a text only if it differs: a reader hears, and a selection survives, what stays. */
 function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
@@ -161,7 +166,7 @@ function showSummary(now) {
   const { needed, reachable } = now.quorum;
   const { obstacle } = now;
   const spare = now.survives;
-  const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failure";
+  const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failures";
   write($("#group"), now.cluster ? `${now.cluster} · ${now.group}` : now.group);
   const leads = `${now.leader.id} leads${now.group_count > 1 ? ` ${now.group}` : ""}`;
   write($("#headline"), obstacle ? (HEADLINES[obstacle.code] ?? "Writes have stopped") : leads);
@@ -184,7 +189,7 @@ function showProblems(now) {
   fill($("#problems ul"), now.problems, ({ node, group, text, remedy }) => {
     const where = group ? [", group ", make("a", { href: queryOf(group) }, group)] : [];
     const line = make("p", {}, `${node}`, ...where, `: ${text}`);
-    return make("li", {}, line, ...(remedy ? [make("p", {}, remedy)] : []));
+    return make("li", {}, line, ...(remedy ? [make("p", {}, ...withCode(remedy))] : []));
   });
 }
 
