@@ -758,9 +758,8 @@ def _is_remnant(distribution: metadata.Distribution | None) -> bool:
 
 def _entry_point_remedy(error: BaseException, entry: metadata.EntryPoint) -> str:
     """Return the end of an import error's text, if the module that is missing is the one that the entry point names."""
-    if not isinstance(error, ModuleNotFoundError) or not f"{entry.value.partition(':')[0]}.".startswith(
-        f"{error.name}."
-    ):
+    module = entry.value.partition(":")[0].strip()
+    if not isinstance(error, ModuleNotFoundError) or not f"{module}.".startswith(f"{error.name}."):
         return ""
     return f"; its entry point is {entry.name} = {entry.value!r}: correct that in pyproject.toml, and install it again"
 
