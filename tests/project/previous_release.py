@@ -49,8 +49,9 @@ EXCLUDED = {
         "test_idle_connections_make_room_and_a_reload_revokes_a_token[False]",
     ],
 }
-# By file of the release's tests: private names, version numbers and wording that it relies on, and what they are now.
+# By file of the release: private names, version numbers and wording that it relies on, and what they are now.
 RENAMED = {
+    "docs/inspecting.md": {'"version": 1, "state"': '"version": 1, "revision": "…", "state"'},
     "plugins/raftplug-grpc/tests/test_etcd_tools.py": {'["machine_version"] == 3': '["machine_version"] == 4'},
     "plugins/raftplug-primitives/tests/test_interrupted_primitives.py": {
         "import os\n": "from raftplug_primitives.callers import process_identity\n",

@@ -423,8 +423,8 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert text[1].split() == [name.upper() for name in NODE]
     assert text[5].split() == ["NODE", "STATE", "QUOTA", "HISTORY", "LOG", "SNAPSHOT", "SESSIONS"]
     assert all(" B " in line for line in text[6:9]) and all("iB of " in line for line in text[10:13])
-    assert text[14].split()[:3] == ["g", "ok", leader]
-    assert text[15:] == ["traffic: neither signed nor encrypted"]
+    assert text[13] == "traffic: neither signed nor encrypted"
+    assert len(text) == 16 and text[15].split()[:3] == ["g", "ok", leader]
 
     other = next(name for name in PEERS if name != leader)
     three.kill(other)

@@ -131,7 +131,9 @@ def test_a_clock_of_ours_that_is_wrong_has_no_stream_made_again_twice(
         try:
             wait_until(lambda: control.exists("raftplug:directory"), "it is announced", lambda: streams.wait(0.01))
             wait_until(
-                lambda: not streams._inbox._far._trusts_clock, "it is made again once", lambda: streams.wait(0.01)
+                lambda: not streams._inbox._far_future._trusts_clock,
+                "it is made again once",
+                lambda: streams.wait(0.01),
             )
             first = control.xinfo_stream("raftplug:{0000000000000000/n1}:inbox")["recorded-first-entry-id"]
             until = time.monotonic() + 3
@@ -547,8 +549,7 @@ def test_the_first_commands_of_a_page_can_be_pasted(
     lines = [line for line in block.strip().splitlines() if not line.startswith("pip install ")]
     words, made = paste(lines, tmp_path, starts)
     assert words[0] == "REVISION"
-    assert words[-1].startswith("traffic: ")
-    assert [line for line in words if line][-2].startswith(last)
+    assert words[-1].startswith(last)
     assert made == directories
 
 

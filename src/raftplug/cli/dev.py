@@ -28,6 +28,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 
 _MAX_NODES: Final = 9
 _START_S: Final = 60.0
+_WRONG_MACHINE: Final = "correct the group's machine"  # A node's remedy, which cannot name this command's option.
 _POLL_S: Final = 0.1
 _CHECK_S: Final = 5.0
 
@@ -261,7 +262,9 @@ class _Cluster:
             if code == -signal.SIGKILL:
                 reasons[node] = f"{node} was killed by SIGKILL"
             elif code is not None:
-                reasons[node] = f"{node} exited with code {code}: {output.clean(self._processes.last_line(node))}"
+                line = output.clean(self._processes.last_line(node))
+                line = line.replace(_WRONG_MACHINE, f"{_WRONG_MACHINE} with --machine GROUP=MACHINE")
+                reasons[node] = f"{node} exited with code {code}: {line}"
         return reasons
 
     def _pause(self) -> None:

@@ -157,9 +157,9 @@ def _show_details(status: dict[str, Any]) -> None:
     if any(cell for scrub in scrubs for cell in scrub[1:]):
         _gap()
         output.table(_OF_SCRUBS, scrubs)
+    _show_traffic(status)  # Not at the end, since scripts may read the last line.
     _gap()
     _show_groups(status)
-    _show_traffic(status)
     if status.get("backup_ms"):
         output.say(f"last backup of group {status['group']}: {_date(status['backup_ms'] // 1000)}")
     if status.get("cluster"):
@@ -169,6 +169,7 @@ def _show_details(status: dict[str, Any]) -> None:
 def _show_traffic(status: dict[str, Any]) -> None:
     reports = {str(node["id"]): node.get("keys") for node in status["nodes"]}
     if any(keys is not None for keys in reports.values()):
+        _gap()
         output.say(f"traffic: {describe_traffic(reports)}")
     if rotation := describe_rotation(reports):
         output.say(f"unfinished key rotation: {rotation}")

@@ -148,8 +148,7 @@ class Registry:
     def _wrong_machine_error(self, group: str, fact: str, theirs: MachineName) -> WrongDirectory:
         own = self._machines[group]
         return WrongDirectory(
-            f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine, "
-            f"as with `node --group {group}=MACHINE` or `dev --machine {group}=MACHINE`. "
+            f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine. "
             f"Only if {own} is the same machine with a new name, give every node renamed= with {theirs}={own}; "
             "any other machine misreads the data"
         )
