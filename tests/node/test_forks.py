@@ -141,7 +141,7 @@ def use_everything(url: str, data_dir: str) -> None:
             assert in_child(leave) == "", name
         assert in_child(lambda: [server.url, server.unix_url, server.pid]) == ""
         # The parent's go on, all of them.
-        assert server._version() is not None
+        assert server._ask_version() is not None
         assert node.propose(1, timeout=PATIENCE_S).result() == 4
         assert client.propose(1, PATIENCE_S) == 5
         assert subscription.get(PATIENCE_S) is not None
@@ -282,7 +282,7 @@ def leave_in_every_way(url: str, data_dir: str) -> None:
                     raise SystemExit(0)
                 sys.exit(0)
             assert ended(child) == 0
-        assert directory.exists() and server._version() is not None
+        assert directory.exists() and server._ask_version() is not None
         assert node.propose(1, timeout=PATIENCE_S).result() == 2
         assert client.propose(1, PATIENCE_S) == 3
         assert node.failure is None

@@ -1,5 +1,6 @@
 """`raftplug dev`, as a process."""
 
+import glob
 import os
 import re
 import signal
@@ -43,7 +44,7 @@ def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
             text = ""
             while "Ready." not in text:
                 text += process.stdout.readline() or pytest.fail(text)
-            assert os.path.isfile(re.search(r"logs +(\S+)", text)[1])
+            assert glob.glob(re.search(r"logs +(\S+)", text)[1])
             leader, pid = re.search(r"default  machine kv  leader (n\d) \(pid (\d+)\)", text).groups()
             with Client(re.search("export RAFTPLUG_REDIS=(.*)", text)[1]) as client:
                 client.propose(PUT, timeout=60)

@@ -383,8 +383,7 @@ def _print(summary: dict[str, Any], warnings: list[str], *, is_kept: bool) -> No
     nodes, groups = summary["nodes"], summary["groups"]
     click.echo(f"server  {summary['redis']}  {summary['server']}")
     click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
-    logs = [str(Path(summary["data"], f"{name}.log")) for name in nodes]
-    click.echo(f"logs    {'  '.join(logs)} (with what your code prints)")
+    click.echo(f"logs    {Path(summary['data'], 'n*.log')} (with your code's prints)")
     for name, node in nodes.items():
         click.echo(f"node    {name}  pid {node['pid']}  {node['http'] or ''}".rstrip())
     for url in summary["services"]:
