@@ -127,7 +127,7 @@ class SleepsOn(MemoryCluster):
 
 class KeepsItsRecord(MemoryCluster):
     def close(self) -> None:
-        self._announced = None
+        self._record_key = None
         super().close()
 
 
