@@ -21,6 +21,7 @@ from raftplug.bench.table import ROWS, SUITE
 from raftplug.bench.workload import Workload
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
 
 _PAYLOAD: Final = bytes(16)
 _MAIN: Final = "throughput"  # The row whose clusters also give the latency of a client.
@@ -66,13 +67,14 @@ def measure(
         turns = _TURNS_OF_GIVEN_LENGTH if seconds else _TURNS
         runs: list[tuple[str, str, float]] = []
         for name, load in [(_MAIN, workload), reference] * _clusters(quick):
-            if url is not None:
+            for together in _cores_at_once(url):
+                assert url is not None
                 with ExitStack() as running:
                     clusters = {
                         core: running.enter_context(
                             durable.started(url, core, directory, load, with_client=name == _MAIN)
                         )
-                        for core in present_cores()
+                        for core in together
                     }
                     runs += _turns(name, clusters, turns, seconds or _TURN_S)
                     warnings += [writes.warning for writes in clusters.values() if writes.warning]
@@ -83,6 +85,15 @@ def measure(
     step()
     _record(report, _votes(7 if quick else 21))
     step()
+
+
+def _cores_at_once(url: str | None) -> list[list[str]]:
+    """Group the cores whose clusters can share a transport.  The addresses of TCP, for one, serve a single cluster."""
+    if url is None:
+        return []
+    if all(scheme_of(each) in REDIS_SCHEMES for each in each_of(url)):
+        return [present_cores()]
+    return [[core] for core in present_cores()]
 
 
 def _clusters(quick: bool) -> int:
