@@ -489,9 +489,9 @@ def many_groups(smoke: bool) -> Section:
 
 
 def scrub(smoke: bool) -> Section:
-    found = script("scrub.py", megabytes=20 if smoke else 1_000)
+    found = script("scrub.py", megabytes=20 if smoke else 1_600)  # The directory then has about 1 GB.
     size, seconds = number(found["directory_mb"], 2), number(found["scrub_s"], 2)
-    alone, during = number(found["p99_alone_ms"], 2), number(found["p99_during_ms"], 2)
+    alone, during = number(found["p99_alone_ms"]), number(found["p99_during_ms"])
     return Section(
         f"A scrub of {size} MB takes {seconds} s. The writer's p99 is {during} ms meanwhile, and {alone} ms otherwise."
     )
