@@ -499,6 +499,7 @@ def scrub(smoke: bool) -> Section:
 
 def encryption(smoke: bool) -> Section:
     found = script("encryption.py", pairs=2 if smoke else 81)
+    del found["machine"]
     rows = [
         [load, number(each["signing"]), number(each["encrypting"]), cell(each["ratio"], 2)]
         for load, each in found.items()
