@@ -58,7 +58,7 @@ def test_the_clusters_run_at_once_and_take_turns_after_a_warm_up(monkeypatch):
     for name in ("_replication", "_votes"):
         monkeypatch.setattr(comparison, name, lambda *_: [])
     report = Report()
-    comparison.measure(report, quick=True, step=lambda: None, url="memory://")
+    comparison.measure(report, quick=True, step=lambda: None, url="redis://127.0.0.1:1")
     assert [each.runs[:3] for each in report.records if each.name == "throughput"] == [[3, 5, 7], [4, 6, 8]]
 
 
