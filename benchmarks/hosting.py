@@ -20,7 +20,7 @@ IDS = ("n1", "n2", "n3")
 
 def plugin_path(directory: Path, module: str) -> str:
     """Register a module of this folder as a plugin in a directory.  Returns: the PYTHONPATH that finds it."""
-    (info := directory / f"{module}-1.dist-info").mkdir()
+    (info := directory / f"{module}-1.dist-info").mkdir(exist_ok=True)
     (info / "METADATA").write_text(f"Name: {module}\nVersion: 1\n")
     (info / "entry_points.txt").write_text(f"[raftplug]\n{module} = {module}\n")
     return os.pathsep.join(filter(None, (str(directory), str(Path(__file__).parent), os.environ.get("PYTHONPATH"))))

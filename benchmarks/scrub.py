@@ -2,19 +2,22 @@
 
     python benchmarks/scrub.py [--megabytes N] [--json FILE]
 
-Half of a node's data is its snapshot in the journal, and half is the file of the objects.  Only the leader scrubs,
-which is the worst case, since nodes take turns.  The writer makes one call at a time, and asks for the status between
-short batches.  The calls during one whole scrub are compared with those in the pauses before and after it.
+A node's data is its snapshot in the journal, and the file of the objects.  Only the leader scrubs, which is the worst
+case, since nodes take turns.  The writer makes one call at a time, and asks for the status between short batches.
+The calls during one whole scrub are compared with those in the pauses before and after it.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import signal
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import click
@@ -22,7 +25,7 @@ from cart import Cart
 from cart_systems import ITEMS
 from export import PATIENCE_S, build_backup, restored_cluster
 from figures import write
-from hosting import IDS
+from hosting import IDS, plugin_path
 
 import raftplug
 
@@ -49,9 +52,16 @@ def p99_ms(latencies: list[float]) -> float:
 
 def measure(stack: ExitStack, directory: Path, megabytes: int) -> dict[str, float]:
     backup = build_backup(directory, megabytes * 10**6 // 2 // OBJECT_BYTES, os.urandom(OBJECT_BYTES // 2).hex())
-    interval = {"RAFTPLUG_SCRUB_INTERVAL_MS": str(1_000 + 20 * megabytes)}
-    others = {"RAFTPLUG_SCRUB_INTERVAL_MS": "0", "RAFTPLUG_LEAD_RELUCTANCE": "2"}
-    cluster = restored_cluster(stack, directory, backup, lambda id: interval if id == LEADER else others)
+    without_scrubs = {"RAFTPLUG_SCRUB_INTERVAL_MS": "0", "RAFTPLUG_LEAD_RELUCTANCE": "2"}
+    cluster = restored_cluster(stack, directory, backup, lambda id: without_scrubs)
+    # Restored nodes begin with a snapshot, which would count as a cost of the scrub.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(partial(cluster.client.snapshot, timeout=PATIENCE_S), IDS))
+    pause_s = 3 + megabytes // 50
+    cluster.nodes[LEADER].end(signal.SIGTERM)
+    # The first of three nodes begins its first scrub after a sixth of the interval.
+    cluster.start(LEADER, PYTHONPATH=plugin_path(directory, "cart"), RAFTPLUG_SCRUB_INTERVAL_MS=str(6_000 * pause_s))
+    cluster.client.read({"key": "0", "call": ["count", ITEMS[0]]}, PATIENCE_S, at=LEADER)
     cluster.client.transfer_leadership(LEADER, PATIENCE_S)
     carts = raftplug.objects(Cart, cluster.client, PATIENCE_S)
 
@@ -64,12 +74,13 @@ def measure(stack: ExitStack, directory: Path, megabytes: int) -> dict[str, floa
             raise click.ClickException(f"the run is invalid, since {LEADER} does not lead or has found damage")
         return bool(node["scrub"]["running"])
 
-    latencies_while(add, is_scrubbing)  # One may have begun during the start.
+    if is_scrubbing():
+        raise click.ClickException(f"the run is invalid, since {LEADER} took over {pause_s} s to start")
     alone = latencies_while(add, lambda: not is_scrubbing())
     began = time.monotonic()
     during = latencies_while(add, is_scrubbing)
     scrub_s = time.monotonic() - began
-    alone += latencies_while(add, lambda: not is_scrubbing())
+    alone += latencies_while(add, lambda: not is_scrubbing() and time.monotonic() < began + scrub_s + pause_s)
     cluster.kill(LEADER)
     return {
         "directory_mb": sum(file.stat().st_size for file in (directory / LEADER).rglob("*")) / 1e6,
