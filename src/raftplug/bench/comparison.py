@@ -25,7 +25,7 @@ from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
 
 _PAYLOAD: Final = bytes(16)
 _MAIN: Final = "throughput"  # The row whose clusters also give the latency of a client.
-_TURNS: Final = 15
+_TURNS: Final = 31  # One turn varies by a quarter on a shared host.
 _TURNS_OF_GIVEN_LENGTH: Final = 3  # They may be long.
 _TURN_S: Final = 0.25
 _CLASS: Final = Workload(CART, {}, [["add", "tea"]])
@@ -67,8 +67,10 @@ def measure(
         turns = _TURNS_OF_GIVEN_LENGTH if seconds else _TURNS
         runs: list[tuple[str, str, float]] = []
         for name, load in [(_MAIN, workload), reference] * _clusters(quick):
+            if url is None:
+                step()
+                continue
             for together in _cores_at_once(url):
-                assert url is not None
                 with ExitStack() as running:
                     clusters = {
                         core: running.enter_context(
@@ -87,10 +89,8 @@ def measure(
     step()
 
 
-def _cores_at_once(url: str | None) -> list[list[str]]:
+def _cores_at_once(url: str) -> list[list[str]]:
     """Group the cores whose clusters can share a transport.  The addresses of TCP, for one, serve a single cluster."""
-    if url is None:
-        return []
     if all(scheme_of(each) in REDIS_SCHEMES for each in each_of(url)):
         return [present_cores()]
     return [[core] for core in present_cores()]
