@@ -477,6 +477,13 @@ def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+def test_a_full_disk_names_the_file_and_loses_no_figures() -> None:
+    done = raftplug("bench", "--quick", "--only", "parts", "--seconds", "0.01", "--json", "/dev/full")
+    assert done.returncode == 1 and "/dev/full" in done.stderr and "parts" in done.stdout
+
+
+@pytest.mark.slow
 def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     plot.main(str(scripts / "bench.json"), str(tmp_path / "again.svg"))

@@ -72,7 +72,9 @@ def test_the_plot_has_a_panel_for_each_row_and_curves_on_request(tmp_path, full)
     pytest.importorskip("matplotlib")
     report = report_of(["elections", "throughput", "trivial_throughput"], python=[1, 1, 1], cython=[2, 3, 4])
     report.add("e2e", "tcp.throughput", [1, 2, 3], "entries/s", core="cython", window=64)
+    report.warnings.append("the machine refused half")
     plot.draw(report, tmp_path / "b.svg", full=full)
     texts = re.findall("<!-- (.*) -->", (tmp_path / "b.svg").read_text())
     assert texts.count("speed-up 3.00x, spread 2.50-3.50") == 3
+    assert "Warning: the machine refused half" in texts
     assert ("cython over Redis" in texts) == full and "tcp" not in str(texts)

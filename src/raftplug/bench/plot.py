@@ -27,6 +27,7 @@ _COLOURS: Final = {"python": "#c8553d", "pysyncobj": "#c8553d", "etcd": "#588157
 _COLOUR: Final = "#1f5f99"  # Of the compiled core, and of raftplug beside its peers.
 _ROW_HEIGHT: Final = 1.25  # Of a panel of the comparison.
 _LINE_HEIGHT: Final = 0.15  # Of a line of the footer.
+_FOOTER_COLUMNS: Final = 140
 _SOCKETS: Final = {"tcp": "over Redis", "unix": "over Redis, Unix socket"}  # Level `e2e` uses no other transport.
 _DASHES: Final = ("-", "--", ":")
 
@@ -110,6 +111,8 @@ def draw(report: Report, file: Path, *, full: bool = True) -> None:
     table_rows = math.ceil(len(results) / 2)
     heights = [_ROW_HEIGHT] * table_rows + [_HEIGHT] * math.ceil((len(charts) + len(shown)) / 2) or [_HEIGHT]
     footer = [*table.explanation(results), caption(report.machine), *subject(report.machine)]
+    for warning in report.warnings:  # A picture is passed on without the command's output.
+        footer += textwrap.wrap(f"Warning: {warning}", _FOOTER_COLUMNS)
     style = {"font.size": 9, "svg.fonttype": "path", "svg.hashsalt": "raftplug", "legend.fontsize": 8}
     with matplotlib.rc_context(style):  # The salt makes equal figures equal files.
         figure = Figure((2 * _WIDTH, sum(heights) + _LINE_HEIGHT * (len(footer) + 1)), dpi=100, layout="constrained")
@@ -230,7 +233,8 @@ def _short(value: float) -> str:
 def main(source: str, target: str) -> None:
     """Draw what `raftplug bench --json` or `benchmarks/growth.py --json` wrote."""
     data = json.loads(Path(source).read_text())
-    draw(Report([Record(**record) for record in data["records"]], machine=data["machine"]), Path(target))
+    records = [Record(**record) for record in data["records"]]
+    draw(Report(records, warnings=data.get("warnings", []), machine=data["machine"]), Path(target))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ _EXAMPLES: Final = 1_000
 _SUITES: Final = ("comparison", "core", "parts", "e2e", "transports", "peers")
 _SPREAD: Final = ("median", "from", "to")
 _NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
+_TWO_KINDS_OF_RATIOS: Final = "These are medians over the pairs of runs; the speed-ups below divide medians."
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
 
@@ -196,7 +197,7 @@ def command(
             _show(report, has_table)
     finally:  # Neither a closed pipe nor a file that cannot be written loses the figures.
         if json_file is not None and json_file != Path("-"):
-            json_file.write_text(text + "\n")
+            _write(json_file, text + "\n")
         if plot_file is not None:
             plot.draw(report, plot_file, full=has_table)
     for line in report.warnings:
@@ -207,6 +208,14 @@ def command(
         output.error(failure)
     if report.failed:
         raise click.exceptions.Exit(1)
+
+
+def _write(file: Path, text: str) -> None:
+    try:
+        file.write_text(text)
+    except OSError as error:
+        error.filename = str(file)  # A failed write names none.
+        raise
 
 
 def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str, ...]) -> tuple[Workload, str]:
@@ -337,6 +346,8 @@ def _print(report: Report) -> None:
             ("ratio", *_SPREAD),
             [(name, round(value, 2), *_range(report.ratio_runs[name])) for name, value in report.ratios.items()],
         )
+        if any(record.suite == "comparison" for record in report.records):
+            click.echo(_TWO_KINDS_OF_RATIOS)
     if report.promises:
         click.echo()
         output.table(("who", "promises"), list(report.promises.items()))
