@@ -235,6 +235,20 @@ def test_an_export_lacks_the_old_names_of_a_rename(start, row, last_version):
         driven.sleep(10)
 
 
+@pytest.mark.slow_cases
+@pytest.mark.parametrize(
+    ("getter", "exported"), [("self.n", {"n": 1}), ("vars(self).get('total')", {"n": 1, "total": 5})]
+)
+def test_an_export_lacks_a_value_that_a_property_has_replaced(start, getter, exported):
+    driven = start(app(PLAIN.rstrip() + "; self.total = 5"))
+    row = f"{PLAIN}    @property\n    def total(self): return {getter}\n"
+    driven.restart(app(row, "pass", read="self.rows[0].total"))
+    driven.upgrade()
+    driven.sleep(10)  # An export takes no keyed object before the sweep has migrated it.
+    (stored,) = Contents(iter(driven.snapshot())).objects()
+    assert stored.without_superseded().state(False) == {"rows": [exported] * 2}
+
+
 COMPARED = """
     def _is_like(self, other): return {test}
     def __eq__(self, other): return self._is_like(other) and self.n == other.n

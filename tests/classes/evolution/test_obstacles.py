@@ -42,6 +42,7 @@ def annotated(annotation, value="amount", **parts):
         ("tuple", "(1, 2)", "tuple[int, int, int]", "tuple[int, ...]"),
         ("set", "{frozenset([1])}", "set[int]", "set[frozenset[int]]"),
         ("int | None", "None", "int", "typing.Optional[str]"),
+        ("int", "1", "typing.TypeVar('T', bound=str)", "typing.TypeVar('T', str, int)"),
         ("int", "'loose'", "float", "str"),
     ],
 )

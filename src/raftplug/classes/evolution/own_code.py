@@ -228,6 +228,8 @@ class OwnCode:
             interface[history.USAGE]["types"] = self.stored_types.texts
             interface[history.USAGE] |= history.described_classes(self._types)
             interface[undeclared.UNDECLARED] = sorted(undeclared.among(self.usage.used, interface))
+            if computed := undeclared.computed(self.classes):
+                interface[undeclared.COMPUTED] = computed
         return interface
 
     def _timer_methods(self) -> list[str]:

@@ -206,7 +206,8 @@ def interface_at(old: Interface, schema: ClassSchema, keeps_ahead: bool) -> Inte
         "calls": timer_matching.match(old, new, schema.timer_ids).stored_form(),
         "is_ahead": keeps_ahead and old.get("is_ahead"),
         undeclared.SUPERSEDED: undeclared.superseded(old, new),
-        undeclared.UNDECLARED: None,  # Only a schema has it.
+        undeclared.UNDECLARED: None,  # Only a schema has these two.
+        undeclared.COMPUTED: None,
     }
     record = history.continued(old, new, is_upgrade=not keeps_ahead)
     interface = new | {"timers": dict(sorted(timers.items()))} | record

@@ -175,6 +175,9 @@ def _alternatives(annotation: Any) -> list[tuple[Any, tuple[Any, ...]]]:
         return _alternatives(arguments[0])
     if isinstance(annotation, typing.NewType):
         return _alternatives(annotation.__supertype__)
+    if isinstance(annotation, typing.TypeVar):
+        allowed = annotation.__constraints__ or (annotation.__bound__ or Any,)
+        return [alternative for member in allowed for alternative in _alternatives(member)]
     if type(annotation).__name__ == "TypeAliasType":  # The statement `type`, from Python 3.12 on.
         try:
             return _alternatives(annotation.__value__)

@@ -3,8 +3,8 @@
 An edit may declare a field that objects already hold, as an attribute from `__post_init__` or as a model's extra field.
 That field is not early: `migrate` must see its values, and the earlier code goes on using them.
 
-A place is *superseded* once a `migrate` has used it and a later edit has dropped it, as the old name in a rename.  Its
-values stay in the state, but an export leaves them out.
+A place is *superseded* once a `migrate` has used it and a later edit has dropped it, as the old name in a rename, or
+once a property has taken its name.  Its values stay in the state, but an export leaves them out.
 
 Both hold only for a schema with the key `UNDECLARED`.  A keyed object takes a schema long after its entry, so the rules
 of that later moment must not decide.
@@ -12,20 +12,24 @@ of that later moment must not decide.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import inspect
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from raftplug.classes.evolution.history import HISTORY, USAGE, Interface, name_of, places_of
+from raftplug.classes.evolution.history import HISTORY, USAGE, Interface, name_of, place_of, places_of
 from raftplug.classes.tracking.carried import reached
 from raftplug.typed.kinds import is_model
 from raftplug.typed.types import Types
 
 UNDECLARED: Final = "undeclared"
 """In the interface of a schema since protocol 6: the names that its methods mention, and that no place has."""
+COMPUTED: Final = "computed"
+"""In the interface of such a schema, if there are any: the places of the properties that store nothing."""
 SUPERSEDED: Final = "superseded"
 """In the interface of a state: its superseded places."""
 HAS_COPIES: Final = "has_copies"
 """In the interface of a state that awaits an upgrade: `copy_extra_fields` has found something."""
+_OPENS_DICT: Final = frozenset({"__dict__", "vars"})
 
 
 def among(names: Iterable[str], interface: Interface) -> set[str]:
@@ -38,12 +42,30 @@ def assigned(interface: Interface) -> set[str]:
     return among(interface.get(USAGE, {}).get("assigned", ()), interface)
 
 
+def computed(classes: Mapping[str, type]) -> list[str]:
+    """Return the places of the read-only properties.  One that opens its object's dict may find its value there."""
+    places = []
+    for owner, kind in classes.items():
+        for name in dir(kind):
+            member = inspect.getattr_static(kind, name, None)
+            if type(member) is not property or member.fset is not None or not inspect.isfunction(member.fget):
+                continue
+            # Those of these base classes vary with the installed release.
+            is_own = not str(member.fget.__module__).startswith(("raftplug.", "pydantic."))
+            if is_own and _OPENS_DICT.isdisjoint(member.fget.__code__.co_names):
+                places.append(place_of(owner, name))
+    return sorted(places)
+
+
 def superseded(old: Interface, new: Interface) -> list[str]:
     """Return the superseded places of a state whose interface was `old`, and that takes the schema `new`."""
     if UNDECLARED not in new:
         return []
-    moved = {*old.get(SUPERSEDED, ()), *old.get(HISTORY, {}).get("moved", ())}
-    return sorted(place for place in moved.difference(places_of(new)) if name_of(place) not in new[UNDECLARED])
+    history = old.get(HISTORY, {})
+    moved = {*old.get(SUPERSEDED, ()), *history.get("moved", ())}
+    unused = {place for place in moved if name_of(place) not in new[UNDECLARED]}
+    replaced = moved.union(history.get("since", ()), history.get("dropped", ())).intersection(new.get(COMPUTED, ()))
+    return sorted((unused | replaced).difference(places_of(new)))
 
 
 def copy_extra_fields(subject: Any, types: Types, added: dict[str, set[str]]) -> bool:
