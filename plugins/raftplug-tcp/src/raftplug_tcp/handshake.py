@@ -6,13 +6,28 @@ on another connection, or in the other direction.
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import json
 import os
+import sys
 from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 VERSION: Final = 1
+
+# A thread that has used OpenSSL takes its global lock, also while it ends.  A child that is forked just then would wait
+# for that lock for ever.  So this is CPython's own SHA-256, where the build has it.
+try:
+    _sha256 = import_module("_sha2" if sys.version_info >= (3, 12) else "_sha256").sha256
+except ImportError:
+    _sha256 = hashlib.sha256
+
+
+def _mac(secret: bytes, text: bytes) -> str:
+    return hmac.digest(secret, text, partial(_sha256)).hex()  # hmac would offer a built-in function to OpenSSL.
 
 
 class Rejected(Exception):
@@ -43,7 +58,7 @@ class Handshake:
     """
 
     def __init__(self, own: Identity, prefix: str, is_dialer: bool) -> None:
-        self._prefix = hmac.digest(b"prefix", prefix.encode(errors="surrogatepass"), "sha256").hex()
+        self._prefix = _mac(b"prefix", prefix.encode(errors="surrogatepass"))
         self._is_dialer = is_dialer
         self.hello = [VERSION, os.urandom(16).hex(), self._prefix, *own]
         self.peer = Identity("", "", "")
@@ -74,4 +89,4 @@ class Handshake:
 
     def _proofs(self, secrets: Sequence[bytes], of_dialer: bool) -> list[str]:
         text = (b"raftplug-tcp dialer" if of_dialer else b"raftplug-tcp listener") + self.transcript
-        return [hmac.digest(secret, text, "sha256").hex() for secret in secrets or [b""]]
+        return [_mac(secret, text) for secret in secrets or [b""]]
