@@ -27,7 +27,9 @@ except ImportError:
 
 
 def _mac(secret: bytes, text: bytes) -> str:
-    return hmac.digest(secret, text, partial(_sha256)).hex()  # hmac would offer a built-in function to OpenSSL.
+    """Return the HMAC-SHA256 in hexadecimal."""
+    # `hmac` tries OpenSSL first if the hash is a name or a built-in function, and a `partial` is neither.
+    return hmac.digest(secret, text, partial(_sha256)).hex()
 
 
 class Rejected(Exception):

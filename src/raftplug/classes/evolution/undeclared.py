@@ -29,7 +29,7 @@ SUPERSEDED: Final = "superseded"
 """In the interface of a state: its superseded places."""
 HAS_COPIES: Final = "has_copies"
 """In the interface of a state that awaits an upgrade: `copy_extra_fields` has found something."""
-_OPENS_DICT: Final = frozenset({"__dict__", "vars"})
+_READS_DICT: Final = frozenset({"__dict__", "vars"})
 
 
 def among(names: Iterable[str], interface: Interface) -> set[str]:
@@ -43,18 +43,22 @@ def assigned(interface: Interface) -> set[str]:
 
 
 def computed(classes: Mapping[str, type]) -> list[str]:
-    """Return the places of the read-only properties.  One that opens its object's dict may find its value there."""
+    """Return the places of the user's properties that store nothing."""
     places = []
     for owner, kind in classes.items():
-        for name in dir(kind):
-            member = inspect.getattr_static(kind, name, None)
-            if type(member) is not property or member.fset is not None or not inspect.isfunction(member.fget):
-                continue
-            # Those of these base classes vary with the installed release.
-            is_own = not str(member.fget.__module__).startswith(("raftplug.", "pydantic."))
-            if is_own and _OPENS_DICT.isdisjoint(member.fget.__code__.co_names):
-                places.append(place_of(owner, name))
+        places += [place_of(owner, name) for name in dir(kind) if _computes(inspect.getattr_static(kind, name, None))]
     return sorted(places)
+
+
+def _computes(member: object) -> bool:
+    """Return whether a member of a class is a read-only property of the user's, and has no stored value."""
+    if type(member) is not property or member.fset is not None or not inspect.isfunction(member.fget):
+        return False
+    # A schema must not depend on the installed releases of the base classes.
+    if str(member.fget.__module__).startswith(("raftplug.", "pydantic.")):
+        return False
+    # A getter that reads its object's dict may find a value under the property's own name.
+    return _READS_DICT.isdisjoint(member.fget.__code__.co_names)
 
 
 def superseded(old: Interface, new: Interface) -> list[str]:
@@ -64,7 +68,8 @@ def superseded(old: Interface, new: Interface) -> list[str]:
     history = old.get(HISTORY, {})
     moved = {*old.get(SUPERSEDED, ()), *history.get("moved", ())}
     unused = {place for place in moved if name_of(place) not in new[UNDECLARED]}
-    replaced = moved.union(history.get("since", ()), history.get("dropped", ())).intersection(new.get(COMPUTED, ()))
+    ever_stored = moved.union(history.get("since", ()), history.get("dropped", ()))
+    replaced = ever_stored.intersection(new.get(COMPUTED, ()))
     return sorted((unused | replaced).difference(places_of(new)))
 
 
