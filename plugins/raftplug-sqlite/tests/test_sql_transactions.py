@@ -127,7 +127,9 @@ def test_the_machine_of_a_wrong_group_is_named():
 
 @pytest.mark.slow
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):
+    # A transaction that outlasts either limit leaves the queue, and may then fail.  Other tests are about that.
     monkeypatch.setattr(session, "PATIENCE", 60)
+    monkeypatch.setattr(session, "_READER_WAITS_S", 60)
 
     def count(_):
         with engine.begin() as db:
