@@ -1,11 +1,12 @@
-"""An erasure finds a number in each form in which a state stores it, and says what it has not searched."""
+"""An erasure finds a text in each part of a state, and a number in each form, and says what it has not searched."""
 
 from decimal import Decimal
 
 import pytest
 
 import raftplug
-from raftplug.classes.remnants import Remnants
+from raftplug import codec, logged
+from raftplug.classes.remnants import Part, Remnant, Remnants, seconds_until
 from raftplug.cli.snapshot import _show_erasure
 from raftplug.client.erasure import Report
 from support.carts import Driven
@@ -19,11 +20,65 @@ class Box(raftplug.Replicated):
     def put(self, value):
         self.value = value
 
+    @raftplug.replicated
+    def send(self, value):
+        logged.emit(value)
+
+    @raftplug.replicated
+    def echo(self, value):
+        return value
+
+    @raftplug.replicated
+    def fail_later(self, value):
+        logged.call_later(1, self.fail, value)
+
+    @raftplug.replicated
+    def fail(self, value):
+        raise ValueError(value)
+
+
+def searched(text, driven):
+    remnants = Remnants([text.encode()])
+    remnants.search(iter(driven.snapshot()), driven.at.time_us)
+    return remnants
+
 
 def places_with(text, driven):
-    remnants = Remnants([text.encode()])
-    remnants.search(iter(driven.snapshot()), now_us=0)
-    return remnants.count
+    return searched(text, driven).count
+
+
+def test_each_part_of_keyed_objects_that_holds_a_text_is_named(tmp_path):
+    driven = Driven(Box, tmp_path)
+    driven.call("secret key", "put", 1)
+    driven.call("a", "put", "secret value")
+    driven.call("b", "send", "secret message")
+    driven.call("c", "fail_later", "secret argument")
+    driven.sleep(2)
+    driven.apply({"key": "d", "call": {"raftplug.once": ["first try", 50, ["echo", "secret result"]]}})
+    assert searched("secret key", driven).first == [Remnant(Part.OBJECT, "secret key")]
+    assert searched("secret value", driven).first == [Remnant(Part.OBJECT, "a")]
+    assert [each.part for each in searched("secret message", driven).first] == [Part.MESSAGE]
+    assert Remnant(Part.TIMER) in searched("secret argument", driven).first
+    assert searched("secret result", driven).first == [Remnant(Part.IDEMPOTENCY_RECORD, "first try", 60)]
+    assert Remnant(Part.METADATA) in searched("value", driven).first
+
+
+def test_a_text_that_spans_pieces_of_a_snapshot_is_found():
+    remnants = Remnants([b"secret"])
+    remnants.search(iter([b"a long beginning, se", b"cr", b"et, and an end"]), now_us=0)
+    assert remnants.first == [Remnant(Part.INSTANCE)]
+
+
+def test_all_places_are_counted_and_twenty_are_listed(tmp_path):
+    driven = Driven(Box, tmp_path)
+    for number in range(25):
+        driven.call(str(number), "put", "secret")
+    remnants = searched("secret", driven)
+    assert (remnants.count, len(remnants.first)) == (25, 20)
+
+
+def test_what_is_overdue_expires_at_once():
+    assert seconds_until(end_us=0, now_us=5_000_000) == 0
 
 
 @pytest.mark.parametrize("is_keyed", [False, True])
@@ -43,10 +98,14 @@ def test_a_number_is_found_in_its_stored_forms(tmp_path, is_keyed):
         assert places_with(text, driven) == 1, text
 
 
+def test_a_fraction_does_not_stand_for_its_whole_part():
+    assert not Remnants([b"70000.5"]).are_in(codec.encode(70000))
+
+
 def test_a_short_number_raises_no_false_alarm_and_is_explained(capsys):
     remnants = Remnants([b"65"])
     assert not remnants.are_in(b"Alice")  # As an int, 65 is stored as the byte of "A".
-    _show_erasure(Report(1, remnants, {}), ("65", "65536"), "wallets", as_json=False)
+    _show_erasure(Report(1, remnants, {}), ("65", "65536", "alice"), "wallets", as_json=False)
     explanation, result = capsys.readouterr().out.splitlines()
     assert explanation.startswith("65 was searched only as a text")
     assert result.startswith("erased from group wallets")

@@ -126,6 +126,11 @@ AREAS = {
         ["raftplug/replica/snapshots/erasure.py", "raftplug/classes/scrub.py"],
         ["tests/replica/snapshots/test_erasure_steps.py", "tests/classes/keyed/test_scrub*.py"],
     ),
+    # The client's side of an erasure, with its search for texts.
+    "remnants": Area(
+        ["raftplug/client/erasure.py", "raftplug/classes/remnants.py"],
+        ["tests/client/test_erasure_search.py", "tests/classes/test_remnants.py"],
+    ),
     "rivals": Area(
         ["raftplug/identity/rivalry.py", "raftplug/identity/lineage.py"],
         ["tests/identity/test_rivalry.py", "tests/identity/test_lineage.py"],
@@ -139,8 +144,15 @@ AREAS = {
             "tests/replica/test_damage_rules.py",
         ],
     ),
-    # The check of a running node's journal.
-    "scrub": Area(["raftplug/storage/scrub.py"], ["tests/storage/test_scrub_*.py"]),
+    # The checks of a running node's files, and the repair of its journal.
+    "scrub": Area(
+        ["raftplug/storage/scrub.py", "raftplug/node/scrubber.py", "raftplug/node/journal_repair.py"],
+        [
+            "tests/storage/test_scrub_*.py",
+            "tests/node/test_scrubber_steps.py",
+            "tests/node/test_journal_repair_steps.py",
+        ],
+    ),
     # The checksums of the SQL plugin's pages.
     "pages": Area(
         ["raftplug_sqlite/checksums.py"],

@@ -106,3 +106,9 @@ def test_an_unreadable_time_of_the_last_scrub_is_unknown(tmp_path):
         assert scrub.read_scrub_time(str(tmp_path)) is None
         scrub.write_scrub_time(str(tmp_path), size)
         assert scrub.read_scrub_time(str(tmp_path)) == size
+
+
+def test_a_time_that_is_cut_off_is_unknown(tmp_path):
+    scrub.write_scrub_time(str(tmp_path), 1_800_000_000_000)
+    os.truncate(tmp_path / "scrubbed", 9)
+    assert scrub.read_scrub_time(str(tmp_path)) is None

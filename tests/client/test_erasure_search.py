@@ -1,0 +1,104 @@
+"""The client of an erasure closes the sessions that it may, and reports every place and member that remains."""
+
+import os
+from unittest.mock import create_autospec
+
+import pytest
+
+import raftplug
+from raftplug.classes.remnants import Part
+from raftplug.client import erasure
+from raftplug.client.download import Download
+from raftplug.client.erasure import erase
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.replica.snapshots.erasure import Erasure
+from support.deployment import IDS, Deployment
+
+SECRET = "alice@example.com"
+TIMEOUT_S = 20
+
+
+class Customer(raftplug.Replicated):
+    def __init__(self):
+        self.address = ""
+
+    @raftplug.replicated
+    def move(self, address):
+        previous, self.address = self.address, address
+        return previous
+
+
+@pytest.fixture
+def advance(monkeypatch):
+    """Gives every member's answer to a request, which is its own unless the test sets a `side_effect`."""
+    answer = create_autospec(Erasure.advance, side_effect=Erasure.advance)
+    monkeypatch.setattr(Erasure, "advance", answer)
+    return answer
+
+
+@pytest.fixture
+def site(tmp_path, advance):
+    with Deployment(tmp_path, {"a": Customer}) as deployment:
+        deployment.start().client().propose(["move", SECRET])
+        yield deployment
+
+
+def follower(site):
+    return next(id for id in IDS if site.nodes[id].leader != id)
+
+
+@pytest.mark.parametrize("before", [0, 600_000])
+def test_a_text_is_found_in_the_first_and_the_last_piece_of_a_state(site, before):
+    site.client().propose(["move", "elsewhere"])
+    site.client().propose(["move", os.urandom(before) + SECRET.encode()])
+    report = erase(site.client(), ["absent", SECRET], TIMEOUT_S)
+    assert [remnant.part for remnant in report.remnants.first] == [Part.INSTANCE]
+
+
+def test_only_sessions_that_hold_the_text_and_have_no_name_are_closed(site):
+    with raftplug.Client(site.url, "a") as idle, raftplug.Client(site.url, "a", session="importer") as named:
+        assert idle.propose(["move", SECRET]) == SECRET
+        assert named.propose(["move", "elsewhere"], sequence=1) == SECRET
+        with raftplug.Client(site.url, "a", session="bystander") as bystander:
+            bystander.propose(["move", "home"], sequence=1)
+        report = erase(site.client(), [SECRET], TIMEOUT_S)
+        (remnant,) = report.remnants.first
+        assert (remnant.part, remnant.name) == (Part.SESSION, "importer")
+        assert remnant.expires_in_s > 24 * 3600
+        assert named.propose(["move", "elsewhere"], sequence=1) == SECRET
+    assert report.nodes == dict.fromkeys(IDS)
+
+
+def test_a_member_that_is_down_is_reported_without_waiting_for_the_timeout(site):
+    down = follower(site)
+    site.kill(down)
+    began = site.clock.monotonic()
+    assert erase(site.client(), [SECRET], TIMEOUT_S).nodes == {**dict.fromkeys(IDS), down: "it does not answer"}
+    assert site.clock.monotonic() - began < TIMEOUT_S / 2
+
+
+@pytest.mark.parametrize(("timeout", "waited_s"), [(3, 3), (None, 30)])
+def test_a_leader_that_is_killed_during_the_search_is_not_awaited_for_long(site, monkeypatch, timeout, waited_s):
+    def kill_and_download(node, *arguments):
+        site.kill(node)
+        return Download(node, *arguments)
+
+    monkeypatch.setattr(erasure, "Download", kill_and_download)
+    began = site.clock.monotonic()
+    with pytest.raises(Unavailable):
+        erase(site.client(), [SECRET], timeout)
+    assert site.clock.monotonic() - began < waited_s + 1
+
+
+def test_a_member_that_does_not_finish_in_time_is_reported_with_its_obstacle(site, advance):
+    advance.side_effect = lambda self, index, applied: "it is catching up" if index else None
+    assert erase(site.client(), [SECRET], 2).nodes == dict.fromkeys(IDS, "it is catching up")
+
+
+@pytest.mark.parametrize(
+    ("refusal", "reason"), [("unknown request 17", "it needs raftplug 0.6.0 or later"), ("it has stopped",) * 2]
+)
+def test_a_leader_that_cannot_erase_is_named_before_any_snapshot(site, advance, refusal, reason):
+    advance.side_effect = InvalidArgument(refusal)
+    with pytest.raises(InvalidArgument, match=f"{site.nodes['n1'].leader} cannot erase: {reason}"):
+        erase(site.client(), [SECRET], TIMEOUT_S)
