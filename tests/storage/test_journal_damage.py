@@ -3,11 +3,15 @@
 import contextlib
 import os
 import sys
+import time
+from types import SimpleNamespace
 
 import pytest
 
 from raftplug.errors import Corrupt
+from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.files import Files
 from raftplug.storage.interface import LostEntries, Piece, Write
 
 
@@ -91,3 +95,38 @@ def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_recor
     with contextlib.closing(DirectoryStorage(tmp_path, "n1", is_quick=True)) as again:
         stored = again.load("g", repair=True)
         assert (stored.term, stored.vote, stored.repair) == (2, "n3", (3, 2))
+
+
+@pytest.mark.parametrize("is_during_a_commit", [False, True])
+@pytest.mark.parametrize("lane", "ab")
+@pytest.mark.parametrize("pauses", [(0, 0), (1, 0)])
+@pytest.mark.parametrize("earlier_commits", [1, 2])  # The next one takes the general path, or a tail.
+def test_a_truncated_file_is_damage_also_when_the_nodes_own_commits_extend_it(
+    storage, log, tmp_path, monkeypatch, earlier_commits, pauses, lane, is_during_a_commit
+):
+    """A commit checks the files only if there was a pause before it."""
+    now = [time.monotonic()]
+    monkeypatch.setattr(disk, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    storage.survive_truncation()
+    sync = Files.sync
+
+    def commit(pause_s):
+        now[0] += pause_s
+        index = log.append(1, 1, b"another")
+        storage.commit([Write("g", 1, "n2", index, log.slice(index, index + 1))])
+
+    def truncate():
+        monkeypatch.setattr(Files, "sync", sync)
+        os.truncate(tmp_path / f"raftplug.journal.000001.{lane}", 100)
+
+    for _ in range(earlier_commits):
+        commit(0)
+    if is_during_a_commit:
+        monkeypatch.setattr(Files, "sync", lambda files, name: (sync(files, name), truncate()))
+    else:
+        truncate()
+    commit(1)
+    for pause_s in pauses:
+        commit(pause_s)
+    storage.verify()
+    assert "was cut off" in storage.damage

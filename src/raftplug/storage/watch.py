@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from raftplug.errors import StorageFailed
 from raftplug.storage.directory import Directory, identity_of
 from raftplug.storage.filesystem import os_error
+from raftplug.storage.opening import FILE_NAME
 
 _REMEDY: Final = (
     "stop that process, move back what it has moved, but no older copy, and restart the node, "
@@ -54,8 +55,7 @@ class Watch:
         for name, before in self._noted.items():
             if name in states and states[name].identity != before.identity:
                 raise self._changed(name, "replaced")
-        self._noted = states
-        self.knows_times = True
+        self._remember(states)
 
     def verify(self) -> None:
         """Check that no other process has changed the directory and its files since `note`.  Any thread; about 10 µs.
@@ -73,6 +73,16 @@ class Watch:
                     raise self._changed(name, "cut off")
             elif now.size > before.size or (self.knows_times and now.modified_ns != before.modified_ns):
                 raise self._changed(name, "written to")
+        self._remember(states)
+
+    def _remember(self, states: dict[str, _FileState]) -> None:
+        """Note the states, in which a segment file keeps the size that it was created with.
+
+        If the size after a truncation became the right one, the node's next write would look like a foreign one.
+        """
+        for name, before in self._noted.items():
+            if name in states and name != FILE_NAME:  # A repair does change the size of that file.
+                states[name] = states[name]._replace(size=before.size)
         self._noted = states
         self.knows_times = True
 

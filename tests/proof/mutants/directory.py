@@ -113,6 +113,17 @@ MUTANTS = (
         tests=(_TESTS + "what_is_done_to_the_files_during_a_commit_is_found_at_its_end",),
     ),
     Mutant(
+        "the size of a truncated file becomes the right one",
+        "storage/watch.py",
+        "Watch._remember",
+        "if name in states and name != FILE_NAME:",
+        "if False:",
+        tests=(
+            "tests/storage/test_journal_damage.py::"
+            "test_a_truncated_file_is_damage_also_when_the_nodes_own_commits_extend_it",
+        ),
+    ),
+    Mutant(
         "a directory without its journal is new",
         DISK,
         "DirectoryStorage._open_rows",
