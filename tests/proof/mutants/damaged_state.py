@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 TESTS = "tests/replica/test_damage.py::test_"
+RULES = "tests/replica/test_damage_rules.py::test_"
 OVERRULES = (TESTS + "the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry",)
 CONDITIONS = (TESTS + "only_a_majority_with_equal_code_overrules_only_retracted_outcomes",)
 RETRACTION = "replica/agreement/retraction.py"
@@ -42,7 +43,7 @@ MUTANTS = (
         "is_overruled",
         " and is_unanimous",
         "",
-        tests=(TESTS + "replicas_that_contradict_each_other_overrule_nothing",),
+        tests=(RULES + "a_majority_overrules_a_seal_unless_two_of_it_are_known_to_differ",),
     ),
     Mutant(
         "retraction waits for the disk",
