@@ -55,6 +55,7 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
         pytest.param(20813065, id="divergence in a snapshot"),
         pytest.param(224, id="a row that is cut back to the snapshot"),
         pytest.param(20816007, id="a waiting node whose clock is ahead"),
+        pytest.param(68, id="a long pause after a slow copy"),
     ],
 )
 def test_seeds_that_once_failed_pass(seed: int) -> None:

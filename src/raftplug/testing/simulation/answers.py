@@ -71,6 +71,15 @@ class Answers(Component):
         if process is not None:
             self.probe(process)
 
+    def read_where_diverged(self, processes: list[NodeProcess]) -> None:
+        """Have a read wait on each replica that has diverged.
+
+        Without one, a replica may put off its next copy of a state for several times as long as its last one took.
+        """
+        for process in processes:
+            if process.node is not None and process.driver().diverged is not None:
+                self.probe(process, LINEARIZABLE)
+
     def probe(self, process: NodeProcess, consistency: str | None = None, key: str | None = None) -> None:
         """Read a counter on a node, as a caller in its process; by default any counter, with any consistency."""
         node = process.node

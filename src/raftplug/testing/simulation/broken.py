@@ -83,6 +83,7 @@ class Broken(Component):
         while not world.converged(back):
             if world.now > limit:
                 raise Violation(f"liveness: {', '.join(each.id for each in back)} came back, and did not converge")
+            world.answers.read_where_diverged(back)
             self._step(20 * MS)
         return True
 
