@@ -642,9 +642,7 @@ class Execution:
         now: cython.longlong = self._clock()
         took_us = now - self._reads_began
         self._writes_until = max(1, now + took_us)
-        # The state may have turned out to be wrong while the job ran.
-        refusal = None if self._replica_status.may_answer else self._replica_status.refusal
-        self._reads.end_batch(found, refusal)
+        self._reads.end_batch(found)
 
     def _end_load(self, install: SnapshotInstall, is_taken: bool = True) -> None:
         """End a job that loaded a snapshot.  `is_taken` is False for a patch that did not fit this replica's state."""

@@ -132,6 +132,9 @@ MUTANTS = (
         "Proposals.room",
         "if self._is_behind():",
         "if False:",
+        tests=(
+            "tests/replica/apply/test_apply.py::test_beyond_what_a_machine_may_be_behind_proposals_are_refused_at_once",
+        ),
     ),
     Mutant(
         "who prefers not to lead campaigns as soon as the others",
@@ -394,7 +397,7 @@ MUTANTS = (
         "a diverged replica shows its state",
         "replica/requests/reads.py",
         "Reads.end_batch",
-        "if refusal is not None:",
+        "if not self._replica_status.may_answer:",
         "if False:",
         tests=(
             "tests/replica/requests/test_answers.py::test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong",

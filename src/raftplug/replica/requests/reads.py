@@ -358,12 +358,11 @@ class Reads:
                 self.running.append(read)
         return [read.run for read in self.running if read.run is not None]
 
-    def end_batch(self, found: list[tuple[Any, BaseException | None]], refusal: Refusal | None) -> None:
+    def end_batch(self, found: list[tuple[Any, BaseException | None]]) -> None:
         """Answer the reads that the job has run.  Those for which it had no time return to the front of the queue.
 
         Args:
             found: a value and an exception for each read that has run.
-            refusal: if the state turned out to be wrong meanwhile, makes the error that replaces each answer.
         """
         read: Read
         running = self.running
@@ -371,9 +370,8 @@ class Reads:
         not_run = running[len(found) :]
         self.ready.extendleft(filter(Read.is_open, reversed(not_run)))
         for read, (value, raised) in zip(running, found, strict=False):
-            if refusal is not None:
-                read.answer(refusal())
-            elif not self._replica_status.may_answer:  # An earlier read of this batch has met damage.
+            # The state may have turned out to be wrong while the job ran, or an earlier read of it may have met damage.
+            if not self._replica_status.may_answer:
                 read.answer(self._replica_status.refusal())
             else:
                 self._take_result(read, value, raised)
