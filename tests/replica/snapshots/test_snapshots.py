@@ -527,6 +527,7 @@ def test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place(core: Any) -
 
     world.until(has_all)
     assert world.machines["n4"].executed == tags
+    assert driver.damage.findings == 0  # A load from deleted pieces would be repaired as damage.
 
 
 class Slow(Counter):
