@@ -250,7 +250,7 @@ def test_stored_models_get_new_private_attributes(how, had_one):
 def row_class(form, *fields):
     if form in ("ignore", "forbid", "allow"):
         config = {"extra": form, "validate_assignment": True}
-        return pydantic.create_model("Row", __config__=config, id=int, **dict.fromkeys(fields, (object, None)))
+        return pydantic.create_model("Row", __config__=config, id=(int, ...), **dict.fromkeys(fields, (object, None)))
     return make_dataclass("Row", ["id", *((each, object, None) for each in fields)], **{form: True})
 
 

@@ -28,7 +28,9 @@ def row_class(form, notes):
     if form == "model":
         fields = {"notes": (list, pydantic.Field(default=[*notes]))} if notes else {}
         private = {"_seen": [*notes]} if notes else {}
-        return type("Row", (pydantic.create_model("Base", id=int, **fields),), {"__module__": __name__, **private})
+        return type(
+            "Row", (pydantic.create_model("Base", id=(int, ...), **fields),), {"__module__": __name__, **private}
+        )
     default = dataclasses.field(default_factory=raftplug.unchecked(lambda: [*notes]))
     return dataclasses.make_dataclass("Row", ["id", *[("notes", list, default)] * bool(notes)], **{form: True})
 
