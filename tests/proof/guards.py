@@ -1,13 +1,19 @@
-"""Has mutmut weaken each guard of one area, and prints what no test notices.
+"""Weakens each line that has changed since a commit, and prints what no test notices.  Run it at the top of the tree.
 
-    python tests/proof/guards.py queue               # needs the extra `mutation`
-    python tests/proof/guards.py queue --coverage    # instead, the branches that no test takes, in seconds
-    python tests/proof/guards.py queue --survivors   # after adding tests: only the mutants that are not killed yet
+    python tests/proof/guards.py HEAD~5
+    python tests/proof/guards.py HEAD~5 src/raftplug/replica --minutes 10
+    python tests/proof/guards.py HEAD~5 src/raftplug/replica -- tests/replica -m ''    # after `--`: for pytest
 
-Both run on the Python core, in a copy of the sources, with the quick in-process tests that `AREAS` names.  A mutant
-fixes a condition to true or false, drops an operand of `and`, `or`, `min` or `max`, moves a bound by one, or omits
-a call that checks, waits or cancels.  mutmut forks for each, runs the tests that reach its function, and stops at the
-first failure.  It skips decorated functions, and reports "no tests" for a closure that is made at import time.
+A mutant fixes a condition to true or false, drops an operand of `and`, `or`, `min` or `max`, moves a bound by one,
+compares only a part of a tuple, or drops a statement such as a call or the assignment of an attribute.  Files and
+functions that have only moved are left alone.  Mutants exist only in functions of `.py` files, on the Python core, and
+not in programs that a test starts.
+
+First a *survey*, in at most half of the time, runs the default tests to learn which reach which mutant.  Then each
+mutant gets its tests in a forked process, the quickest first, in rounds of growing length, until one fails.
+
+Repeat the command to go on where the time ran out, or to try new tests on the survivors.  A mutant stays killed until
+its function changes, or the file `--record` is deleted.
 
 A survivor needs a test unless it is equivalent, which only a reader can tell: so survivors do not fail the run.
 """
@@ -17,303 +23,255 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import resource
-import shutil
+import signal
 import subprocess
 import sys
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import redirect_stdout
-from fnmatch import fnmatch
+import tempfile
+import time
+from collections import Counter, defaultdict
+from contextlib import suppress
+from enum import StrEnum
+from itertools import accumulate, zip_longest
+from multiprocessing import get_context
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NamedTuple
 
-import libcst as cst
-from libcst import matchers
+import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-GUARD_CALL = re.compile(r"_?(cancel|check|fail|finish|require|verify)")  # How the names of such functions begin.
-NAME_STARTS = ("ǁ", ".x_")  # What mutmut puts before the name of a method, and of a function.
-MOST_BYTES = 2 << 30  # Of memory, and of a file: a mutant may lack the bound that a test probes.
+from guard_mutants import Switches, changed_lines, digest, git
 
-
-class Area(NamedTuple):
-    """Some modules, and the tests that should notice a fault in them.
-
-    Attributes:
-        modules: patterns of paths below any package's `src`.
-        tests: patterns of test files.  One may end with `::` and the name of a test.
-        skipped: patterns of the names of the functions that are left unmutated.
-        left_out: parts of the names of tests that take too long to run for each survivor.
-    """
-
-    modules: list[str]
-    tests: list[str]
-    skipped: tuple[str, ...] = ()
-    left_out: tuple[str, ...] = ()
-
-    def selection(self) -> list[str]:
-        """Return pytest's options for the quick tests on the Python core."""
-        names = " or ".join(["cython", *self.left_out])
-        return ["-p", "no:cacheprovider", "-m", "not (sim or server or process)", "-k", f"not ({names})"]
+SELECTION = ["-m", "not (slow or server or process)", "-k", "not cython"]
+MOST_BYTES = 4 << 30  # Of memory, and of a file: a mutant may lack the bound that a test probes.
+FIRST_ROUND_S = 0.125  # For the tests of one mutant.
 
 
-SQLITE = ("engine", "functions", "loaded", "machine", "operations", "permissions", "turns", "writer")
-FURTHER_SEEDS = [f"like_a_dict[{seed}]" for seed in range(3, 8)]
-AREAS = {
-    "queue": Area(
-        [f"raftplug_queue/machine/{name}.py" for name in ("holders", "queue", "requests", "routes", "store", "views")],
-        ["plugins/raftplug-queue/tests/test_queue_machine*.py"],
-    ),
-    "sqlite": Area(
-        [f"raftplug_sqlite/{name}.py" for name in SQLITE],
-        ["plugins/raftplug-sqlite/tests/test_sql_machine*.py"],
-    ),
-    "members": Area(
-        [
-            f"raftplug/{name}.py"
-            for name in (
-                "client/admin",
-                "node/start/joining",
-                "replica/members/membership",
-                "replica/members/replacement",
-            )
-        ],
-        [
-            "tests/node/start/test_joining.py",
-            "tests/node/start/test_newcomer.py",
-            "tests/replica/members/test_member*.py",
-            "tests/client/test_member*.py",
-        ],
-        ("upgrade_protocol", "transfer_leadership", "snapshot", "backup", "_node", "_snapshot_at"),
-    ),
-    "classes": Area(["raftplug/classes/*.py", "raftplug/classes/*/*.py"], ["tests/classes/**/test_*.py"]),
-    "typed": Area(["raftplug/typed/*.py"], ["tests/typed/test_*.py"]),
-    # The record of outcomes, and the agreement on them.
-    "outcomes": Area(
-        ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py", "raftplug/_compat/vote.py"],
-        [
-            "tests/storage/test_outcome*.py",
-            "tests/replica/agreement/test_*.py",
-            "tests/compat/test_vote.py",
-            *(f"tests/replica/**/test_{name}.py" for name in ("checkpoints", "replay", "skips")),
-        ],
-    ),
-    "founding": Area(
-        [f"raftplug/node/{name}.py" for name in ("registry/deciding", "start/founding", "registry/group_list")],
-        [
-            "tests/identity/test_rivals.py",
-            *(
-                f"tests/node/*/test_{name}.py"
-                for name in ("bootstrap", "deciding", "description", "new_groups", "start", "group_list")
-            ),
-        ],
-    ),
-    "results": Area(["raftplug_queue/celery/backend.py"], ["plugins/raftplug-queue/tests/test_celery_results*.py"]),
-    # The keyed store's checkpoints, and its checks of rows.
-    "rows": Area(
-        [f"raftplug/classes/{name}.py" for name in ("store", "row_file", "row_checks")],
-        [
-            *(f"tests/classes/keyed/test_{name}.py" for name in ("store", "damage", "full_disk", "row_guards")),
-            "tests/replica/snapshots/test_row_writer.py::test_a_full_disk_at_any_statement_leaves_the_last_commit",
-        ],
-        # These decide only how much time or space is used.
-        ("prefetch", "needs_batch", "_first_older", "_in_runs", "_make_room", "_shrink"),
-        ("a_filter_has", "a_queue_does_not_pass", "locked_out", "beside_commits", *FURTHER_SEEDS),
-    ),
-    "erasure": Area(
-        ["raftplug/replica/snapshots/erasure.py", "raftplug/classes/scrub.py"],
-        ["tests/replica/snapshots/test_erasure_steps.py", "tests/classes/keyed/test_scrub*.py"],
-    ),
-    # The client's side of an erasure, with its search for texts.
-    "remnants": Area(
-        ["raftplug/client/erasure.py", "raftplug/classes/remnants.py"],
-        ["tests/client/test_erasure_search.py", "tests/classes/test_remnants.py"],
-    ),
-    "rivals": Area(
-        ["raftplug/identity/rivalry.py", "raftplug/identity/lineage.py"],
-        ["tests/identity/test_rivalry.py", "tests/identity/test_lineage.py"],
-        left_out=("never_favors_both", "repeated_refusal", "the_manual"),
-    ),
-    # The repair of damage, and the retraction of seals.
-    "damage": Area(
-        [f"raftplug/replica/{name}.py" for name in ("agreement/retraction", "damage", "file_check")],
-        [
-            "tests/replica/test_damage.py::test_only_a_majority_with_equal_code_overrules_only_retracted_outcomes",
-            "tests/replica/test_damage_rules.py",
-        ],
-    ),
-    # The checks of a running node's files, and the repair of its journal.
-    "scrub": Area(
-        ["raftplug/storage/scrub.py", "raftplug/node/scrubber.py", "raftplug/node/journal_repair.py"],
-        [
-            "tests/storage/test_scrub_*.py",
-            "tests/node/test_scrubber_steps.py",
-            "tests/node/test_journal_repair_steps.py",
-        ],
-    ),
-    # The checksums of the SQL plugin's pages.
-    "pages": Area(
-        ["raftplug_sqlite/checksums.py"],
-        [f"plugins/raftplug-sqlite/tests/test_sql_{name}.py" for name in ("damage", "checksums")],
-        left_out=("before_any_answer", "spill", "bad_loaded_file", "no_new_checksum", "copy_for_a_snapshot"),
-    ),
-    "encryption": Area(["raftplug/wire/encryption.py"], ["tests/wire/test_encryption*.py"], left_out=("threads",)),
-    # Trimmed sessions, and `was_executed`: both tell a caller whether its call has run.
-    "executed": Area(
-        ["raftplug/core/trimmed.py", "raftplug/replica/leader/trims.py", "raftplug/outcomes.py"],
-        ["tests/core/test_trimmed*.py", "tests/client/test_was_executed*.py"],
-        left_out=("restarts_and_skips", "names_stay"),
-    ),
-}
+class Status(StrEnum):
+    KILLED = "killed"  # A test failed, or exceeded its limit of CPU time.
+    STALLED = "stalled"  # A test waited for too long, which a busy machine may cause too.
+    SURVIVED = "survived"
+    UNREACHED = "unreached"  # It makes a difference in no surveyed test.
+    UNFINISHED = "unfinished"  # The time ran out after some of its tests.
+    NOT_RUN = "not run"
 
 
-def fixed(node: cst.If | cst.IfExp | cst.CompIf) -> Iterator[cst.CSTNode]:
-    """A condition that never holds, and one that always does."""
-    yield node.with_changes(test=cst.Name("False", [cst.LeftParen()], [cst.RightParen()]))
-    if not matchers.matches(
-        node, matchers.If(body=matchers.IndentedBlock([matchers.SimpleStatementLine([matchers.Raise()])]))
-    ):
-        yield node.with_changes(test=cst.Name("True", [cst.LeftParen()], [cst.RightParen()]))
+class Result(NamedTuple):
+    """One run of one test."""
+
+    status: Status
+    cpu_s: float = 0
+    wall_s: float = 0
+    reached: tuple[str, ...] = ()
 
 
-def halved(node: cst.BooleanOperation) -> Iterator[cst.CSTNode]:
-    """Each operand without the other."""
-    for kept in (node.left, node.right):
-        yield kept.with_changes(lpar=[cst.LeftParen()], rpar=[cst.RightParen()])
+class Search:
+    """A pytest plugin that runs the collected tests on the mutants, and keeps what it learns in the file `record`."""
+
+    def __init__(self, switches: Switches, record: Path, deadline: float, changed_files: set[str]) -> None:
+        self._switches = switches
+        self._record = record
+        self._deadline = deadline
+        self._changed_files = changed_files
+        self._items: dict[str, pytest.Item] = {}  # A test's name here ends with its file's digest, so edits count.
+        self._tests_of: dict[str, list[str]] = defaultdict(list)  # By mutant, the quickest first.
+        self._has_failed = False
+
+        saved = json.loads(record.read_text()) if record.exists() else {}
+        self._killers: dict[str, str] = saved.get("killers", {})
+        self._passed: dict[str, list[str]] = defaultdict(list, saved.get("passed", {}))
+        self._stalled: set[str] = set()
+        self._keys = [mutant.key for mutant in switches.mutants]
+        self._surveyed: dict[str, Result] = {}
+        if set(self._keys) <= set(saved.get("keys", ())):
+            self._surveyed = {test: Result(*fields) for test, fields in saved["surveyed"].items()}
+
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        if session.testsfailed:
+            raise session.Interrupted("some tests cannot be collected")
+        versions = {path: digest(path.read_bytes()) for path in {item.path for item in session.items}}
+        self._items = {f"{item.nodeid} {versions[item.path]}": item for item in session.items}
+        try:
+            self._survey()
+            self._run_mutants()
+        finally:
+            self._save()
+            self._report()
+        return True
+
+    def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str]:
+        self._has_failed |= report.failed
+        return "", "", ""  # pytest prints nothing.
+
+    def _survey(self) -> None:
+        deadline = (time.monotonic() + self._deadline) / 2
+        files = defaultdict(list)
+        for test in self._items:
+            if test not in self._surveyed:
+                files[test.partition("::")[0]].append(test)
+        # The tests that have changed with the code are the likeliest to reach it.
+        for file in sorted(files, key=lambda file: file not in self._changed_files):
+            tests = files[file]
+            while tests and time.monotonic() < deadline:
+                self._surveyed |= self._run(None, tests, deadline)
+                tests = [test for test in tests if test not in self._surveyed]
+        self._save()
+        for test in sorted(self._items.keys() & self._surveyed.keys(), key=self._cost_s):
+            for key in self._surveyed[test].reached:
+                self._tests_of[key].append(test)
+
+    def _cost_s(self, test: str) -> float:
+        """Waiting counts for less than computing, since on a busy machine every test waits."""
+        result = self._surveyed[test]
+        return result.cpu_s + result.wall_s / 10
+
+    def _run_mutants(self) -> None:
+        round_s = FIRST_ROUND_S
+        while keys := [key for key in self._keys if self._untried(key)]:
+            for key in keys:
+                if time.monotonic() >= self._deadline:
+                    return
+                tests = self._untried(key)
+                count = sum(total_s <= round_s for total_s in accumulate(map(self._cost_s, tests)))
+                if count:
+                    self._try(key, tests[:count])
+            self._save()
+            round_s *= 2
+
+    def _try(self, key: str, tests: list[str]) -> None:
+        for test, result in self._run(key, tests, self._deadline).items():
+            if result.status == Status.SURVIVED:
+                self._passed[key].append(test)
+            elif result.status == Status.STALLED:
+                self._stalled.add(key)
+            elif test in self._killers.values() or self._passes_alone(test):
+                self._killers[key] = test
+
+    def _passes_alone(self, test: str) -> bool:
+        """A test that depends on those before it would seem to kill every mutant."""
+        results = self._run(None, [test], self._deadline)
+        self._surveyed |= results
+        return test in results and results[test].status == Status.SURVIVED
+
+    def _untried(self, key: str) -> list[str]:
+        if key in self._killers or key in self._stalled:
+            return []
+        passed = set(self._passed[key])
+        return [test for test in self._tests_of[key] if test not in passed and self._surveyed[test].reached]
+
+    def _status(self, key: str) -> Status:
+        if key in self._killers:
+            return Status.KILLED
+        if key in self._stalled:
+            return Status.STALLED
+        if self._untried(key) or not self._items.keys() <= self._surveyed.keys():
+            return Status.UNFINISHED if self._passed[key] else Status.NOT_RUN
+        return Status.SURVIVED if self._passed[key] else Status.UNREACHED
+
+    def _run(self, key: str | None, tests: list[str], deadline: float) -> dict[str, Result]:
+        """Run tests on one mutant, or on none, until one fails or the time is up."""
+        context = get_context("fork")
+        reader, writer = context.Pipe(duplex=False)
+        child = context.Process(target=self._run_in_child, args=(key, tests, writer))
+        child.start()
+        writer.close()
+        results = {}
+        try:
+            for test in tests:
+                left_s = deadline - time.monotonic()
+                limit_s = 20 + 5 * self._surveyed[test].wall_s if key else left_s
+                if not reader.poll(min(limit_s, left_s)):
+                    if limit_s < left_s:
+                        results[test] = Result(Status.STALLED)
+                    break
+                try:
+                    results[test] = reader.recv()
+                except EOFError:
+                    results[test] = Result(Status.KILLED)
+                if results[test].status == Status.KILLED:
+                    break
+        finally:
+            child.kill()
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(child.pid, signal.SIGKILL)  # What its tests have started.
+            child.join()
+            reader.close()
+        return results
+
+    def _run_in_child(self, key: str | None, tests: list[str], writer: Connection) -> None:
+        os.setpgid(0, 0)  # Not a new session, which Linux may schedule without regard to `nice`.
+        for limit in (resource.RLIMIT_DATA, resource.RLIMIT_FSIZE):
+            with suppress(ValueError):  # The limit is lower already.
+                resource.setrlimit(limit, (MOST_BYTES, MOST_BYTES))
+        self._switches.active = key
+        for test, following in zip_longest(tests, tests[1:]):
+            if key:
+                signal.setitimer(signal.ITIMER_PROF, 2 + 3 * self._surveyed[test].cpu_s)  # Ends the process.
+            self._switches.reached.clear()
+            cpu_s, wall_s = time.process_time(), time.monotonic()
+            item = self._items[test]
+            item.config.hook.pytest_runtest_protocol(item=item, nextitem=self._items.get(following))
+            if self._has_failed:
+                writer.send(Result(Status.KILLED))
+                return
+            cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - wall_s
+            writer.send(Result(Status.SURVIVED, cpu_s, wall_s, tuple(self._switches.reached)))
+
+    def _save(self) -> None:
+        surveyed = {test: result for test, result in self._surveyed.items() if result.status == Status.SURVIVED}
+        saved = {"keys": self._keys, "surveyed": surveyed, "killers": self._killers, "passed": self._passed}
+        self._record.parent.mkdir(parents=True, exist_ok=True)
+        draft = self._record.with_suffix(".new")
+        draft.write_text(json.dumps(saved))
+        draft.replace(self._record)
+
+    def _report(self) -> None:
+        for mutant in self._switches.mutants:
+            if (status := self._status(mutant.key)) != Status.KILLED:
+                passed, left = len(self._passed[mutant.key]), len(self._untried(mutant.key))
+                print(f"{status}: {mutant} ({passed} of {passed + left} tests)")
+        missed: Counter[str] = Counter()
+        for test, item in self._items.items():
+            if test not in self._surveyed:
+                missed[test.partition("::")[0]] += 1
+            elif self._surveyed[test].status != Status.SURVIVED:
+                print(f"left out, since it fails without a mutant: {item.nodeid}")
+        for file, count in missed.items():
+            print(f"not surveyed: {count} tests of {file}")
+        counts = Counter(map(self._status, self._keys))
+        print(f"{len(self._keys)} mutants:", ", ".join(f"{counts[each]} {each}" for each in Status if counts[each]))
 
 
-def unbounded(node: cst.Call) -> Iterator[cst.CSTNode]:
-    """Each argument of `min(a, b)` or `max(a, b)` without the other."""
-    plain = matchers.Arg(keyword=None, star="")
-    if matchers.matches(node, matchers.Call(matchers.Name("min") | matchers.Name("max"), [plain, plain])):
-        for kept in node.args:
-            yield kept.value.with_changes(lpar=[cst.LeftParen()], rpar=[cst.RightParen()])
-
-
-def shifted(node: cst.ComparisonTarget) -> Iterator[cst.CSTNode]:
-    """`<` for `<=`, and so on."""
-    for pair in ({cst.LessThan, cst.LessThanEqual}, {cst.GreaterThan, cst.GreaterThanEqual}):
-        if type(node.operator) in pair:
-            (other,) = pair - {type(node.operator)}
-            yield node.with_changes(operator=other())
-
-
-def omitted(node: cst.Expr) -> Iterator[cst.CSTNode]:
-    """Nothing, in place of a statement that calls a guard."""
-    name = matchers.Name(matchers.MatchIfTrue(GUARD_CALL.match))
-    if matchers.matches(node.value, matchers.Call(name | matchers.Attribute(attr=name))):
-        yield node.with_changes(value=cst.Name("None"))
-
-
-# In place of mutmut's own, which mostly change strings and arguments, and never drop a condition.
-OPERATORS = [
-    *((kind, "operator", fixed) for kind in (cst.If, cst.IfExp, cst.CompIf)),
-    (cst.BooleanOperation, "operator", halved),
-    (cst.Call, "operator", unbounded),
-    (cst.ComparisonTarget, "operator", shifted),
-    (cst.Expr, "operator", omitted),
-]
-
-
-def stage(area: Area, work: Path) -> list[str]:
-    """Copy all packages into one `src`, as mutmut needs them, and the tests beside it.  Returns the area's tests."""
-    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so", "*.c")
-    for source in (ROOT / "src", *ROOT.glob("plugins/*/src")):
-        shutil.copytree(source, work / "src", ignore=ignored, dirs_exist_ok=True)
-    for source in (ROOT / "tests", *ROOT.glob("plugins/*/tests")):
-        shutil.copytree(source, work / source.relative_to(ROOT), ignore=ignored, dirs_exist_ok=True)
-    tests = []
-    for pattern in area.tests:
-        files, separator, name = pattern.partition("::")
-        tests += [f"{path.relative_to(ROOT)}{separator}{name}" for path in sorted(ROOT.glob(files))]
-    settings = {
-        "source_paths": ["src"],
-        "only_mutate": [f"src/{module}" for module in area.modules],
-        "also_copy": ["plugins"],
-        "pytest_add_cli_args": area.selection(),
-        "pytest_add_cli_args_test_selection": tests,
-        "timeout_multiplier": 3,
-        "timeout_constant": 5,
-        "track_dependencies": False,
-        "use_git_change_detection": False,
-    }
-    table = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
-    (work / "pyproject.toml").write_text(f"{(ROOT / 'pyproject.toml').read_text()}\n[tool.mutmut]\n{table}")
-    return tests
-
-
-def cover(area: Area, tests: list[str]) -> None:
-    """Print the lines and branches that the tests miss."""
-    include = "--include=" + ",".join(f"src/{module}" for module in area.modules)
-    for words in (["run", "--branch", include, "-m", "pytest", "-q", *area.selection(), *tests], ["report", "-m"]):
-        subprocess.run([sys.executable, "-m", "coverage", *words], env={**os.environ, "PYTHONPATH": "src"}, check=True)
-
-
-def outcomes(area: Area) -> dict[str, tuple[str, str]]:
-    """Of each mutant that mutmut has generated, its module and its status."""
-    from mutmut.stats import status_by_exit_code
-
-    return {
-        name: (module, status_by_exit_code[code])
-        for module in area.modules
-        for name, code in json.loads(Path(f"mutants/src/{module}.meta").read_text())["exit_code_by_key"].items()
-        if not any(fnmatch(name, f"*{start}{function}__mutmut_*") for function in area.skipped for start in NAME_STARTS)
-    }
-
-
-def mutate(area: Area, jobs: int) -> None:
-    """Run the mutants that are not killed yet, and print those that remain."""
-    from mutmut import __main__ as mutmut
-    from mutmut.mutation.mutators import mutation_operators
-
-    mutation_operators[:] = OPERATORS
-    os.environ["PYTHONPATH"] = os.path.abspath("mutants/src")
-    for limit in (resource.RLIMIT_DATA, resource.RLIMIT_FSIZE):
-        resource.setrlimit(limit, (MOST_BYTES, MOST_BYTES))
-    with mutmut.CatchOutput():
-        mutmut.copy_src_dir()
-        mutmut.create_mutants(jobs)
-    record = Path("killed.json")  # mutmut forgets its own results when a test file is added.
-    killed = json.loads(record.read_text()) if record.exists() else {}
-    if names := [name for name in outcomes(area) if name not in killed]:
-        with redirect_stdout(sys.stderr):
-            mutmut.cli(["run", "--max-children", str(jobs), *names], standalone_mode=False)
-    found = outcomes(area) | killed
-    record.write_text(json.dumps({name: outcome for name, outcome in found.items() if outcome[1] == "killed"}))
-    for name, (module, status) in found.items():
-        if status != "killed":
-            lines = mutmut.get_diff_for_mutant(name, path=Path("src", module)).splitlines()[2:]
-            print(
-                f"{status}: {name}",
-                *(f"  {line[0]} {line[1:].strip()}" for line in lines if line[:1] in ("+", "-")),
-                sep="\n",
-            )
-    print(f"{len(found)} mutants:", dict(Counter(status for _, status in found.values())))
-
-
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("area", choices=AREAS)
-    parser.add_argument("--coverage", action="store_true", help="measure the branches, and run no mutant")
-    parser.add_argument("--survivors", action="store_true", help="skip what was killed; needs unchanged sources")
-    parser.add_argument("--jobs", type=int, default=1, help="how many mutants run at a time")
-    parser.add_argument("--work", type=Path, default=ROOT / "build", help="its subdirectory guards-AREA is overwritten")
-    arguments = parser.parse_args()
-    area, work = AREAS[arguments.area], arguments.work / f"guards-{arguments.area}"
-    if not (arguments.survivors or arguments.coverage):
-        shutil.rmtree(work, ignore_errors=True)
-    tests = stage(area, work)
-    os.chdir(work)
-    modules = [str(path.relative_to("src")) for pattern in area.modules for path in sorted(Path("src").glob(pattern))]
-    area = area._replace(modules=modules)
+    parser.add_argument("commit", help="the working tree is compared with this one")
+    parser.add_argument("paths", nargs="*", help="mutate only these files and folders")
+    parser.add_argument("--minutes", type=float, default=60, help="the time budget (default: %(default)s)")
+    parser.add_argument("--record", type=Path, default="build/guards.json", help="the results (default: %(default)s)")
+    split = [*sys.argv, "--"].index("--")
+    arguments = parser.parse_intermixed_args(sys.argv[1:split])
+    deadline = time.monotonic() + 60 * arguments.minutes
+    for path in ("src", *arguments.paths):
+        if not Path(path).exists():
+            parser.error(f"{path} does not exist in {Path.cwd()}")
+    try:
+        switches = Switches(changed_lines(arguments.commit, arguments.paths))
+    except subprocess.CalledProcessError as error:
+        return error.returncode  # git has said why.
+    if not switches.mutants:
+        print(f"nothing to mutate has changed since {arguments.commit}")
+        return 0
+
     os.environ["RAFTPLUG_CORE"] = "python"
-    if arguments.coverage:
-        cover(area, tests)
-    else:
-        mutate(area, arguments.jobs)
+    sys.path[:0] = [str(path.resolve()) for path in (Path("src"), *Path().glob("plugins/*/src"))]
+    sys.meta_path.insert(0, switches)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # So the child is ended, and the record saved.
+    changed_files = git("diff", "--name-only", arguments.commit) + git("ls-files", "--others", "--exclude-standard")
+    search = Search(switches, arguments.record, deadline, set(changed_files.splitlines()))
+    with tempfile.TemporaryDirectory(prefix="guards-") as scratch:
+        options = ["-qq", "--tb=native", "-p", "no:cacheprovider", f"--basetemp={scratch}/tests", *SELECTION]
+        return pytest.main([*options, *sys.argv[split + 1 :]], plugins=[search])
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
