@@ -1,0 +1,167 @@
+"""What the parts of the agreement do about a damaged state or snapshot, their own or another member's."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raftplug import codec
+from raftplug._base.statuses import Status
+from raftplug.core import Configuration
+from raftplug.errors import Corrupt, LocalFailure
+from raftplug.replica.agreement.reports import Report
+from raftplug.replica.damage import STATE
+from raftplug.replica.snapshots.install import Unreadable
+from raftplug.storage.snapshot_transfer import from_fields
+from support.lone_replica import OTHER, OWN, REPORT, Replica, snapshot
+
+cases = pytest.mark.parametrize
+HAS_FILES, SUSPECTED = {"applier.abilities.verifies_files": True}, {"context.damage.is_suspected": True}
+
+
+def differs_at(index, is_edit=False):
+    return [index, b"", b"", "why", is_edit]
+
+
+def doubted(replica):
+    return replica.context.damage.plain()["entries_in_doubt"]
+
+
+# -- suspicion ---------------------------------------------------------------------------------------------------------
+
+
+@cases("is_edit", [False, True])
+def test_only_a_difference_with_equal_code_has_both_sides_check_their_files(is_edit):
+    one = Replica("grant t").given(HAS_FILES).differ(OTHER if is_edit else OWN)
+    other = Replica("grant t").given(HAS_FILES).hear("b", divergence=differs_at(2, is_edit))
+    assert one.context.damage.is_suspected == other.context.damage.is_suspected == (not is_edit)
+
+
+def test_each_reported_difference_causes_one_check():
+    a = Replica("grant t t").hear("b", divergence=differs_at(2)).given(HAS_FILES)
+    assert not a.hear("b", divergence=differs_at(2)).context.damage.is_suspected
+    assert a.hear("b", divergence=differs_at(3)).context.damage.is_suspected
+
+
+@cases(("facts", "is_offered"), [({}, True), (SUSPECTED, False), ({Status.DAMAGED: True}, False)])
+def test_a_state_that_may_be_damaged_is_not_offered(facts, is_offered):
+    a = Replica("grant t").given(facts | {"store.current": from_fields(snapshot(2))})
+    assert bool(a.hear(answers=0).told()["b"].offer) == is_offered
+
+
+def test_a_suspected_state_becomes_neither_snapshot_nor_patch():
+    a = Replica("grant t").given(SUSPECTED).hear("b", wanted=2).hear("c", wanted=2, since=1)
+    assert not a.compaction.want.called and not a.donor.ask.called
+
+
+def test_suspected_files_are_replaced_only_after_their_check():
+    a = Replica("grant t").given(HAS_FILES).differ(OWN).turn().hear("b", available=2, offer=snapshot(2))
+    assert not a.at(50).turn().installer.copy.called
+    a.context.damage.is_suspected = False
+    assert a.at(100).turn().installer.copy.called
+
+
+def test_a_rollout_waits_for_a_rebuild():
+    a = Replica("grant t")
+    assert a.agreement.is_ready()
+    a.context.damage.found("a bad page", STATE)
+    assert not a.agreement.is_ready()
+
+
+# -- retraction --------------------------------------------------------------------------------------------------------
+
+
+@cases(("fields", "omitted"), [({}, 3), ({"since": 1}, 1), ({"patch": [1]}, 1), ({"retracted": 7}, 0)])
+def test_a_report_omits_only_its_unused_last_fields(fields, omitted):
+    body = REPORT._replace(**fields).encode()
+    assert len(codec.decode(body)) == len(REPORT) - omitted
+    assert {name: getattr(Report.decode(body), name) for name in fields} == fields
+
+
+@cases(("before", "after"), [(0, 3), (9, 9)])
+def test_a_retraction_covers_all_that_was_executed_and_never_shrinks(before, after):
+    a = Replica("grant t t").given({"replay.record.retracted": before})
+    a.verifier.retract()
+    assert a.hear(answers=0).told()["b"].retracted == after
+
+
+@cases(("code", "entries"), [(OWN, [2, 3]), (OTHER, None)])
+def test_a_damaged_replica_that_differs_doubts_its_reads_but_retracts_nothing(code, entries):
+    a = Replica("grant t t").differ(code)
+    a.verifier.retract()
+    assert (doubted(a), a.verifier.retracted, a.verifier.distrust_until) == (entries, 0, 0)
+
+
+@cases(("retracted", "entries"), [(2, None), (3, [2, 3])])
+def test_the_code_is_not_blamed_for_a_difference_from_retracted_outcomes(retracted, entries):
+    healthy = Replica("grant t t").differ(OWN).hear("b", retracted=retracted)
+    rebuilt = Replica("grant t t").given({"replay.record.retracted": retracted}).differ(OWN)
+    for a in (healthy, rebuilt):
+        assert (doubted(a), bool(a.verifier.distrust_until)) == (entries, entries is None)
+
+
+@cases(("retracted", "needed", "entries"), [(1, OWN, None), (2, None, [2, 2])])
+def test_a_recorded_outcome_binds_a_replay_unless_it_is_retracted(retracted, needed, entries):
+    a = Replica("grant t").given({"replay.record.retracted": retracted})
+    a.verifier.differ_from_record(2)
+    assert (a.verifier.needed_code, doubted(a), a.replay.forget_outcomes.called) == (needed, entries, not needed)
+
+
+@cases("retracted", [0, 2])
+def test_a_waiver_keeps_the_record_of_retracted_outcomes(retracted):
+    a = Replica("revoke t").given({"replay.record.retracted": retracted}).write("waive").apply()
+    assert a.replay.forget_outcomes.called == (not retracted)
+
+
+@cases(
+    ("code", "differing", "facts", "waives"),
+    [
+        pytest.param(OWN, "bc", {}, True, id="three of five"),
+        pytest.param(OWN, "b", {}, False, id="two of five"),
+        pytest.param(OWN, "b", {"raft.configuration": Configuration([*"abcde"], witnesses=[*"cd"])}, True),
+        pytest.param(OWN, "bc", {"raft.configuration": Configuration([*"ade"], learners=[*"bc"])}, False),
+        pytest.param(OWN, "bc", SUSPECTED, False, id="the leader's files are unchecked"),
+        pytest.param(OTHER, "bcd", {}, False, id="the leader has other code"),
+    ],
+)
+def test_only_an_intact_leader_among_most_voters_with_a_state_overrules_a_seal(code, differing, facts, waives):
+    a = Replica("revoke t", members="abcde").differ(code).hear(differing, divergence=differs_at(2))
+    assert (a.hear("e", retracted=2).given(facts).lead() == "waive") == waives
+
+
+@cases("retracted", [1, 2])
+def test_a_sole_member_that_differs_stops_unless_it_has_retracted_the_outcome(retracted):
+    a = Replica("revoke t", members="a").given({"replay.record.retracted": retracted}).differ(OWN)
+    assert a.turn().stop.called == (retracted < 2)
+    assert a.agreement.problem.code == "code_needed"
+
+
+# -- a lost snapshot ---------------------------------------------------------------------------------------------------
+
+LOADING = {"installer.loading": SimpleNamespace(is_patch=False)}
+
+
+def test_a_replica_whose_snapshot_is_lost_asks_for_the_same_state_and_blames_no_code():
+    a = Replica("grant t seal:2").given(LOADING | {"raft.snapshot_index": 2})
+    a.installer.report_damage = Mock()
+    a.resync.load(Unreadable(from_fields(snapshot(2)), Corrupt("a bad piece")))
+    a.resync.loaded(2)
+    a.applier.pass_over.assert_called_once_with(2)
+    a.installer.report_damage.assert_called_once_with("a bad piece")
+    assert a.hear("c", available=2).turn().told()["c"].wanted == 2
+    assert (a.agreement.problem.code, a.verifier.distrust_until) == ("state_damaged", 0)
+    assert str(a.divergences.own) == "a copies another member's state: its snapshot is damaged"
+
+
+@cases(
+    ("error", "facts", "options"),
+    [
+        pytest.param(Corrupt, {}, {}, id="at the start"),
+        pytest.param(LocalFailure, LOADING, {}, id="the machine's own disk"),
+        pytest.param(Corrupt, LOADING, {"members": "a"}, id="no other member"),
+        pytest.param(Corrupt, LOADING, {"accept_changed_outcomes": 1}, id="the empty state could be accepted"),
+    ],
+)
+def test_an_unreadable_snapshot_is_an_error_unless_the_replica_can_wait_for_a_copy(error, facts, options):
+    with pytest.raises(error):
+        Replica(**options).given(facts).resync.load(Unreadable(from_fields(snapshot(1)), error("a bad piece")))

@@ -1,0 +1,136 @@
+"""A stored snapshot that cannot be read is not served, relied on or loaded, and a new one replaces it."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from raftplug import Settings, Snapshot, core
+from raftplug.errors import Corrupt, StateDamaged
+from raftplug.replica.damage import Damage
+from raftplug.replica.snapshots.checkpoints import Checkpoints
+from raftplug.replica.snapshots.patch_source import PatchSource
+from raftplug.replica.snapshots.snapshots import Snapshots
+from raftplug.storage.interface import Discarded, StoredSnapshot
+from raftplug.storage.rows import Put
+from raftplug.storage.snapshot_transfer import encode_request
+from support.world import GROUP, IDS, Counter, World
+
+cases = pytest.mark.parametrize
+OLD, NEW = (StoredSnapshot(5 + slot, 1, 0, 10, 1, bytes([slot]) * 32, slot) for slot in (0, 1))
+HEADER, LAST = 0, -1
+
+# -- single parts ------------------------------------------------------------------------------------------------------
+
+
+def store_of(snapshot, read=None, damaged=None):
+    stored = Mock(snapshot=snapshot, incoming=None, leftovers=(), damaged=damaged)
+    store = Snapshots(stored=stored, settings=Settings(), send=Mock(), read=read)
+    store.on_damage = Mock()
+    return store
+
+
+def test_a_request_that_meets_damage_has_the_snapshot_replaced_and_only_then_deleted():
+    store = store_of(OLD, Mock(side_effect=Corrupt("a bad piece")))
+    for member in ("n2", "n3"):
+        store.on_request(member, encode_request(OLD, 0), 0)
+    assert (store.is_damaged, store.on_damage.call_count, store.part().discard) == (True, 1, [])
+    store.adopt(NEW, 0)
+    assert (store.is_damaged, store.part().discard) == (False, [Discarded(OLD.slot, 0, 1)])
+
+
+@cases(("damaged", "deleted"), [(OLD, [Discarded(OLD.slot, 0, 1)]), (NEW, [])])
+def test_damage_to_one_of_two_snapshots_leaves_the_other_alone(damaged, deleted):
+    store = store_of(OLD, lambda *_: b"piece")
+    store.on_request("n2", encode_request(OLD, 0), 0)
+    store.adopt(NEW, 0)
+    for discarded in (deleted, []):
+        store.report_damage(damaged, "a bad piece")
+        assert (store.is_damaged, store.part().discard) == (damaged == NEW, discarded)
+
+
+def test_a_repair_does_not_write_over_the_damaged_snapshot():
+    assert store_of(None, damaged=OLD).new_slot() != OLD.slot
+
+
+@cases("error", [StateDamaged, KeyError])
+def test_a_patch_that_meets_damage_is_refused_and_has_the_files_checked(error):
+    context, applier = Mock(settings=Settings(), raft=Mock(now=0), damage=Damage(GROUP, int)), Mock()
+    applier.machine.patches.make.side_effect = error("a bad row")
+    source = PatchSource(context, applier, store_of(OLD), Mock(), Mock())
+    assert source.ask("n2", since=3, wanted=5, proven=5, can_save=True) == [3]
+    assert context.damage.is_suspected == context.touch.called == (error is StateDamaged)
+
+
+@cases(("discarded", "count"), [("", 0), ("a bad header", 1)])
+def test_a_checkpoint_that_was_discarded_at_the_start_counts_as_repaired_damage(discarded, count):
+    damage, machine = Damage(GROUP, int), Mock(last_checkpoint=lambda: None)
+    machine.store.file.discarded = discarded
+    assert Checkpoints.last(Mock(_context=Mock(damage=damage), _applier=Mock(machine=machine))) is None
+    assert damage.findings == damage.repairs == count
+
+
+# -- whole nodes -------------------------------------------------------------------------------------------------------
+
+
+class Saved(World):
+    """Each node has a snapshot in several pieces, of all that it has applied.  `one` is a follower."""
+
+    def __init__(self):
+        super().__init__(core, settings=Settings(snapshot_piece_bytes=1000, keep_entries=1))
+        leader = self.elect()
+        self.one = min({*IDS} - {leader})
+        self.result(self.propose(leader, {"add": 7, "tag": bytes(3000)}))
+        self.run(500)
+        for id in IDS:
+            driver = self.driver(id)
+            self.nodes[id].call(driver, driver.compaction.want, driver.applied)
+        self.until(lambda: all(self.raft(id).snapshot_index == self.driver(id).applied for id in IDS))
+
+    def flip(self, piece):
+        rows = self.rows[self.one]
+        number, data = rows.scan("piece", GROUP)[piece]
+        rows.apply([Put("piece", GROUP, number, data[:-1] + bytes([data[-1] ^ 1]))])
+
+
+@pytest.fixture
+def world():
+    return Saved()
+
+
+def test_an_idle_replica_makes_its_damaged_snapshot_again(world):
+    driver = world.driver(world.one)
+    compaction, damaged = driver.compaction, driver.snapshots.current
+    world.nodes[world.one].mark_ready(driver)
+    driver.snapshots.report_damage(damaged, "a bad piece")
+    assert not compaction.is_saved(damaged.index) and not compaction.ask(None, damaged.index)[1]
+    world.until(lambda: driver.damage.repairs, 100)
+    assert compaction.is_saved(damaged.index) and compaction.ask(None, damaged.index)[1]
+    assert driver.snapshots.current.index == damaged.index and driver.snapshots.current.slot != damaged.slot
+
+
+class WithOwnSnapshot(Counter):
+    def get_snapshot(self):
+        return Snapshot(1, 1, [-1, []])
+
+
+@cases("piece", [HEADER, LAST])
+def test_a_node_that_starts_with_a_damaged_snapshot_takes_no_state_but_the_leaders(world, piece):
+    world.flip(piece)
+    with pytest.raises(Corrupt):
+        world.restart(world.one, settings=Settings(repair_log=0))
+    world.machine = WithOwnSnapshot
+    world.restart(world.one)
+    assert world.raft(world.one).repairing and world.raft(world.one).log.last_index == 0
+    world.until(lambda: world.machines[world.one].value == 7, 2_000)
+
+
+def test_a_rebuild_that_meets_a_damaged_snapshot_copies_another_members(world):
+    def reset():
+        machine.value = 0
+        return True
+
+    driver, machine = world.driver(world.one), world.machines[world.one]
+    world.flip(HEADER)
+    world.nodes[world.one].call(driver, driver.job.stop, StateDamaged("a bad page", reset))
+    world.until(lambda: driver.damage.repairs == 2, 2_000)
+    assert machine.value == 7

@@ -1,0 +1,126 @@
+"""When a replica with a damaged state retracts its outcomes, empties its machine, and counts as repaired."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from raftplug._base.constants import FOLLOWER, LEADER, NEVER
+from raftplug._base.statuses import Status
+from raftplug.errors import Corrupt, StateDamaged
+from raftplug.replica.apply.results import ask_again
+from raftplug.replica.failure import Failure
+from support.lone_replica import START, Replica, answering
+
+cases = pytest.mark.parametrize
+MOCKS = "job execution compaction installer snapshots quiescence proposals reads waits requester file_check"
+
+
+class Failing(Replica):
+    """A follower that has applied three entries, with a `Failure`."""
+
+    def __init__(self, retracted=0):
+        super().__init__("grant t t")
+        self.replay.record.set_retracted(retracted)
+        vars(self).update({name: Mock() for name in MOCKS.split()})
+        self.compaction = answering(is_saving=False, is_writing=False)
+        self.job.since = self.installer.coming = None
+        self.job.run = lambda work, done: done(work())
+        self.file_check.is_running = False
+        self.execution.applied = 3
+        self.raft.resign = self.raft.draw_election_timer = Mock()
+        self.context.environment.survives = lambda *_: True
+        self.damage = self.context.damage
+        self.failure = Failure(self.context, **self._parts(f"{MOCKS} replay verifier reports"))
+
+    def fail(self, can_reset=True):
+        self.failure.stop(StateDamaged("a bad page", lambda: can_reset))
+        return self
+
+    def pause_ms(self):
+        """Meet damage, wait until the machine may be emptied, and do so."""
+        self.fail()
+        began = self.raft.now
+        while not self.failure.is_retry_due():
+            self.raft.now += 125_000
+            assert self.raft.now < began + 100_000_000
+        self.failure.retry()
+        return (self.raft.now - began) // 1000
+
+
+def test_clients_of_a_damaged_replica_are_sent_away_and_its_own_callers_wait():
+    a = Failing().fail()
+    a.reads.refuse.assert_called_once_with(ask_again)
+    assert a.waits.touch_all.called and a.snapshots.abandon_making.called and not a.requester.abort.called
+    a.context.on_event.assert_called_with("raftplug_group_failed", error="a bad page", resumes=True)
+    assert a.failure.problem.code == "group_failed" and not a.replica_status.may_vote
+
+
+def test_further_failures_of_a_damaged_state_are_ignored_but_not_those_of_the_node():
+    a = Failing().fail()
+    a.failure.stop(KeyError("a missing row"))
+    assert a.failure.is_retry_due()
+    with pytest.raises(Corrupt):
+        a.failure.stop(Corrupt("the journal"))
+
+
+@cases("error", [KeyError("a bug"), StateDamaged("without a reset")])
+def test_damage_revives_no_replica_that_has_failed_for_good(error):
+    a = Failing()
+    a.failure.stop(error)
+    assert a.requester.abort.called and not a.fail().failure.is_retry_due()
+
+
+@cases("is_running", [False, True])
+def test_a_capture_ends_with_a_failure_unless_its_job_still_runs(is_running):
+    a = Failing().given({"job.since": START if is_running else None})
+    a.compaction.is_capturing = True
+    assert a.fail().compaction.is_capturing == is_running
+
+
+@cases(
+    ("fact", "busy", "idle"),
+    [("file_check.is_running", True, False), ("compaction.is_saving", True, False), ("raft.role", LEADER, FOLLOWER)],
+)
+def test_the_files_are_kept_while_they_are_read_or_the_leader_hands_over(fact, busy, idle):
+    a = Failing().fail()
+    assert not a.given({fact: busy}).failure.is_retry_due()
+    a.failure.turn()
+    assert a.given({fact: idle}).failure.is_retry_due() and a.failure.deadline() == START
+    a.failure.retry()
+    assert a.file_check.cancel.called
+
+
+def test_the_retraction_is_told_once_a_heartbeat_while_the_disk_keeps_failing():
+    a = Failing().fail(can_reset=False)
+    a.failure.retry()
+    for ms, told, due_ms in [(0, [3, 3], 100), (99, [], 100), (100, [3, 3], 200)]:
+        a.sent.clear()
+        a.at(ms).failure.turn()
+        assert [report.retracted for report in a.told().values()] == told
+        assert a.failure.deadline() == START + 1000 * due_ms
+
+
+@cases(("log_end", "needed"), [(9, 5), (4, 4)])
+def test_the_retraction_lasts_until_a_proven_state_has_passed_the_old_log(log_end, needed):
+    a = Failing().write("t t", commits=False).fail()
+    a.failure.retry()
+    a.raft.log = Mock(last_index=log_end)
+    for applied, is_healing in [(needed - 1, False), (needed, True)]:
+        a.given({"execution.applied": applied, Status.HEALING: is_healing}).failure.watch_rebuild()
+        assert (a.verifier.retracted, a.damage.repairs, a.failure.deadline()) == (3, 0, START + 100_000)
+    a.given({Status.HEALING: False}).failure.watch_rebuild()
+    assert (a.verifier.retracted, a.damage.repairs, a.failure.deadline()) == (0, 1, NEVER)
+
+
+def test_a_rebuild_goes_on_after_a_restart():
+    assert Failing(retracted=3).damage.is_rebuilding() and not Failing().damage.is_rebuilding()
+
+
+def test_the_pause_before_a_rebuild_doubles_up_to_a_bound_until_a_repair_has_lasted():
+    a = Failing()
+    assert [a.pause_ms() for _ in range(12)] == [0, *(125 << doublings for doublings in range(10)), 64_000]
+    for lasted_us, pause_ms in [(9_999_999, 64_000), (10_000_000, 0)]:
+        a.failure.watch_rebuild()
+        a.raft.now += lasted_us
+        a.failure.watch_rebuild()
+        assert a.pause_ms() == pause_ms
