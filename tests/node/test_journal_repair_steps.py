@@ -33,6 +33,11 @@ def test_a_whole_journal_is_left_alone(storage):
     assert driver.damage.findings == 0
 
 
+def test_the_storage_leaves_a_truncated_file_to_the_repair(storage):
+    JournalRepair(storage, {}, Mock())
+    storage.survive_truncation.assert_called_once()
+
+
 def test_each_group_has_the_problem_until_the_journal_is_whole(storage):
     drivers = {"a": replica(), "b": replica()}
     repair = JournalRepair(storage, drivers, Mock())

@@ -2,6 +2,7 @@
 
 import struct
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -106,15 +107,16 @@ class Checked:
         self.environment = SimpleNamespace(clock=lambda: self.now, file_checker=lambda *step: self.steps.append(step))
         self.applier = SimpleNamespace(loaded=0, machine=self, abilities=SimpleNamespace(verifies_files=True))
         self.installer = SimpleNamespace(loading=None)
+        self.touch = Mock()
         context = SimpleNamespace(
             group="group",
             damage=self.damage,
             replica_status=self.status,
             environment=self.environment,
-            touch=lambda: None,
+            touch=self.touch,
         )
-        job = SimpleNamespace(run=lambda capture, done: done(capture()), stop=self.stops.append)
-        self.check = FileCheck(context, self.applier, job, self.installer)
+        self.job = SimpleNamespace(run=lambda capture, done: done(capture()), stop=self.stops.append)
+        self.check = FileCheck(context, self.applier, self.job, self.installer)
 
     def verify_state_files(self):
         self.passes += 1
@@ -270,3 +272,51 @@ def test_without_a_thread_the_loop_checks_the_files(replica):
     replica.damage.is_suspected = True
     replica.run()
     assert replica.stops == [replica.error]
+
+
+def test_a_resting_replica_gets_a_turn_for_a_scrub_and_after_each_step(replica):
+    replica.scrub()
+    assert replica.touch.call_count == 1
+    replica.turn()
+    assert replica.touch.call_count == 2
+
+
+def test_no_step_runs_before_the_job_that_begins_the_pass_has_ended(replica):
+    replica.job.run = Mock()
+    replica.scrub()
+    replica.turn()
+    replica.turn()
+    assert replica.check.is_running and not replica.steps
+
+
+def test_each_scrub_reads_the_files_anew_and_damage_is_a_verdict(replica):
+    for replica.error in (None, StateDamaged("a bad page")):
+        replica.reach_the_last_step()
+        run_here(*replica.steps.pop())
+    assert (replica.passes, replica.verdicts) == (2, [True, True])
+
+
+def test_a_pass_begins_again_after_the_machine_was_emptied(replica):
+    replica.scrub()
+    replica.run()
+    replica.check.cancel()
+    replica.run()
+    assert replica.passes == 2
+
+
+def test_a_pass_that_failed_during_a_load_at_the_same_index_begins_again(replica):
+    replica.error = StateDamaged("the file is gone")
+    replica.reach_the_last_step()
+    replica.installer.loading = object()
+    run_here(*replica.steps.pop())
+    replica.installer.loading = None
+    replica.run()
+    assert (replica.passes, replica.verdicts) == (2, [])
+
+
+def test_a_replica_that_fails_before_its_pass_does_not_begin_it(replica):
+    replica.scrub()
+    replica.check.turn(replica.now)
+    replica.status.change(Status.FAILED, True)
+    replica.run()
+    assert (replica.passes, replica.verdicts) == (0, [False])

@@ -136,6 +136,11 @@ def test_a_sole_member_that_differs_stops_unless_it_has_retracted_the_outcome(re
     assert a.agreement.problem.code == "code_needed"
 
 
+def test_a_replica_that_has_retracted_and_gets_no_help_from_the_others_says_so(caplog):
+    Replica("revoke t").given({"replay.record.retracted": 2}).differ(OWN).turn().at(2_000).turn()
+    assert "no member has a state to copy" in caplog.text
+
+
 # -- a lost snapshot ---------------------------------------------------------------------------------------------------
 
 LOADING = {"installer.loading": SimpleNamespace(is_patch=False)}

@@ -7,7 +7,9 @@ import pytest
 from raftplug import Settings, Snapshot, core
 from raftplug.errors import Corrupt, StateDamaged
 from raftplug.replica.damage import Damage
+from raftplug.replica.snapshots.activity import WriteActivity
 from raftplug.replica.snapshots.checkpoints import Checkpoints
+from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.interface import Discarded, StoredSnapshot
@@ -67,6 +69,36 @@ def test_a_checkpoint_that_was_discarded_at_the_start_counts_as_repaired_damage(
     machine.store.file.discarded = discarded
     assert Checkpoints.last(Mock(_context=Mock(damage=damage), _applier=Mock(machine=machine))) is None
     assert damage.findings == damage.repairs == count
+
+
+@cases("repairing", [0, 5])
+def test_a_log_that_damage_has_emptied_does_not_count_as_a_group_without_data(repairing):
+    raft = Mock(log=core.Log(), term=1, snapshot_index=0, commit=0, repairing=repairing)
+    assert WriteActivity(Mock(raft=raft), store_of(None), Mock(coming=None)).is_empty() == (not repairing)
+
+
+@cases("is_damaged", [False, True])
+def test_a_checkpoint_is_not_enough_for_a_stop_beside_a_damaged_snapshot(is_damaged):
+    compaction = Mock(_store=Mock(is_damaged=is_damaged), _raft=Mock(snapshot_index=5), _pinned_index=0)
+    compaction._replay.record.diverged = 0
+    assert Compaction._ends_with_checkpoint(compaction) == (not is_damaged)
+
+
+@cases(
+    ("index", "facts", "is_kept"),
+    [
+        (6, {}, True),
+        (5, {}, False),
+        (5, {"_store.is_damaged": True}, True),
+        (4, {"_store.is_damaged": True}, False),
+        (6, {"_replica_status.may_save": False}, False),
+        (6, {"_may_begin_snapshot.return_value": False}, False),
+    ],
+)
+def test_a_capture_is_kept_only_if_it_is_still_right_and_improves_on_the_stored_snapshot(index, facts, is_kept):
+    compaction = Mock(_store=store_of(OLD), _raft=Mock(snapshot_index=OLD.index), **facts)
+    Compaction._end_capture(compaction, index, 1, 0, iter([b"state"]))
+    assert (compaction._store.making is not None) == is_kept
 
 
 # -- whole nodes -------------------------------------------------------------------------------------------------------
