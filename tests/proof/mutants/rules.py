@@ -499,6 +499,14 @@ MUTANTS = (
         tests=("tests/replica/test_repair.py::test_two_damaged_logs_elect_no_shorter_one[python]",),
     ),
     Mutant(
+        "a replica that repairs its log elects a longer log of an older term",
+        RAFT,
+        "Raft._may_elect",
+        "(message.log_term, message.index) < (self.repair_term, self.repairing)",
+        "message.index < self.repairing",
+        faults=("lost_term",),
+    ),
+    Mutant(
         "a replica that repairs its log acknowledges entries that are not durable",
         RAFT,
         "Raft._acknowledge",

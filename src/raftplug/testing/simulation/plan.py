@@ -53,6 +53,7 @@ _WITH_ALARMS: dict[type[Register], type[Register]] = {
 }
 _ALARMS_SHARE = 0.25
 _REST_SHARE = 0.75
+_LOST_TERM_SHARE = 0.03
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +124,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     alone = (leases or (theme, limits) in LONG) and chance.random() < 0.7
     if alone:
         density, theme = 0.05, () if leases else theme
-    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING)
+    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING, ["lost_term"])
     # Each fault has its own generator, so that a new kind of fault changes only the seeds that have it.
     drawn = [name for name in FAULTS if random.Random(f"{seed} {name}").random() < density]
     chosen = [name for name in FAULTS if (name in drawn and name not in elsewhere) or name in theme]
@@ -135,7 +136,10 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     has_alarms = own.random() < _ALARMS_SHARE if faults is None else not {*TIMED, *PARKED}.isdisjoint(faults)
     if has_alarms:
         chosen += [name for name in TIMED if own.random() < 0.5 and not (leases and name in CLOCKS)]
+    if random.Random(f"{seed} lost_term").random() < _LOST_TERM_SHARE:
+        chosen.append("lost_term")
     may = frozenset(chosen if faults is None else faults)
+    needs_repair = "rotten_follower" in may or "lost_term" in may
     may_be_strict = faults is None and "old_protocol" not in may  # That setting requires protocol 3 of all nodes.
     # With frequent snapshots followers catch up by snapshots, with rare ones by entries.
     settings = Settings(
@@ -148,7 +152,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
             "max_pending": chance.choice((10, 100_000)),
             "quiesce_after_ms": chance.choice((0, 0, 200) if leases else (0, 200, 200)),
             "lease_ms": 450 if leases else 0,
-            "repair_log": int("rotten_follower" in may or random.Random(f"{seed} repair").random() < 0.5),
+            "repair_log": int(needs_repair or random.Random(f"{seed} repair").random() < 0.5),
             "digest_entries": chance.choice((0, 8, 64)),
             "snapshot_piece_bytes": chance.choice((60, 500, 65536)),
             "snapshot_window_bytes": chance.choice((1, 300, 65536)),

@@ -13,11 +13,14 @@ from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.process import NodeProcess
 
+_Row = tuple[tuple[str, str], int]  # The table and the group, and the number.
+
 
 class DiskFaults(Kind):
     """Faults of a disk that its node continues to use."""
 
     _slow_leader_until = 0
+    _deposing_until = 0
 
     def do_slow_disk(self) -> None:
         node = self.world.some_node()
@@ -128,12 +131,65 @@ class DiskFaults(Kind):
         if self.world.quiet or node.node is None or not node.is_whole() or not rows or not self.may_repair(node):
             return
         self.world.fault("rotten_follower", id, *empty)
+        self._restart_without_one_of(node, rows[-5:])
+        self._separate([id, *empty])
+
+    def do_lost_term(self) -> None:
+        """Cut off a leader with a minority, and let its log grow while the others elect a successor.
+
+        Its log is then the longest, so only the term shows that it lacks what the successor commits.
+        """
+        world = self.world
+        leader = world.leading()
+        if leader is None or world.originals or world.now < self._deposing_until:
+            return
+        voters = leader.driver().raft.configuration.voters
+        others = [id for id in voters if id != leader.id and world.processes[id].is_whole()]
+        if len(others) != len(voters) - 1 or len(voters) < 3:
+            return
+        minority = [leader.id, *self.random.sample(others, (len(voters) - 3) // 2)]
+        self._separate(minority)
+        for _ in range(3):
+            world.callers.burst(leader)
+        self._deposing_until = world.now + 5_000 * MS
+        self._await_successor(leader.term, minority)
+
+    def _await_successor(self, deposed_term: int, minority: list[str]) -> None:
+        """Once a follower has a committed entry of a later term, take that term from it, and let it change sides."""
+        world = self.world
+        if world.quiet or world.now >= self._deposing_until:
+            return
+        for node in world.processes.values():
+            if node.node is None or node.leads() or node.id in minority or not node.is_whole():
+                continue
+            row = self._first_committed_row(node, deposed_term)
+            if row is not None and self.may_repair(node):
+                world.fault("lost_term", node.id, *minority)
+                self._restart_without_one_of(node, [row])
+                self._separate([node.id, *minority])
+                return
+        world.after(20 * MS, self._await_successor, deposed_term, minority)
+
+    def _first_committed_row(self, node: NodeProcess, after_term: int) -> _Row | None:
+        """The row of a node's log with its first committed entry of a later term, if it has one."""
+        raft = node.driver().raft
+        for index in range(raft.snapshot_index + 1, min(raft.commit, raft.stable) + 1):
+            if raft.log.term_at(index) > after_term:
+                # A row's number is the index of its first entry.
+                rows = [row for row in node.rows.rows() if row[0] == ("log", GROUP) and row[1] <= index]
+                return max(rows, default=None)
+        return None
+
+    def _restart_without_one_of(self, node: NodeProcess, rows: list[_Row]) -> None:
         node.kill(1 * MS)
         node.good_rows = node.rows.copy()
-        node.rows.damage(*self.random.choice(rows[-5:]), None)
+        node.rows.damage(*self.random.choice(rows), None)
+
+    def _separate(self, side: list[str]) -> None:
+        """Cut the links between these nodes and the others for a while, and heal all other links."""
         for one in self.plan.ids:
             for other in self.plan.ids:
-                together = (one in (id, *empty)) == (other in (id, *empty))
+                together = (one in side) == (other in side)
                 self.world.network.cut_until[one, other] = 0 if together else self.world.now + 5_000 * MS
 
     def do_torn_write(self) -> None:

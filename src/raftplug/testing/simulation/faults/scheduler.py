@@ -57,6 +57,8 @@ class Faults(Component):
             self.operators.do_change_members()
         elif "overtake_snapshot" in self._do and self.random.random() < 0.3:
             self._do["overtake_snapshot"]()
+        elif "lost_term" in self._do and self.random.random() < 0.5:
+            self._do["lost_term"]()
         elif self.plan.settings.lease_ms and self.random.random() < 0.2 and self._leased:
             self._do[self.random.choice(self._leased)]()
         elif self.plan.falls_behind and self.random.random() < 0.4:

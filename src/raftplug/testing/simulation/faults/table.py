@@ -97,6 +97,7 @@ FAULTS: dict[str, str] = {
     "client_crash": "a client is gone, with everything that it waited for",
     "little_room": "a leader may hold a few uncommitted transitions only, and refuses more",
     "client_burst": "a client begins many operations at once",
+    "lost_term": "a follower loses all entries of the latest term, and meets a deposed leader with a longer log",
 }
 
 
