@@ -13,7 +13,6 @@ from raftplug.errors import Corrupt, StateDamaged
 from raftplug.storage.files import Files
 from support.deployment import IDS, Deployment
 
-pytestmark = pytest.mark.slow
 ITEMS = ["in the snapshot", *range(5), "in the log", *range(5)]
 
 
@@ -62,7 +61,7 @@ def assert_repaired(d, id):
     assert d.nodes[id].read(None) == ITEMS
 
 
-@pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", b"raftplug"])
+@pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", pytest.param(b"raftplug", marks=pytest.mark.slow)])
 def test_a_reported_file_is_written_again_from_memory(d, text):
     for path in flip(d.root / "n1", text):
         d.nodes["n1"]._storage.repair_file(path.name, "a flipped bit")
@@ -70,11 +69,13 @@ def test_a_reported_file_is_written_again_from_memory(d, text):
 
 
 @pytest.mark.parametrize("lane", "ab")
+@pytest.mark.slow
 def test_a_running_node_survives_a_truncated_file(d, lane):
     os.truncate(d.root / "n1" / f"raftplug.journal.000001.{lane}", 100)
     assert_repaired(d, "n1")
 
 
+@pytest.mark.slow
 def test_a_running_node_survives_unreadable_files(d, monkeypatch):
     storage = d.nodes["n1"]._storage
 
@@ -93,6 +94,7 @@ def test_a_running_node_survives_unreadable_files(d, monkeypatch):
     assert_repaired(d, "n1")
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_damaged_snapshot_fills_a_new_host(d):
     leader = d.nodes["n1"].leader
     other = next(id for id in IDS if id != leader)
@@ -103,6 +105,7 @@ def test_a_leader_with_a_damaged_snapshot_fills_a_new_host(d):
     assert_repaired(d, leader)
 
 
+@pytest.mark.slow
 def test_a_backup_gets_a_new_snapshot_at_the_same_index(d):
     d.client().snapshot("n1")
     flip(d.root / "n1", b"in the snapshot")
@@ -113,6 +116,7 @@ def test_a_backup_gets_a_new_snapshot_at_the_same_index(d):
 
 @pytest.mark.parametrize("has_joined", [False, True])
 @pytest.mark.parametrize("text", [b"in the snapshot", b"in the log", b"data directory"])
+@pytest.mark.slow_cases
 def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
     if has_joined:
         d.replace_volume("n1")
@@ -125,6 +129,7 @@ def test_a_node_that_starts_with_damage_repairs_it(d, text, has_joined):
     assert_repaired(d, "n1")
 
 
+@pytest.mark.slow
 def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
     for id in IDS:
         d.kill(id)
@@ -134,6 +139,7 @@ def test_a_node_without_its_snapshot_helps_to_elect_the_one_that_repairs_it(d):
 
 
 @pytest.mark.parametrize("leads", [False, True])
+@pytest.mark.slow
 def test_a_machine_that_is_reset_beside_a_damaged_snapshot_gets_the_state_of_a_peer(d, leads):
     id = next(id for id in IDS if (d.nodes[id].leader == id) == leads)
     d.client().snapshot(id)
@@ -145,6 +151,7 @@ def test_a_machine_that_is_reset_beside_a_damaged_snapshot_gets_the_state_of_a_p
     assert_repaired(d, id)
 
 
+@pytest.mark.slow
 def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):
     d.kill("n1")
     flip(d.root / "n1", b"in the snapshot")
@@ -152,6 +159,7 @@ def test_a_damaged_snapshot_is_refused_where_repair_is_off(d):
         d.start("n1", settings=Settings(repair_log=0))
 
 
+@pytest.mark.slow
 def test_the_remedy_for_logs_that_are_all_damaged_works(d):
     for id in IDS:
         d.kill(id)
@@ -174,6 +182,7 @@ def test_the_remedy_for_logs_that_are_all_damaged_works(d):
 
 
 @pytest.mark.parametrize("size", [0, 34, 4096])
+@pytest.mark.slow
 def test_the_format_file_is_written_again_whatever_it_holds(d, size):
     d.kill("n1")
     (d.root / "n1" / "raftplug.journal").write_bytes(os.urandom(size))
@@ -181,6 +190,7 @@ def test_the_format_file_is_written_again_whatever_it_holds(d, size):
     assert_repaired(d, "n1")
 
 
+@pytest.mark.slow
 def test_the_remedies_for_a_journal_that_another_process_deletes_work(d):
     (d.root / "n1" / "raftplug.journal.000001.a").unlink()
     assert "restart the node" in str(d.until(lambda: d.nodes["n1"].failure))
@@ -193,6 +203,7 @@ def test_the_remedies_for_a_journal_that_another_process_deletes_work(d):
     assert d.until(lambda: d.nodes["n1"].read(None)) == ITEMS
 
 
+@pytest.mark.slow
 def test_the_only_node_is_told_to_restore_a_backup(tmp_path):
     with Deployment(tmp_path, peers=["n1"]) as d:
         d.start("n1")
@@ -204,6 +215,7 @@ def test_the_only_node_is_told_to_restore_a_backup(tmp_path):
 
 
 @pytest.mark.parametrize("method", ["read", "read_at"])
+@pytest.mark.slow
 def test_verify_names_the_file_that_cannot_be_read(d, monkeypatch, method):
     for _ in range(3):
         d.client().propose(os.urandom(300_000))  # The newest files are read only once.
