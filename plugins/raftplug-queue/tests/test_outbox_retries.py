@@ -1,0 +1,113 @@
+"""A publisher's outbox repeats a batch so that the queue recognizes it, and never denies one that may be stored."""
+
+import os
+
+import pytest
+import queue_tasks
+from kombu import Connection
+from raftplug_queue import calls
+from raftplug_queue.celery.broker import _brokers, broker_of
+from raftplug_queue.celery.outbox import Outbox
+
+from raftplug import Future, was_executed
+from raftplug.errors import (
+    NotLeader,
+    OutcomeUnknown,
+    QuotaExceeded,
+    SessionExpired,
+    TooLarge,
+    TransitionFailed,
+    Unavailable,
+)
+from raftplug.testing import VirtualCluster
+
+PUT = {"op": "put", "tube": "a", "body": b""}
+
+
+@pytest.fixture
+def virtual():
+    with VirtualCluster("queue") as cluster:
+        cluster.wait_until(lambda: cluster.client.read({"op": "version"}) >= 4)
+        yield cluster
+
+
+def fail_next(monkeypatch, client, *errors):
+    """End the next proposals with these errors.  Unless it is a refusal, the group executes the proposal first."""
+    propose = client.propose_async
+    pending = list(errors)
+
+    def failing(request, timeout):
+        if not pending:
+            return propose(request, timeout)
+        error = pending.pop(0)
+        future = Future()
+        if was_executed(error) is False:
+            future.set_exception(error)
+        else:
+            propose(request, timeout).when_done(lambda _: future.set_exception(error))
+        return future
+
+    monkeypatch.setattr(client, "propose_async", failing)
+
+
+def new_outbox(cluster):
+    return Outbox(cluster.client, lambda: True)
+
+
+@pytest.mark.parametrize("insists", [False, True])
+def test_a_stored_batch_is_recognized_although_its_repetitions_were_refused(virtual, monkeypatch, insists):
+    outbox = new_outbox(virtual)
+    fail_next(monkeypatch, virtual.client, OutcomeUnknown("lost"), NotLeader("refused"), SessionExpired("refused"))
+    ids = [each.submit(PUT, insists).result(60) for each in (outbox, outbox, new_outbox(virtual))]
+    assert ids == [1, 2, 3]
+
+
+def test_a_final_refusal_does_not_deny_an_earlier_attempt(virtual, monkeypatch):
+    fail_next(monkeypatch, virtual.client, OutcomeUnknown("lost"), QuotaExceeded("full"))
+    error = new_outbox(virtual).submit(PUT, False).exception(60)
+    assert isinstance(error, QuotaExceeded) and was_executed(error) is None
+
+
+def test_a_stored_batch_whose_answer_is_too_large_is_not_sent_again_one_by_one(virtual, monkeypatch):
+    outbox = new_outbox(virtual)
+    fail_next(monkeypatch, virtual.client, TooLarge("the answer", executed=True))
+    writes = [outbox.submit(PUT, False) for _ in range(2)]
+    assert all(isinstance(each.exception(60), TooLarge) for each in writes)
+    assert outbox.submit(PUT, False).result(60) == 3
+
+
+def test_only_a_write_that_insists_is_repeated_after_a_refusal(virtual, monkeypatch):
+    outbox = new_outbox(virtual)
+    fail_next(monkeypatch, virtual.client, NotLeader("refused"))
+    given_up, repeated = (outbox.submit(PUT, insists) for insists in (False, True))
+    assert repeated.result(60) == 1
+    assert was_executed(given_up.exception(60)) is False
+
+
+@pytest.mark.parametrize(("kind", "executed"), [("ValueError", False), ("Draining", False), ("KeyError", True)])
+def test_of_the_errors_of_the_machine_only_a_refusal_is_safe_to_repeat(kind, executed):
+    assert was_executed(calls.translated(TransitionFailed(kind, "why"))) is executed
+
+
+@pytest.fixture
+def broker(virtual):
+    options = {"group": virtual.client.group}
+    connection = Connection(virtual.url, transport=queue_tasks.TRANSPORT, transport_options=options)
+    broker = broker_of(connection.transport.options.place)
+    yield broker
+    _brokers.pop((os.getpid(), broker.place)).close()
+
+
+def test_a_broker_numbers_its_batches_once_the_group_keeps_receipts(broker, monkeypatch):
+    assert broker.has_version(4)
+    fail_next(monkeypatch, broker.client, OutcomeUnknown("lost"))
+    assert broker.outbox.submit(PUT, False).result(60) == 1
+
+
+def test_a_write_that_the_broker_stops_waiting_for_is_not_denied(broker, monkeypatch):
+    monkeypatch.setattr(broker, "_wait", lambda *_: "no answer")
+    with pytest.raises(Unavailable) as proposed:
+        broker.propose(PUT)
+    with pytest.raises(Unavailable) as submitted:
+        broker.outcome(broker.outbox.submit(PUT, False))
+    assert was_executed(proposed.value) is None and was_executed(submitted.value) is None
