@@ -165,7 +165,7 @@ def client(node: raftplug.Node) -> Iterator[raftplug.Client]:
         yield client
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_every_time_given_to_a_client_is_taken_or_refused(client: raftplug.Client, tmp_path: Path) -> None:
     calls: dict[str, Callable[[Any], Any]] = {
         "propose": lambda timeout: client.propose(1, timeout),

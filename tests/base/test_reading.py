@@ -66,6 +66,7 @@ def test_base64_may_be_wrapped_or_url_safe(data):
     assert reading.base64(base64.urlsafe_b64encode(data).rstrip(b"=")) == data
 
 
+@pytest.mark.slow
 @seeded
 @given(st.text("019._e+-msKb µ٣", max_size=8))
 def test_any_text_is_a_quantity_or_an_invalid_argument(text):
@@ -74,6 +75,7 @@ def test_any_text_is_a_quantity_or_an_invalid_argument(text):
             assert read(text) >= 0
 
 
+@pytest.mark.slow
 @seeded
 @given(st.sampled_from(["", "host", "fe80::1%eth0"]), texts, texts, texts, st.dictionaries(texts, texts, max_size=2))
 def test_a_built_url_parses_into_its_parts(host, path, username, password, options):

@@ -103,7 +103,7 @@ def test_an_outage_does_not_move_it_and_a_past_time_runs_at_once(group):
     assert 5 <= renewal.lateness()[2] < 5.1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [3_000, 3_600, -3_000])
 def test_a_resting_group_follows_a_step_of_the_clock(group, step_s):
     cluster, renewal = group

@@ -226,6 +226,7 @@ def test_containers_of_the_class_are_in_snapshots_and_constants_stay_editable(th
     assert (new.read("query", "a"), new.read("limit")) == (2, 2)
 
 
+@pytest.mark.slow
 def test_a_method_named_query_gets_its_calls_and_the_requests_that_are_no_calls():
     kind = shelf(1, False)
     one, other = Member(kind), Member(kind)

@@ -174,7 +174,7 @@ def test_no_decorator_hides_a_clock_from_the_scan(decorator, more, works_above, 
     assert "time.time:" in report
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @each_decorator
 @pytest.mark.parametrize("side", [above, below])
 def test_no_decorator_hides_an_edit_from_the_fingerprint(decorator, more, works_above, side):

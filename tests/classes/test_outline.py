@@ -46,6 +46,7 @@ def test_subclasses_edits_and_stubs_are_related(names, version, methods, attribu
     assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related
 
 
+@pytest.mark.slow
 def test_the_first_writes_of_a_client_keep_their_order():
     async def add_all(wallet):
         return await asyncio.gather(*(wallet.add(1) for _ in range(200)))
@@ -107,6 +108,7 @@ class Alarm(raftplug.Replicated):
         raise ValueError("broken")
 
 
+@pytest.mark.slow
 def test_a_failed_timer_is_discarded_by_its_id_through_any_class():
     with raftplug.testing.VirtualCluster(raftplug.keyed(Alarm)) as cluster:
         raftplug.objects(Alarm, cluster.client)["a"].set()
@@ -115,6 +117,7 @@ def test_a_failed_timer_is_discarded_by_its_id_through_any_class():
         assert outbox.discard_timer(failed.id) and not outbox.failed_timers()
 
 
+@pytest.mark.slow
 def test_the_objects_of_an_unrelated_class_change_nothing():
     with ThreeNodes(raftplug.keyed(Wallet)) as three:
         raftplug.objects(Stub, three.client)["a"].add(5)

@@ -215,6 +215,7 @@ def test_an_invalid_class_is_refused_with_the_reason():
         Logs()
 
 
+@pytest.mark.slow
 def test_a_class_gets_its_options_and_is_never_closed():
     class Limited(raftplug.Replicated):
         def __init__(self, options):
@@ -236,6 +237,7 @@ class Rejected(Exception):
     message: dict
 
 
+@pytest.mark.slow
 def test_an_exception_arrives_whose_field_message_is_no_text():
     class Strict(raftplug.Replicated):
         @raftplug.replicated
@@ -278,6 +280,7 @@ class Shelf(raftplug.Replicated):
         return iter(int, 1)
 
 
+@pytest.mark.slow
 def test_a_proxy_has_the_operators_of_its_class_and_no_others(three):
     with ThreeNodes(Shelf) as nodes:
         shelf = raftplug.proxy(Shelf, nodes.client, 60)

@@ -130,6 +130,7 @@ def test_a_timer_without_room_is_postponed_unless_release_0_3_0_may_drop_it(has_
     assert clock.machine.due() == due
 
 
+@pytest.mark.slow
 def test_the_earliest_timer_of_all_objects_is_due_and_loading_moves_none(tmp_path):
     clocks = Driven(Wound, tmp_path, cache_objects=1)
     for key in "abab":

@@ -279,6 +279,7 @@ def test_the_progress_function_of_a_backup_may_use_its_client(tmp_path: Path) ->
         backup.verify()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("node", [None, "n1"])
 def test_a_backup_of_a_group_that_no_node_serves_ends_at_its_timeout(tmp_path: Path, node: str | None) -> None:
     began = time.monotonic()
@@ -349,6 +350,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restore
         new.end()
 
 
+@pytest.mark.slow
 def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "g.backup"
     with node_of(cluster, "n1", peers=["n1"], bootstrap=True):

@@ -88,6 +88,7 @@ def test_without_faults_they_are_executed_in_their_order(core: Any) -> None:
     assert drive(world, steps) == list(range(1, 3_001))
 
 
+@pytest.mark.slow
 @given(
     sizes=st.lists(st.integers(0, 400), max_size=60),
     most=st.integers(4, 40),

@@ -110,6 +110,7 @@ def test_it_finds_the_group_and_writes_and_reads() -> None:
         world.until(world.read("bad"))
 
 
+@pytest.mark.slow
 def test_the_directory_is_read_each_second_only_while_no_request_succeeds(monkeypatch):
     world, reads = World(), []
     world.nodes.append(world.node("n1", founded=UUID.hex()))
@@ -201,6 +202,7 @@ def test_a_new_client_takes_a_restored_cluster_unless_its_parent_went_on(is_clon
     assert "two clusters" in str(future.exception(0)) if is_clone else future.result(0) == 1
 
 
+@pytest.mark.slow
 def test_a_client_stays_with_the_cluster_that_it_found() -> None:
     world = World("n1")
     world.until(world.propose(1))
@@ -475,6 +477,7 @@ def test_status_waits_only_a_moment_for_a_node_that_is_down() -> None:
     assert status["nodes"][1:] == [{"id": "n2", **silent}, {"id": "n3", **silent}]
 
 
+@pytest.mark.slow
 def test_status_asks_again_until_its_timeout_whoever_the_others_hear() -> None:
     """One answer, or one question, may be lost: that is no death."""
     world = World("n1", "n2", "n3")
@@ -521,6 +524,7 @@ def test_status_ends_soon_when_a_node_has_just_died_and_the_others_notice() -> N
     assert status.result(0)["nodes"][1]["problems"] == ["down: no answer, and n1 does not hear it, either"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("seconds", "text"), [(0.3, "no answer"), (3, "no answer")])
 def test_status_obeys_its_timeout(seconds: float, text: str) -> None:
     world = World("n1", "n2")
@@ -576,6 +580,7 @@ def test_status_asks_voters_that_the_directory_does_not_know() -> None:
     assert [node["role"] for node in status["nodes"]] == ["leader", "follower", None]
 
 
+@pytest.mark.slow
 def test_status_of_a_group_that_never_answers_still_names_its_nodes() -> None:
     world = World("n1", "n2")
     for node in world.nodes:
@@ -898,6 +903,7 @@ def test_a_client_that_saw_a_refused_recovery_first_writes_to_its_cluster_again(
     assert world.until(world.propose("after")) == "after"
 
 
+@pytest.mark.slow
 def test_over_a_real_server() -> None:
     with EmbeddedServer() as server:
         cluster = default().open_cluster(server.url, own_id="n1", cluster=UUID, prefix="raftplug", settings=Settings())

@@ -47,6 +47,7 @@ def follower(site):
     return next(id for id in IDS if site.nodes[id].leader != id)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("before", [0, 600_000])
 def test_a_text_is_found_in_the_first_and_the_last_piece_of_a_state(site, before):
     site.client().propose(["move", "elsewhere"])
@@ -55,6 +56,7 @@ def test_a_text_is_found_in_the_first_and_the_last_piece_of_a_state(site, before
     assert [remnant.part for remnant in report.remnants.first] == [Part.INSTANCE]
 
 
+@pytest.mark.slow
 def test_only_sessions_that_hold_the_text_and_have_no_name_are_closed(site):
     with raftplug.Client(site.url, "a") as idle, raftplug.Client(site.url, "a", session="importer") as named:
         assert idle.propose(["move", SECRET]) == SECRET
@@ -69,6 +71,7 @@ def test_only_sessions_that_hold_the_text_and_have_no_name_are_closed(site):
     assert report.nodes == dict.fromkeys(IDS)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_down_is_reported_without_waiting_for_the_timeout(site):
     down = follower(site)
     site.kill(down)
@@ -77,6 +80,7 @@ def test_a_member_that_is_down_is_reported_without_waiting_for_the_timeout(site)
     assert site.clock.monotonic() - began < TIMEOUT_S / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "waited_s"), [(3, 3), (None, 30)])
 def test_a_leader_that_is_killed_during_the_search_is_not_awaited_for_long(site, monkeypatch, timeout, waited_s):
     def kill_and_download(node, *arguments):
@@ -90,11 +94,13 @@ def test_a_leader_that_is_killed_during_the_search_is_not_awaited_for_long(site,
     assert site.clock.monotonic() - began < waited_s + 1
 
 
+@pytest.mark.slow
 def test_a_member_that_does_not_finish_in_time_is_reported_with_its_obstacle(site, advance):
     advance.side_effect = lambda self, index, applied: "it is catching up" if index else None
     assert erase(site.client(), [SECRET], 2).nodes == dict.fromkeys(IDS, "it is catching up")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusal", "reason"), [("unknown request 17", "it needs raftplug 0.6.0 or later"), ("it has stopped",) * 2]
 )

@@ -18,6 +18,7 @@ from raftplug.cli import output
 from raftplug.cli.objects import export as export_command
 from raftplug.errors import InvalidArgument, MalformedMessage
 from support.carts import Cart, Cart2
+from support.extras import import_large
 from support.processes import invoke, refused, succeeded
 from support.waiting import wait_until
 
@@ -136,6 +137,7 @@ def test_an_export_to_a_link_replaces_its_target(objects, tmp_path):
     assert link.is_symlink() and len(target.read_text().splitlines()) == len(BALANCES)
 
 
+@pytest.mark.slow
 def test_a_failed_migration_is_named_by_show_and_by_the_refused_export(tmp_path):
     def start(kind):
         groups = {"g": raftplug.keyed(kind)}
@@ -184,6 +186,7 @@ def test_the_memory_of_an_export_does_not_grow_with_the_objects(tmp_path):
     assert peaks[1] - peaks[0] < 1 << 20  # The added objects have 3 MB.
 
 
+@pytest.mark.slow
 def test_standard_output_has_only_the_lines(objects, backup):
     done = succeeded(objects("export"))
     assert balances(map(json.loads, done.stdout.splitlines())) == BALANCES
@@ -219,6 +222,7 @@ def test_a_wrong_or_damaged_backup_gives_no_object(backup):
         raftplug.export_objects(io.BytesIO(backup.read_bytes()[:-1]), group="many")
 
 
+@pytest.mark.slow
 def test_an_existing_file_is_replaced_only_on_request(objects, backup, tmp_path):
     file = tmp_path / "wallets.jsonl"
     file.write_text("old")
@@ -260,8 +264,8 @@ def test_a_failed_export_leaves_the_directory_as_it_was(objects, tmp_path, monke
 
 @pytest.mark.slow
 def test_duckdb_and_pandas_read_every_digit(objects, tmp_path):
-    duckdb = pytest.importorskip("duckdb")
-    pandas = pytest.importorskip("pandas")
+    duckdb = import_large("duckdb")
+    pandas = import_large("pandas")
     file = tmp_path / "wallets.jsonl"
     succeeded(objects("export", file))
     query = "SELECT key, state.balance::DECIMAL(38, 18), state.points::HUGEINT FROM read_json(?)"

@@ -71,6 +71,7 @@ def use_client(kind, url, data_dir):
 )
 @other_core_is_slow
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_a_client_works_in_children_and_grandchildren(core, valkey_server, tmp_path, kind):
     story(core, use_client, kind, valkey_server.url, tmp_path / "n1")
 

@@ -64,6 +64,7 @@ async def borrow(client):
     pytest.fail("the loop was never lent")
 
 
+@pytest.mark.slow
 def test_one_event_loop_after_another_borrows_and_blocking_calls_work_between(client):
     for _ in range(3):
         assert run(borrow(client)) + 1 == client.propose(["add"], 60)

@@ -79,6 +79,7 @@ def test_a_removal_or_replacement_leaves_the_other_groups_alone(six):
     refused(run(six, "members remove n5 --group a"), 2, "not a member")
 
 
+@pytest.mark.slow
 def test_a_replacement_that_one_group_refuses_changes_none(three):
     join(three, "n4", "a")
     refused(run(three, "members replace n1 n4"), 2, "n4 does not run b")
@@ -100,7 +101,7 @@ def test_the_list_and_a_backup_cover_all_nodes(six):
     assert "leaves out b" in succeeded(run(six, "members remove n1 --dry-run")).stderr
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--stale", "--stale --id n3"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_survivor_is_backed_up_with_all_that_it_has_applied(three, options, restarts):
@@ -136,6 +137,7 @@ def test_a_group_with_two_logs_passes_neither_a_backup_nor_a_status(six, monkeyp
     assert done.returncode == 1 and "group c: conflict" in done.stdout
 
 
+@pytest.mark.slow
 def test_late_frames_of_a_moved_group_are_no_problem_unless_they_go_on(three):
     client = three.client("b")
     client.transfer_leadership("n3")
@@ -155,6 +157,7 @@ def test_a_command_for_one_group_names_the_groups_if_none_is_given(three):
         refused(run(three, f"members {line}"), 1, "--group", "a, b")
 
 
+@pytest.mark.slow
 def test_a_command_waits_its_whole_timeout_for_the_default_group(three):
     def start_late():
         three.clock.sleep(5)

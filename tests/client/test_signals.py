@@ -172,7 +172,7 @@ def interrupt_each(cluster, kinds, call, later):
     assert not held["downloads"] and not held["function calls"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*OF_CLIENT, *OF_OTHERS])
 def test_an_interrupted_request_delays_no_later_one(name, kinds):
     with VirtualCluster(Echo) as cluster:
@@ -202,13 +202,14 @@ class Bare:
         return value
 
 
+@pytest.mark.slow
 def test_an_interrupted_call_of_a_class_without_the_base_delays_no_later_one(kinds):
     with VirtualCluster(Bare) as cluster:
         bare = raftplug.proxy(Bare, cluster.client)
         interrupt_each(cluster, kinds, lambda: bare.echo(value=1), cluster.client.info)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OF_OBJECTS)
 def test_an_interrupted_call_of_keyed_objects_delays_no_later_one(name, kinds):
     with VirtualCluster(raftplug.keyed(Till)) as cluster:
@@ -226,6 +227,7 @@ def test_an_interrupted_watch_goes_on_without_a_gap(kinds):
         assert seen == list(range(len(seen)))
 
 
+@pytest.mark.slow
 def test_a_wake_up_over_redis_is_never_lost(valkey_server):  # noqa: F811
     """The client's thread would still take each later request, but only when a timer ends its poll."""
     with ThreeNodes(Echo, url=valkey_server.url) as three:
@@ -265,6 +267,7 @@ def test_a_client_that_is_interrupted_while_it_opens_or_closes_leaves_no_loop_ru
     wait_until(lambda: all(runner._ended for runner in list(running)), "all loops end")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_a_batcher_goes_on_after_an_interrupted_request(kinds, is_busy):
     with VirtualCluster(Echo) as cluster:
@@ -303,7 +306,7 @@ def renew(client, ids, timeout):
     return []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["keep", "shorten", "extend"])
 def test_an_interrupted_change_of_a_lease_leaves_it_renewed_or_absent(change):
     with VirtualCluster(Echo) as cluster:

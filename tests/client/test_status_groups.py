@@ -94,6 +94,7 @@ def run(url, *arguments):
     return done.exit_code, done.output
 
 
+@pytest.mark.slow
 def test_the_exit_code_covers_the_named_group_or_all(tmp_path):
     url = f"memory://{os.urandom(8).hex()}"
 
@@ -148,6 +149,7 @@ def test_one_new_directory_of_three_needs_no_recovery():
     assert "members replace" in status["nodes"][2]["problem_details"][0]["remedy"]
 
 
+@pytest.mark.slow
 def test_a_restore_on_one_node_only_is_explained(tmp_path):
     with Deployment(tmp_path) as cluster:
         cluster.start().client().backup(tmp_path / "backup")

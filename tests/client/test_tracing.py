@@ -136,7 +136,7 @@ def test_a_span_names_the_exception_that_the_caller_of_a_proxy_gets(traces):
         assert traces.failures(cluster) == [("open", f"{__name__}.Sealed")] * 2
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("autocommit", [True, False])
 def test_a_failed_sql_statement_is_a_failed_span(traces, autocommit):
     dbapi = pytest.importorskip("raftplug_sqlite.dbapi")
@@ -157,6 +157,7 @@ def test_a_failed_sql_statement_is_a_failed_span(traces, autocommit):
         ]
 
 
+@pytest.mark.slow
 def test_an_sql_error_that_is_returned_as_a_value_is_a_failed_span(traces):
     sql = pytest.importorskip("raftplug_sqlite.client")
     with VirtualCluster("sqlite") as cluster:
@@ -180,6 +181,7 @@ def test_a_refusal_in_an_ordinary_result_is_a_failure_but_an_empty_answer_is_non
         assert [kind for _, kind in traces.failures(cluster)] == ["raftplug_primitives.errors.NotAcquired"]
 
 
+@pytest.mark.slow
 def test_a_span_lasts_until_the_outcome_is_known(traces):
     with VirtualCluster(Vault) as cluster:
         client = cluster.client
@@ -214,6 +216,7 @@ def test_merged_requests_have_the_spans_of_their_callers_and_a_mirror_makes_none
     assert sorted((each.name, each.parent.span_id) for each in spans) == [("put default", id) for id in sorted(parents)]
 
 
+@pytest.mark.slow
 def test_renewals_make_no_spans(traces):
     primitives = pytest.importorskip("raftplug_primitives")
     with VirtualCluster("primitives") as cluster:

@@ -26,6 +26,7 @@ def test_the_successor_leads_when_a_transfer_returns(three):
         assert successor == id if id else successor != before
 
 
+@pytest.mark.slow
 def test_a_transfer_to_a_node_that_is_down_fails_and_is_repeated_until_it_is_back(three):
     leader = leader_of(three)
     other = next(id for id in three.nodes if id != leader)

@@ -32,6 +32,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("change", [*CHANGES, "voter"])
 def test_a_requested_change_without_an_answer_is_unconfirmed(hub, node, change):
     def answer(op, args):

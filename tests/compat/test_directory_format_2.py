@@ -66,7 +66,7 @@ def before_each_write(patch, call):
         patch.setattr(Files, name, method)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_rows_are_unchanged_and_no_stale_copy_stays(old):
     with contextlib.closing(sqlite3.connect(old / DATABASE)) as database, database:
         pieces = [(9 << 32 | number, bytes([number]) * 300_000) for number in range(20)]  # For several pairs of files.

@@ -74,7 +74,7 @@ def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
         assert not re.findall(r"^ +(?:from \S+ )?import .*", text, re.MULTILINE)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("extension", manifest.EXTENSIONS)
 def test_a_name_means_the_same_in_all_included_files(extension):
     """They share one namespace, in which the last definition would win without a warning."""

@@ -204,7 +204,7 @@ def test_a_damaged_block_is_refused_and_changes_nothing(core: SimpleNamespace, d
     assert state(follower) == before
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @given(garbage=st.binary(max_size=200), flips=st.lists(st.tuples(st.integers(0, 149), st.integers(1, 255))))
 @SHARED
 def test_garbage_raises_malformed_block_and_nothing_else(core: SimpleNamespace, garbage: bytes, flips: Any) -> None:
@@ -442,6 +442,7 @@ def test_what_is_in_flight_was_sent_last_and_is_not_acknowledged(core: SimpleNam
 numbers = st.integers(0, LIMIT - 1)
 
 
+@pytest.mark.slow_cases
 @given(
     kind=st.integers(1, LAST_MESSAGE_KIND),
     fields=st.tuples(numbers, numbers, numbers, numbers, numbers, numbers),
@@ -462,6 +463,7 @@ def test_a_message_decodes_to_what_was_encoded(
     assert again.peer is None
 
 
+@pytest.mark.slow_cases
 @given(garbage=st.binary(max_size=80), head=st.integers(1, LAST_MESSAGE_KIND), flag=st.integers(0, 2))
 @SHARED
 def test_garbage_is_a_message_or_malformed(core: SimpleNamespace, garbage: bytes, head: int, flag: int) -> None:

@@ -62,6 +62,7 @@ def copied(site, kind="clone"):
     return lambda **options: tries(site, id, directory, **options)
 
 
+@pytest.mark.slow_cases
 @KINDS
 def test_an_idle_original_stays_also_after_its_restart(site, kind):
     start = copied(site, kind)
@@ -70,6 +71,7 @@ def test_an_idle_original_stays_also_after_its_restart(site, kind):
     assert not start() and items(site.nodes["n1"]) == ["old", "new"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", ["files", "recovered"])
 def test_a_copy_that_has_run_does_not_take_the_original_for_its_own_earlier_process(site, kind):
     directory = site.copy("n1")
@@ -80,6 +82,7 @@ def test_a_copy_that_has_run_does_not_take_the_original_for_its_own_earlier_proc
     assert not tries(site, "n1", directory) and items(site.nodes["n1"]) == ["old", "new"]
 
 
+@pytest.mark.slow_cases
 @KINDS
 def test_the_original_returns_to_a_copy_that_started_while_it_was_stopped(site, kind):
     start = copied(site, kind)
@@ -88,6 +91,7 @@ def test_the_original_returns_to_a_copy_that_started_while_it_was_stopped(site, 
     assert items(tries(site, "n1")) == ["old", "new"] and copy.failure
 
 
+@pytest.mark.slow
 @KINDS
 def test_a_write_just_before_a_kill_counts(site, kind):
     start = copied(site, kind)
@@ -116,7 +120,7 @@ def test_a_copy_with_another_clock_does_not_displace_a_running_cluster(site, kin
     assert (not copy or copy.failure) and items(site.nodes["n1"]) == ["old", "new"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize("end", ["runs", "stops", "is killed"])
 @pytest.mark.parametrize("ahead", ["where it is made", "everywhere"])
@@ -142,7 +146,7 @@ def test_a_copy_from_the_future_does_not_displace_a_cluster_that_wrote_after_it_
     assert items(tries(site, "n1")) == ["old", "new", "newer"] and (copy.failure or end != "runs")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("hours", [-3, 3])
 def test_old_nodes_give_way_to_a_real_restore_with_another_clock(site, hours):
     site.stop()
@@ -152,6 +156,7 @@ def test_old_nodes_give_way_to_a_real_restore_with_another_clock(site, hours):
     assert not tries(site, "n1") and items(new) == ["old"]
 
 
+@pytest.mark.slow
 def test_another_name_never_wins(site):
     site.stop()
     copy = write(copied(site)(cluster="staging"), "staging")
@@ -159,6 +164,7 @@ def test_another_name_never_wins(site):
     assert items(tries(site, "n1")) == ["old", "new"] and copy.failure
 
 
+@pytest.mark.slow
 def test_a_drill_does_not_replace_a_stopped_cluster(site):
     site.stop()
     start = copied(site)
@@ -204,6 +210,7 @@ def test_a_restore_stays_undone(site):
     assert not start() and items(old) == ["old", "new"]
 
 
+@pytest.mark.slow
 def test_old_nodes_that_return_give_way_to_a_restore_that_ran_under_an_earlier_release(site):
     site.stop()
     site.sleep(1)
@@ -214,6 +221,7 @@ def test_old_nodes_that_return_give_way_to_a_restore_that_ran_under_an_earlier_r
     assert items(start()) == ["old", "restored"] and old.failure
 
 
+@pytest.mark.slow
 def test_a_refusal_holds(site):
     start = copied(site)
     assert not start()
@@ -223,7 +231,7 @@ def test_a_refusal_holds(site):
     assert items(start(take_over=True)) == ["old", "drill"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @KINDS
 def test_a_takeover_lasts(site, kind):
     start, old = copied(site, kind), site.nodes["n1"]
@@ -274,6 +282,7 @@ def test_copied_files_do_not_come_back(tmp_path):
         assert items(tries(site, "n1")) == ["old", "new"]
 
 
+@pytest.mark.slow
 def test_a_refused_member_returns_to_its_cluster_once_that_has_a_leader(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")
@@ -310,6 +319,7 @@ def test_only_the_prefix_and_the_servers_make_a_place():
     assert place not in (place_of("redis://host:6379/1?password=one", "p"), place_of("redis://host:6379/0", "q"))
 
 
+@pytest.mark.slow
 def test_a_damaged_file_does_not_prevent_a_start(site):
     site.stop()
     file, draw = site.root / "n1" / "residence", random.Random(1)
@@ -339,6 +349,7 @@ def test_the_original_returns_to_a_recovered_copy_that_reads_its_inbox_in_redis(
         assert items(start("n1")) == ["old", "new"] and copy.failure
 
 
+@pytest.mark.slow
 def test_a_replaced_node_is_told_to_join_at_each_start(site):
     site.stop()
     site.sleep(4)
@@ -365,6 +376,7 @@ def test_a_late_write_of_the_run_history_keeps_a_refusal(tmp_path):
     assert restarted.remedy is Remedy.JOIN
 
 
+@pytest.mark.slow
 def test_a_volume_that_blocks_the_run_history_is_reported(site, monkeypatch):
     monkeypatch.setattr("raftplug.node.start.last_location.write_residence", lambda *_: site.sleep(40))
     site.sleep(30)

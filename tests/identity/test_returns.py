@@ -68,6 +68,7 @@ def recover_n1(site):
 # -- a node looks before it acts ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site):
     with cached_directories(site):
         site.sleep(4)
@@ -82,6 +83,7 @@ def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site):
         assert items(site, "n1") == ["before", "recovered"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("take_over", [False, True], ids=["restored", "told"])
 def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_path, take_over):
     """The record of a cluster that takes over counts only once it is renewed, so the node must wait for that."""
@@ -99,6 +101,7 @@ def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_pat
         assert future.exception() and site.until(lambda: stopped(site, "n1"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_complete", "seconds"), [(True, 2.5), (False, 7)], ids=["none", "unreadable"])
 def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
     with mock.patch.multiple(MemoryCluster, directory=lambda _: [], directory_is_complete=lambda _: is_complete):
@@ -110,6 +113,7 @@ def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
         site.nodes["n1"].propose("after", timeout=seconds).result()
 
 
+@pytest.mark.slow
 def test_a_transport_that_lists_only_the_other_nodes_delays_no_write(site):
     directory = MemoryCluster.directory
 
@@ -146,6 +150,7 @@ def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
     assert leader._plan.last_location.run_history.written_ms == written_ms > 0
 
 
+@pytest.mark.slow
 def test_catching_up_on_old_writes_does_not_count(site):
     site.stop("n3")
     write(site, "n1", "missed")
@@ -161,7 +166,7 @@ def test_catching_up_on_old_writes_does_not_count(site):
 # -- a successor keeps its place ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [0, 6])
 def test_a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down(site, restarts):
     site.stop(*OLD)
@@ -188,7 +193,7 @@ def slip(site, ids, *prefixes):
         site.sleep(5)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [IDS[:1], IDS[:2], IDS], ids=len)
 @pytest.mark.parametrize("prefixes", [["wrong"], ["wrong", "worse"]], ids=["once", "twice"])
 def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):
@@ -199,6 +204,7 @@ def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):
     assert [items(site, id) for id in IDS] == [["before"]] * 3
 
 
+@pytest.mark.slow
 def test_a_wrong_prefix_can_be_taken_back_beside_the_records_of_killed_nodes(site):
     for id in IDS:
         site.kill(id)
@@ -207,6 +213,7 @@ def test_a_wrong_prefix_can_be_taken_back_beside_the_records_of_killed_nodes(sit
     assert items(site.start(), "n1") == ["before"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_served", [False, True])
 def test_a_slip_does_not_cost_a_recovered_cluster_its_place(site, has_served):
     for id in IDS:

@@ -78,6 +78,7 @@ def test_a_plugin_machine_that_was_told_the_time_is_made_anew_for_the_join(site)
     assert site.nodes["n1"].read(lambda machine: machine is not before[0])
 
 
+@pytest.mark.slow
 def test_a_second_founding_with_writes_stops_and_keeps_them(site):
     fill_and_stop(site, "n1", peers=["n1"])
     write(site.start("n1"), "n1", "late")
@@ -157,6 +158,7 @@ def test_later_members_keep_the_lineage(site):
     assert tries(site, "n4") and gave_way(site, "n2", "n3")
 
 
+@pytest.mark.slow
 def test_a_group_that_has_moved_away_is_not_recovered(site):
     site.file["groups"] = dict.fromkeys("ab", site.file["groups"]["a"])
     site.start().client("b").change_members("remove", "n1")
@@ -181,6 +183,7 @@ def test_a_clone_does_not_stop_the_cluster_that_went_on_serving(site):
     assert gave_way(site, "n9") and read(site, "n1") == ["kept"]
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_keeps_out_the_nodes_that_stopped_before_the_restore(site):
     write(site.start(), "n1", "kept")
     site.client().backup(site.root / "backup")
@@ -241,7 +244,7 @@ def run_recover(site, id, *flags):
     return invoke("members", "recover", "--id", id, "--data-dir", str(site.root / id), *flags)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("is_told", [True, False])
 def test_recovering_a_removed_node_does_not_stop_its_cluster(site, is_told):
     write(site.start(), "n1", "before")
@@ -264,6 +267,7 @@ def test_recovering_a_removed_node_does_not_stop_its_cluster(site, is_told):
     assert tries(site, "n1")
 
 
+@pytest.mark.slow
 def test_a_removed_node_does_not_replace_a_cluster_that_was_stopped_at_the_recovery(site):
     write(site.start(), "n1", "before")
     site.sleep(1)
@@ -340,7 +344,7 @@ def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
     assert "members recover" not in caplog.text and "waits until a majority" in caplog.text
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("take_over", [False, True])
 def test_nodes_that_were_restored_from_different_backups_say_so_and_the_remedy_works(site, take_over):
     site.start()

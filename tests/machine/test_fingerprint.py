@@ -266,6 +266,7 @@ def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, nam
     assert code_of(used) == code_of(typed(TYPED, **names)) != code_of(typed(TYPED.replace(str(number), "99"), **names))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("base", [object, raftplug.Replicated, raftplug.StateMachine])
 def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(base):
     def make(step):

@@ -447,6 +447,7 @@ def test_nodes_and_clients_are_opened_and_closed_by_async_with_and_futures_can_b
     story(core, use_asyncio, valkey_server.url, tmp_path / "n1")
 
 
+@pytest.mark.slow
 def test_a_start_that_is_cancelled_leaves_no_node_running(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     before = set(threading.enumerate())
     for pause_s in (0.0, 0.001, 0.01, 0.05, 0.2, 1.0):

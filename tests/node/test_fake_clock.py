@@ -78,6 +78,7 @@ def test_a_client_writes_and_reads_without_being_a_member(world: World) -> None:
     assert world.result(read) == 3
 
 
+@pytest.mark.slow_cases
 def test_after_the_leader_is_cut_off_the_others_go_on_and_it_catches_up(world: World) -> None:
     old = world.elect()
     world.result(world.propose(old, {"add": 1}))
@@ -93,6 +94,7 @@ def test_after_the_leader_is_cut_off_the_others_go_on_and_it_catches_up(world: W
     assert all("lost" not in world.machines[id].executed for id in IDS)
 
 
+@pytest.mark.slow_cases
 def test_a_leader_whose_disk_takes_three_seconds_keeps_leading(world: World) -> None:
     leader = world.elect()
     world.result(world.propose(leader, {"add": 1}))
@@ -133,6 +135,7 @@ def test_what_is_asked_while_leadership_moves_waits_for_the_successor(world: Wor
     assert asked == [leader, target]
 
 
+@pytest.mark.slow_cases
 def test_the_wait_for_a_successor_counts_from_the_end_of_a_slow_transfer(world: World) -> None:
     leader = world.elect()
     world.run(1_000)
@@ -145,6 +148,7 @@ def test_the_wait_for_a_successor_counts_from_the_end_of_a_slow_transfer(world: 
             assert world.driver(leader).leadership.moves_until == world.now + 1000 * world.settings.election_timeout_ms
 
 
+@pytest.mark.slow_cases
 def test_a_transfer_to_a_node_that_stands_still_ends_and_writes_resume(world: World) -> None:
     leader, client = world.elect(), world.client()
     world.result(world.ask(client, {"add": 1}))
@@ -216,6 +220,7 @@ def test_a_turn_that_ends_in_its_apply_leaves_its_write_to_the_next_one(world: W
     assert [world.result(future) for future in futures] == list(range(1, 1 + len(futures)))
 
 
+@pytest.mark.slow_cases
 def test_followers_with_stuck_disks_acknowledge_nothing_and_elect_nobody(world: World) -> None:
     leader = world.elect()
     term = world.raft(leader).term
@@ -232,6 +237,7 @@ def test_followers_with_stuck_disks_acknowledge_nothing_and_elect_nobody(world: 
     assert world.result(future) == 1
 
 
+@pytest.mark.slow_cases
 def test_a_restarted_node_has_everything_it_acknowledged(world: World) -> None:
     leader = world.elect()
     for number in range(20):
@@ -242,6 +248,7 @@ def test_a_restarted_node_has_everything_it_acknowledged(world: World) -> None:
     world.until(lambda: all(world.machines[id].executed == list(range(20)) for id in IDS))
 
 
+@pytest.mark.slow_cases
 def test_a_node_that_lags_behind_the_compacted_log_is_sent_a_snapshot(core: Any) -> None:
     world = World(core, settings=Settings(snapshot_entries=10, keep_entries=2))
     leader = world.elect()
@@ -258,6 +265,7 @@ def test_a_node_that_lags_behind_the_compacted_log_is_sent_a_snapshot(core: Any)
     world.until(lambda: world.machines[lagging].executed == list(range(50)))
 
 
+@pytest.mark.slow_cases
 def test_a_node_that_is_a_little_behind_a_snapshot_is_sent_the_entries(core: Any) -> None:
     world = World(core, settings=Settings(snapshot_entries=10, keep_entries=20))
     leader = world.elect()
@@ -300,6 +308,7 @@ def test_an_answer_is_not_lost_when_an_index_is_proposed_for_again(world: World)
     assert [type(future.exception(0)) for future in lost] == [NotLeader] * 8
 
 
+@pytest.mark.slow_cases
 def test_the_same_seed_gives_the_same_history(core: Any) -> None:
     def history() -> list[Any]:
         world = World(core, seed=5)
@@ -312,6 +321,7 @@ def test_the_same_seed_gives_the_same_history(core: Any) -> None:
     assert history() == history()
 
 
+@pytest.mark.slow_cases
 def test_a_snapshot_that_every_machine_brings_along_is_where_a_new_group_begins(core: Any) -> None:
     class Brought(Counter):
         def get_snapshot(self) -> Snapshot:
@@ -419,6 +429,7 @@ def test_a_follower_hears_of_a_commit_with_the_next_append(settled: tuple[World,
     assert all(world.machines[id].value == before[id] + 1 for id in others)
 
 
+@pytest.mark.slow_cases
 def test_a_follower_hears_of_the_last_commit_long_before_a_heartbeat(settled: tuple[World, str, list[str]]) -> None:
     world, leader, others = settled
     world.until(lambda: world.raft(leader).deadline() - world.now > 80_000)

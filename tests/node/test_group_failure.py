@@ -70,6 +70,7 @@ def test_a_failed_leader_hands_over_at_once_and_its_node_goes_on(d):
     assert all(sorted(d.client().read(None, consistency="stale")) in ([1], [1, 2], [1, 2, 3]) for _ in range(6))
 
 
+@pytest.mark.slow
 def test_the_status_of_another_group_shows_the_failure(d):
     def row():
         found = next(each for each in d.client("b").status()["groups"] if each["name"] == "a")
@@ -96,6 +97,7 @@ def test_a_failed_replica_saves_nothing_and_a_restart_mends_it(d):
     assert d.nodes[id].read(None, timeout=20) == [1, 2, 3] and not d.codes(id)
 
 
+@pytest.mark.slow
 def test_a_failed_replica_neither_votes_nor_campaigns(d):
     id, leader = follower_of(d), leader_of(d)
     fail(d, id)
@@ -244,6 +246,7 @@ def test_a_sole_node_outlasts_a_full_disk_and_executes_each_transition_once(tmp_
         assert retried.result(60) == 2 and node.read(None) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_left(d):
     id = follower_of(d)
     machine, d.cut = machine_of(d.nodes[id]), {id}

@@ -102,6 +102,7 @@ def test_a_turn_visits_only_the_groups_that_have_something_to_do(core: Any) -> N
     assert world.visits["g7"] - before["g7"] > 10 * max(others)
 
 
+@pytest.mark.slow_cases
 def test_groups_commit_apart_from_each_other(world: World) -> None:
     assert world.result(world.propose("n1", 5, group="g0")) == 5
     assert world.result(world.propose("n2", 7, group="g1")) == 7
@@ -182,6 +183,7 @@ def all_quiet(world: World, *ids: str) -> bool:
     return all(driver.raft.quiesced for id in ids or PEERS for driver in world.nodes[id].drivers.values())
 
 
+@pytest.mark.slow
 def test_idle_groups_cost_nothing_but_one_frame_from_node_to_node_a_heartbeat(quiet: World) -> None:
     quiet.visits.clear()
     quiet.frames.clear()
@@ -206,6 +208,7 @@ def test_the_heartbeats_of_busy_groups_share_a_frame(core: Any) -> None:
     assert max(world.frames.values()) <= 2 * 1_000 // world.settings.heartbeat_ms + 2
 
 
+@pytest.mark.slow_cases
 def test_a_quiet_group_wakes_on_a_proposal_and_the_others_sleep_on(quiet: World) -> None:
     leader = quiet.leader("g3")
     follower = next(id for id in PEERS if id != leader)
@@ -248,6 +251,7 @@ def test_a_group_with_leases_goes_quiet_too_and_holds_none_then(core: Any) -> No
     assert future.exception(0) is not None
 
 
+@pytest.mark.slow
 def test_a_quiet_group_whose_leaders_node_is_lost_elects_within_three_election_timeouts(quiet: World) -> None:
     lost, led = leader_and_led(quiet)
     quiet.cut.add(lost)
@@ -413,6 +417,7 @@ def test_a_node_carries_groups_with_machines_of_their_own(server: EmbeddedServer
             assert client.propose(1) == 8
 
 
+@pytest.mark.slow
 def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_path: Path) -> None:
     with running(server, tmp_path, groups={"a": Adder()}, bootstrap=True) as node:
         node.propose(1).result(10)

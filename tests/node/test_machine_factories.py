@@ -63,6 +63,7 @@ def test_no_factory_is_called_for_a_directory_in_use(tmp_path):
     assert not called
 
 
+@pytest.mark.slow
 def test_defaults_and_a_close_with_another_meaning_are_left_alone(tmp_path):
     closed = []
 

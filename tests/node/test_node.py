@@ -88,6 +88,7 @@ def test_a_thread_that_waits_without_limit_goes_on_when_its_future_ends(node: ra
     assert results == [1]
 
 
+@pytest.mark.slow
 def test_a_read_can_be_awaited_and_sees_the_write_before_it(three: SimpleNamespace) -> None:
     async def add(node: raftplug.Node) -> tuple[Any, Any]:
         total = await node.propose({"add": 1})
@@ -106,6 +107,7 @@ def test_propose_and_read_work_on_every_node(three: SimpleNamespace) -> None:
         assert node.read(None) == 4  # the machine's own query
 
 
+@pytest.mark.slow
 def test_a_transition_that_raises_has_its_error_as_its_result_on_every_node(three: SimpleNamespace) -> None:
     for node in (three.leader, three.follower):
         with pytest.raises(errors.TransitionFailed, match="ValueError: nothing to add"):
@@ -136,6 +138,7 @@ def test_a_stopped_node_answers_what_is_pending_and_refuses_more(node: raftplug.
         node.propose({"add": 1})
 
 
+@pytest.mark.slow
 def test_a_node_that_was_restarted_has_its_state_with_and_without_bootstrap(
     node: raftplug.Node, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -37,6 +37,7 @@ def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
     assert world.result(reads[0]) == 100
 
 
+@pytest.mark.slow_cases
 def test_a_job_that_ends_after_the_removal_from_its_group_leaves_the_other_groups_running(core):
     world = World(core, groups=("a", "b"))
     leader = world.elect()

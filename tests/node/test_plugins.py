@@ -623,6 +623,7 @@ def test_over_the_transport_of_the_documentation_nodes_decide_and_clients_find_t
     assert list((tmp_path / "messages" / "raftplug" / "directory").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_the_command_of_the_documentation_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     modules = [SimpleNamespace(), SimpleNamespace()]
     for module, hook in zip(modules, ("raftplug_state_machines", "raftplug_commands"), strict=True):
@@ -880,6 +881,7 @@ def test_an_observer_is_called_although_its_decorator_passes_no_keywords() -> No
     assert seen == ["g"]
 
 
+@pytest.mark.slow
 def test_importing_raftplug_leaves_the_thread_pool_for_gevent_to_patch() -> None:
     """gevent before 26.8 does not replace that module's lock, and a pool whose job starts a subprocess then hangs."""
     code = (

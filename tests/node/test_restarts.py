@@ -43,6 +43,7 @@ def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
         assert {"add": 1} in [entry["value"] for entry in shown["entries"]]
 
 
+@pytest.mark.slow
 def test_kill_leaves_no_snapshot() -> None:
     with ThreeNodes(Counter) as three:
         assert three.nodes["n1"].propose({"add": 1}).result(10) == 1

@@ -43,6 +43,7 @@ def await_scrub(site, id="n1"):
     return scrub_of(site, id)["last_ms"]
 
 
+@pytest.mark.slow
 def test_nodes_take_turns_once_in_an_interval(tmp_path):
     with deployment(tmp_path) as site:
         site.start().sleep(2 * INTERVAL_S)
@@ -51,6 +52,7 @@ def test_nodes_take_turns_once_in_an_interval(tmp_path):
         assert site.client().status()["nodes"][0]["scrub"]["last_ms"] == times[-1]
 
 
+@pytest.mark.slow
 def test_restarts_neither_postpone_nor_repeat_a_scrub(tmp_path, monkeypatch):
     monkeypatch.setattr(scrubber, "_STAGGER_MS", 500)
     times = set()
@@ -87,7 +89,7 @@ def test_scrubs_can_be_disabled(tmp_path):
         assert scrub_of(site) == {"last_ms": None, "interval_ms": 0, "running": False}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Ledger, WithFiles])
 def test_an_idle_cluster_rests_through_a_scrub(tmp_path, machine, monkeypatch):
     monkeypatch.setattr(MemoryCluster, "is_metered", True, raising=False)

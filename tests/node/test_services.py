@@ -130,6 +130,7 @@ def test_a_service_answers_over_tcp_for_its_group_and_ends_with_its_node(tmp_pat
         assert not is_open(echo.port)
 
 
+@pytest.mark.slow
 def test_a_service_that_ends_is_started_again_later_each_time_and_the_others_go_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -180,6 +181,7 @@ def test_a_task_of_a_service_that_exits_ends_no_other_service(tmp_path: Path) ->
             assert client.recv(100) == b'b ["x"]\n'
 
 
+@pytest.mark.slow
 def test_a_service_that_blocks_its_loop_delays_no_proposal_and_status_says_so(tmp_path: Path) -> None:
     blocks, released = threading.Event(), threading.Event()
 
@@ -206,6 +208,7 @@ def test_a_service_that_blocks_its_loop_delays_no_proposal_and_status_says_so(tm
         wait_until(lambda: service(node)["state"] == "running", "the loop goes on")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("blocks", [True, False], ids=["blocks its loop", "ignores its cancellation"])
 def test_a_service_that_does_not_end_holds_up_the_stop_of_its_node_for_a_bounded_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, blocks: bool

@@ -59,6 +59,7 @@ def test_a_backup_that_does_not_fit_says_so_frees_its_space_and_stops_no_write(t
         assert "snapshot_no_room" not in d.codes(leader)
 
 
+@pytest.mark.slow
 def test_a_state_of_unknown_size_that_has_shrunk_is_saved_where_its_last_snapshot_would_not_fit(tmp_path):
     with cluster(tmp_path, Blob, 12 * MB) as (d, disks, leader):
         d.client().snapshot(leader)

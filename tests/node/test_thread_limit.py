@@ -176,6 +176,7 @@ def test_a_node_or_client_that_cannot_start_its_threads_says_so_and_can_be_start
         assert not [each for each in own_threads() - before if "events" in each.name]
 
 
+@pytest.mark.slow
 def test_connections_are_made_again_as_soon_as_a_thread_can_be_started(
     valkey_server: EmbeddedServer, node: raftplug.Node, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -193,6 +194,7 @@ def test_connections_are_made_again_as_soon_as_a_thread_can_be_started(
     assert any("no thread could be started" in record.message for record in caplog.records)
 
 
+@pytest.mark.slow
 def test_a_slow_machine_stays_in_the_loop_until_there_is_a_thread_for_it(node: raftplug.Node) -> None:
     with no_threads() as wanted:
         for _ in range(3):
@@ -205,6 +207,7 @@ def test_a_slow_machine_stays_in_the_loop_until_there_is_a_thread_for_it(node: r
     wait_until(lambda: node.status()["apply"] == "thread", "it has a thread")
 
 
+@pytest.mark.slow
 def test_callbacks_and_observers_are_told_later_and_in_order(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     seen: list[Any] = []
     called: list[int] = []
@@ -237,6 +240,7 @@ def test_callbacks_and_observers_are_told_later_and_in_order(valkey_server: Embe
     assert called == list(range(6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["main", "machine"])
 def test_stop_ends_although_no_thread_can_be_started(valkey_server: EmbeddedServer, tmp_path: Path, who: str) -> None:
     machine = Counter()

@@ -51,6 +51,7 @@ def disk_of(world: World, id: str) -> Disk:
     return storage
 
 
+@pytest.mark.slow_cases
 def test_a_leader_whose_disk_is_full_leaves_the_lead_to_who_has_space(world: World) -> None:
     old = world.elect()
     world.result(world.propose(old, {"add": 1}))
@@ -180,6 +181,7 @@ def test_a_leader_whose_machine_is_stuck_hands_over_and_waits_longer_each_time(c
     assert 3 <= len(led) <= 12  # It is stuck everywhere: they soon try less and less often.
 
 
+@pytest.mark.slow_cases
 def test_a_disk_that_was_full_is_tried_again_now_and_then_and_not_all_the_time(world: World) -> None:
     leader = world.elect()
     follower = next(id for id in IDS if id != leader)

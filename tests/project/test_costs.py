@@ -47,6 +47,7 @@ def benchmark(name: str) -> ModuleType:
 @pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("role", LIMITS)
+@pytest.mark.every_commit
 def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
     role: str, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

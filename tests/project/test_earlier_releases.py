@@ -54,7 +54,7 @@ def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, 
         assert new.read({"op": "get", "key": "in the log"}, timeout=30) == VALUES["in the log"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("unlisted", [None, "2"])
 def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url, monkeypatch, unlisted):
     directory = MemoryCluster.directory

@@ -40,6 +40,7 @@ def running(directory: Path, url: str, commands: list[list[str]]) -> Iterator[li
         yield processes
 
 
+@pytest.mark.every_commit
 def test_the_calculator_keeps_its_sum_when_its_leader_stops() -> None:
     command = [sys.executable, EXAMPLES / "calculator/calculator.py"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

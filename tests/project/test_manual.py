@@ -49,6 +49,7 @@ def quick_start():
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_example_of_the_readme_can_be_pasted_into_a_repl(tmp_path):
     (example,) = blocks((ROOT / "README.md").read_text(), "python")
     done = subprocess.run([sys.executable, "-i"], input=example, cwd=tmp_path, capture_output=True, text=True)
@@ -62,6 +63,7 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     before, after = quick_start().split("redis://localhost:6379")
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
@@ -82,6 +84,7 @@ def test_the_quick_start_stops_nodes_that_still_wait_for_redis(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_quick_start_of_the_readme_runs_without_a_redis(tmp_path):
     with dev() as cluster:
         assert f"`{cluster.redis}`" in cluster.localized((ROOT / "README.md").read_text())
@@ -92,6 +95,7 @@ def test_the_quick_start_of_the_readme_runs_without_a_redis(tmp_path):
 
 @pytest.mark.timeout(230)  # About thirty processes, one after another.
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
     text = (DOCS / "tutorial.md").read_text()
     files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml") if block.startswith("#")}
@@ -130,6 +134,7 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
         assert "2 passed" in follow(steps[8])
 
 
+@pytest.mark.slow
 def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
     define, call, several = blocks((DOCS / "objects.md").read_text(), "python")
     retry, emit, work, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
@@ -150,6 +155,7 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_page_on_replicated_classes_runs():
     define, call, wait, mirror, stored, own, test = blocks((DOCS / "replicated.md").read_text(), "python")
     wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
@@ -165,6 +171,7 @@ def embedding_example(word, server):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_embedded_node_continues_from_its_directory(valkey_server, tmp_path):
     example = embedding_example("bootstrap=", valkey_server)
     assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
@@ -204,5 +211,6 @@ def test_each_problem_code_leads_to_a_section_that_names_it():
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_reference_is_not_stale():
     assert python(DOCS / "generate.py", "--check") == ""

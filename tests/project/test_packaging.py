@@ -61,6 +61,7 @@ def names(requirements: list[str]) -> set[str]:
     return {requirement.split(">")[0].split("[")[0] for requirement in requirements}
 
 
+@pytest.mark.every_commit
 def test_the_sdist_has_the_source_and_nothing_generated(tree: Path, tmp_path: Path) -> None:
     (tree / "src/raftplug/_core.c").write_text("generated")
     (tree / "src/raftplug/_core.cpython-311-x86_64-linux-gnu.so").write_text("compiled")
@@ -222,11 +223,12 @@ def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> No
     assert "raftplug[embedded]" in project["optional-dependencies"]["test"]
 
 
-def test_the_extra_for_tests_covers_the_extras_of_every_plugin(project):
+def test_the_extras_for_tests_cover_the_extras_of_every_plugin(project):
+    extras = project["optional-dependencies"]
     for file in ROOT.glob("plugins/*/pyproject.toml"):
         for wanted in tomllib.loads(file.read_text())["project"].get("optional-dependencies", {}).values():
             foreign = [each for each in wanted if not each.startswith("raftplug")]
-            assert names(foreign) <= names(project["optional-dependencies"]["test"]), file
+            assert names(foreign) <= names(extras["test"] + extras["test-slow"]), file
 
 
 def test_no_shared_module_of_the_tests_hides_another():

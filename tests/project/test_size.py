@@ -170,6 +170,8 @@ def test_the_rules_import_no_clock_socket_thread_chance_or_logging() -> None:
         assert not outside & FORBIDDEN_IN_RULES
 
 
+@pytest.mark.slow
+@pytest.mark.every_commit
 def test_imports_point_down_only() -> None:
     place = {package: number for number, package in enumerate(PACKAGES)}
     rooms = _rooms()
@@ -201,7 +203,9 @@ print([name for name in sys.modules if name.startswith(("raftplug.node", "raftpl
     assert done.stdout == "[]\n", done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [_rooms, _subpackages, _files, _modules_with_types])
+@pytest.mark.every_commit
 def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> None:
     left = graph()
     while True:  # Take away whatever imports nothing that is left, until nothing is.
@@ -230,6 +234,7 @@ def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
     assert {name for name, _ in named} == {each.name for every in kinds for each in every}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("page", ["concepts.md", "turn.md", "protocol.md"])
 def test_the_code_that_a_page_names_is_there(page: str) -> None:
     names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "internals" / page).read_text()))

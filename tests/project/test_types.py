@@ -139,6 +139,7 @@ WRONG = [number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.e
 
 @pytest.mark.process
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, pytestconfig):
     pytest.importorskip("mypy", reason="mypy is not installed; the extra `lint` has it")
     root = pytestconfig.rootpath

@@ -105,6 +105,7 @@ def test_a_plan_has_the_counts_types_sums_and_examples(is_keyed, tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_a_frequent_obstacle_hides_neither_a_rare_one_nor_the_plan(tmp_path):
     path = backup_of(tmp_path / "b", True, [(f"k{cents:02}", cents) for cents in range(1, 26)])
     done = rehearse(path, "Failing")
@@ -160,6 +161,7 @@ class Parsed(Vault):
         int(self.pin.get_secret_value().upper())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_the_exception_of_a_migration_shows_no_secret(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Vault) if is_keyed else Vault) as cluster:
@@ -177,6 +179,7 @@ class Containers(Wallet):
         self.added = [set(), frozenset(), (), deque(), []]
 
 
+@pytest.mark.slow
 def test_a_plan_names_the_class_of_a_container(tmp_path):
     path = backup_of(tmp_path / "b", False, [("a", 1)])
     assert "set | frozenset | tuple | deque | list" in rehearse(path, "Containers").stdout
@@ -206,6 +209,7 @@ def test_odd_numbers_are_compared_and_summed():
     assert changes({"a": [1, 1]}, {"a": [True, 1.0]})["changed a[*]"].values == 2
 
 
+@pytest.mark.slow
 def test_the_sums_account_for_every_number():
     def tree(rng, depth, numbers):
         if not depth or rng.random() < 0.3:
@@ -278,7 +282,7 @@ def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
             assert [each["state"] for each in raftplug.export_objects(cluster.client)] == [exported]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeypatch):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 1), ("b", 2)])
@@ -306,7 +310,7 @@ def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeyp
     assert all(name in shown for name in ("Line.price", "Line.currency", "cents"))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_what_a_migration_forgets_is_no_bare_pass(is_keyed, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
@@ -362,6 +366,7 @@ class FewerTags(Tags):
         self.frozen = frozenset([0, 1, 2, 3])
 
 
+@pytest.mark.slow
 def test_the_members_of_sets_are_matched_by_value(tmp_path):
     with VirtualCluster(Tags) as cluster:
         cluster.client.propose(["add", "d"])

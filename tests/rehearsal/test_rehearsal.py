@@ -129,6 +129,7 @@ def test_timers_count_from_the_time_of_the_backup(is_keyed, tmp_path):
     assert len(emitted(cart)) == 1
 
 
+@pytest.mark.slow
 def test_no_temporary_file_remains(backup, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     assert len(raftplug.open_backup(Cart, backup, group="many")) == 60
@@ -161,7 +162,7 @@ def test_a_machine_of_another_name_gets_a_warning(backup):
     assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart2) if is_keyed else Cart2) as cluster:

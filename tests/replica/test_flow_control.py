@@ -22,7 +22,7 @@ def put(number: int, size: int = 1_000) -> dict[str, Any]:
     return {"op": "put", "key": f"k{number}", "value": "v" * size}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "most"),
     [

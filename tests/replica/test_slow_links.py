@@ -66,7 +66,7 @@ class SlowWorld(World):
         return future
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("slow", "copies"), [("first", 2), ("follower", 1)])
 def test_a_large_entry_is_sent_once_and_costs_no_election(core, slow, copies):
     world = SlowWorld(core)

@@ -60,7 +60,7 @@ def opened(path, is_quick):
     return (rows, state), sum(name.endswith((".a", ".b")) for name in names)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_bookmark_gives_what_all_files_do(tmp_path, seed):
     chance = random.Random(seed)

@@ -1034,6 +1034,7 @@ def test_a_backup_that_the_disk_does_not_give_is_not_called_damage() -> None:
         Backup("/proc/self/mem")
 
 
+@pytest.mark.slow
 def test_damage_is_still_called_damage(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     killed(path)
@@ -1046,6 +1047,7 @@ def test_damage_is_still_called_damage(tmp_path: Path) -> None:
 # ------------------------------------------------------------------------------------------------------------- no room
 
 
+@pytest.mark.slow
 def test_the_copy_of_a_start_that_finds_no_room_is_removed_and_the_error_says_how_much_it_takes(
     mount: Callable[..., Path],
 ) -> None:
@@ -1063,6 +1065,7 @@ def test_the_copy_of_a_start_that_finds_no_room_is_removed_and_the_error_says_ho
     assert term_of(DirectoryStorage(path / "n1", "n1")) == 19
 
 
+@pytest.mark.slow
 def test_a_copy_that_fails_in_the_middle_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     killed(tmp_path / "n1")
     before = tree(tmp_path)
@@ -1078,6 +1081,7 @@ def test_a_copy_that_fails_in_the_middle_is_removed(tmp_path: Path, monkeypatch:
     assert {name: row[3] for name, row in after.items()} == {name: row[3] for name, row in before.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [closed, killed])
 def test_a_start_and_an_end_on_a_full_disk_lose_nothing(
     mount: Callable[..., Path], state: Callable[[Path], None]
@@ -1219,7 +1223,7 @@ WORDS = {
 }
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("command", WORDS)
 def test_an_empty_path_is_refused_on_the_command_line(tmp_path: Path, command: str) -> None:
     (tmp_path / "file").write_text("x")

@@ -93,6 +93,7 @@ def test_skip_keeps_the_owner(data):
     assert (data / "outcomes").read_bytes() != before and not foreign(data)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_restored_directory_has_the_owner_of_the_empty_one_or_of_its_parent(data, tmp_path, exists):
     shutil.rmtree(data)
@@ -138,6 +139,7 @@ def test_a_link_to_a_directory_of_root_is_refused(data, tmp_path, name):
     assert not any((tmp_path / "private").iterdir())
 
 
+@pytest.mark.slow
 def test_links_in_the_directory_change_no_other_file(data, tmp_path):
     other = tmp_path / "other"
     other.write_text("root's")

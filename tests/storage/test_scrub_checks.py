@@ -32,6 +32,7 @@ def damaged(storage, between_steps=lambda: None):
     return names
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_any_record_or_header_is_found(storage, tmp_path):
     draw = random.Random(1)
     spans = [(FILE_NAME, 0, 30)]

@@ -224,6 +224,7 @@ def test_truncation_may_leave_nothing_in_the_place(disk: Disk) -> None:
     assert loaded(disk.open()) == StoredGroup(1, None, None, [], 1)
 
 
+@pytest.mark.slow_cases
 def test_a_long_block_is_split_into_rows_and_comes_back_whole(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1] * 7, payload=lambda index: bytes([index]) * (400_000 if index != 4 else 3_000_000))
@@ -1030,7 +1031,7 @@ def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Dis
             assert b"".join(pieces) == b"state at %d" % stored.snapshot.index
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGCONT], ids=["killed", "closed"])
 def test_what_a_process_leaves_is_copied_before_it_is_believed(real_disk: Disk, how: int) -> None:
     """After a failed sync, what can be read need not be on the disk."""

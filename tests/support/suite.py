@@ -9,16 +9,14 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftplug import core
 from raftplug.transport.embedded_server import EmbeddedServer, NoRealServer
 
-pytest_plugins = ["raftplug.testing.fixtures"]
+pytest_plugins = ["raftplug.testing.fixtures", "support.selection"]
 NEEDS_SERVER = "needs a real server"
 # Each fixture that starts a server has one of these names, or uses one that has.
 SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster", "raftplug_redis"}
@@ -90,25 +88,6 @@ def pytest_make_collect_report(collector):
 def pytest_itemcollected(item):
     if SERVERS.intersection(getattr(item, "fixturenames", ())):
         item.add_marker("server")
-
-
-@pytest.hookimpl(tryfirst=True)  # Before -m and -k select.
-def pytest_collection_modifyitems(items):
-    """Of a test with the marker `slow_cases`, keep one case as a default test, and mark the others as slow."""
-    matrices = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("slow_cases") and not item.get_closest_marker("slow"):
-            matrices[item.nodeid.partition("[")[0]].append(item)
-    for cases in matrices.values():
-        kept = next(filter(_runs_on_the_core_in_use, cases), cases[0])
-        for case in cases:
-            if case is not kept:
-                case.add_marker("slow")
-
-
-def _runs_on_the_core_in_use(item):
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return parameters.get("core", core.name) == core.name
 
 
 @pytest.hookimpl(wrapper=True)

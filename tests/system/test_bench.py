@@ -29,6 +29,7 @@ from raftplug.bench.record import Record
 from raftplug.cli.bench import _print_by_level
 from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.extras import import_large
 from support.processes import Running, invoke, path_with, raftplug, refused, succeeded
 from support.waiting import wait_until
 
@@ -273,7 +274,7 @@ def test_the_name_of_a_url_has_no_secret(url, name):
 
 @pytest.mark.slow
 def test_every_panel_of_a_quick_plot_shows_both_cores(made, compiled, tmp_path):
-    pytest.importorskip("matplotlib")
+    import_large("matplotlib")
     (tmp_path / "b.json").write_text(json.dumps(made[0]))
     plot.main(str(tmp_path / "b.json"), str(tmp_path / "b.svg"))
     panels = texts_of(tmp_path / "b.svg").split('<g id="axes_')[1:]
@@ -468,7 +469,7 @@ def texts_of(picture: Path) -> str:
 
 @pytest.mark.slow
 def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+    import_large("matplotlib")
     files = "--json", str(tmp_path / "b.json"), "--plot", str(tmp_path / "b.svg")
     succeeded(raftplug("bench", "--quick", "--only", "parts", "--seconds", "0.01", *files))
     assert {record["suite"] for record in json.loads((tmp_path / "b.json").read_text())["records"]} == {"parts"}
@@ -485,7 +486,7 @@ def test_a_full_disk_names_the_file_and_loses_no_figures() -> None:
 
 @pytest.mark.slow
 def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+    import_large("matplotlib")
     plot.main(str(scripts / "bench.json"), str(tmp_path / "again.svg"))
     titles = [
         set(re.findall("<!-- (.*) -->", texts_of(file)))

@@ -68,6 +68,7 @@ def test_primitives_grants_and_releases_every_lock(run):
     assert all(released is True for released in results[2::3])
 
 
+@pytest.mark.slow
 def test_the_queue_delivers_and_deletes_every_job(run):
     results, replica = run("queue", 6_200)
     deliveries = [result for result in results if isinstance(result, list)]

@@ -8,6 +8,7 @@ import pytest
 
 from raftplug.bench import comparison, parts, plot, table
 from raftplug.bench.record import Report
+from support.extras import import_large
 
 
 def report_of(names, **runs):
@@ -69,7 +70,7 @@ def test_the_counted_votes_elect_their_candidate(core):
 @pytest.mark.slow
 @pytest.mark.parametrize("full", [False, True])
 def test_the_plot_has_a_panel_for_each_row_and_curves_on_request(tmp_path, full):
-    pytest.importorskip("matplotlib")
+    import_large("matplotlib")
     report = report_of(["elections", "throughput", "trivial_throughput"], python=[1, 1, 1], cython=[2, 3, 4])
     report.add("e2e", "tcp.throughput", [1, 2, 3], "entries/s", core="cython", window=64)
     report.warnings.append("the machine refused half")

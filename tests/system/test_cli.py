@@ -70,6 +70,7 @@ def read(options: tuple[str, ...], key: str) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.every_commit
 def test_what_was_acknowledged_survives_the_leader_and_its_return(cluster: Cluster, core: SimpleNamespace) -> None:
     cluster.start(*PEERS, bootstrap=True, core=core.name)
     assert cluster.propose({"op": "put", "key": "alice", "value": [1, {"deep": None}]}) is None
@@ -388,6 +389,7 @@ def test_an_interrupted_load_says_how_far_it_came_and_how_to_go_on(cluster: Clus
     assert "--session s:" in line
 
 
+@pytest.mark.slow
 def test_a_load_without_standard_input_is_refused() -> None:
     command = f"{shlex.quote(sys.executable)} -m raftplug propose --redis redis://{REFUSED} - <&-"
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=60, check=False)
@@ -454,6 +456,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert text[0] == "group g: waiting for quorum: 0 of 3 up"
 
 
+@pytest.mark.slow
 def test_status_of_a_group_that_nobody_carries_is_an_error(server: EmbeddedServer) -> None:
     refused(invoke("status", "--redis", server.url, "--group", "nobody"), 1, "nobody")
 
@@ -463,6 +466,7 @@ def test_status_of_an_unreachable_redis_is_an_error_in_time() -> None:
     refused(raftplug("status", "--redis", REFUSED_URL), 1, REFUSED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", ["0.5", "1"])
 def test_status_names_a_redis_that_has_not_answered_yet(timeout: str) -> None:
     with EmbeddedServer() as server:
@@ -502,6 +506,7 @@ def test_doctor_checks_server_disk_and_core_and_leaves_nothing_behind(server: Em
     assert text.splitlines()[0].split() == ["CHECK", "RESULT", "FOUND", "ADVICE"]
 
 
+@pytest.mark.slow
 def test_doctor_approves_a_server_that_evicts(tmp_path: Path) -> None:
     with EmbeddedServer(arguments=("--maxmemory-policy", "allkeys-lru")) as server:
         code, checks = doctor("--redis", server.url)

@@ -159,6 +159,7 @@ def test_throwaway_nodes_inherit_no_deployment():
     assert without_deployment({"RAFTPLUG_CONFIG": "f", "RAFTPLUG_SERVE": "s", "HOME": "h"}) == {"HOME": "h"}
 
 
+@pytest.mark.slow
 def test_a_repeated_option_takes_its_last_value_with_a_warning(asked, monkeypatch, capsys):
     assert asked("--redis=a://", "--redis=a://", "--group=g", "--group=g")[:2] == ["a://", "g"]
     assert asked("--redis=a://", "--group=g", "--group", "h")[:2] == ["a://", "h"]

@@ -168,6 +168,7 @@ def wait_ready(*hosts):
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("engine", [systemd, compose, compose_tcp, kubernetes])
+@pytest.mark.every_commit
 def test_one_command_line_founds_restarts_and_replaces_a_volume(engine, server, run, manager, tmp_path):  # noqa: F811
     pytest.importorskip("raftplug_http")
     pytest.importorskip("raftplug_primitives")
@@ -219,6 +220,7 @@ kubectl() {
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize(("engine", "name"), [(compose, "Compose"), (kubernetes_tcp, "Kubernetes")])
+@pytest.mark.every_commit
 def test_the_steps_of_the_manual_restore_and_recover(engine, name, server, run, tmp_path):  # noqa: F811
     for package in ("http", "primitives", "tcp"):
         pytest.importorskip(f"raftplug_{package}")

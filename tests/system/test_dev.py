@@ -37,6 +37,7 @@ def refusal(*arguments):
     return done.stderr
 
 
+@pytest.mark.every_commit
 def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with subprocess.Popen([*COMMAND, "--restart-after", "0.1"], **pipes) as process:

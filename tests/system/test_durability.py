@@ -36,6 +36,7 @@ _ENTRY = Struct("<QQBII")
 
 
 @pytest.mark.parametrize("core_name", CORES)
+@pytest.mark.every_commit
 def test_what_was_acknowledged_survives_kill_9_of_all_nodes_under_load(
     cluster: Cluster,  # noqa: F811
     core_name: str,
@@ -262,6 +263,7 @@ needs_strace = pytest.mark.skipif(shutil.which("strace") is None, reason="strace
 
 @needs_strace
 @pytest.mark.parametrize("core_name", CORES)
+@pytest.mark.every_commit
 def test_every_vote_ack_and_self_count_follows_a_completed_sync_of_its_data(
     server: EmbeddedServer,  # noqa: F811
     tmp_path: Path,

@@ -161,6 +161,7 @@ def assert_reported(url, key, traffic, is_unfinished):
 
 
 @pytest.mark.process
+@pytest.mark.every_commit
 def test_a_rotation_in_both_directions_fails_no_request(server, tmp_path):
     file = tmp_path / "key"
     file.write_text(SIGNING)

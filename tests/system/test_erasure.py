@@ -121,6 +121,7 @@ def parts_in(report):
     return sorted(remnant["part"] for remnant in report["remnants"])
 
 
+@pytest.mark.every_commit
 def test_the_manuals_procedure_leaves_no_byte_of_an_object_on_any_member(shop):
     text = section("inspecting.md", "Erase a deleted object")
     deletion = re.search(r"```python\n(.*?)```", text, re.DOTALL)[1]

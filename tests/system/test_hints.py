@@ -79,6 +79,7 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
         says("status", 0, "not started: locks. The data is kept")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("group", "advice"), [("default", "majority"), ("bank", "not started")])
 def test_a_timeout_points_to_status(group, advice, tmp_path):
     url = f"memory://hints-{group}"
@@ -98,6 +99,7 @@ def test_a_text_alone_gives_no_hint(error):
     assert hint(error, "bank", pytest.fail) is None
 
 
+@pytest.mark.slow
 def test_status_does_not_point_to_itself():
     code, printed = run("status", "--redis", "memory://hints-empty", "--group", "bank", "--timeout", "0.2")
     assert code == 1 and "no node" in printed and "without --group" not in printed

@@ -80,6 +80,7 @@ def test_a_node_joins_catches_up_and_votes_while_writes_go_on(three: Cluster) ->
     assert three.read("a") == "after"
 
 
+@pytest.mark.every_commit
 def test_every_node_is_replaced_one_by_one_and_nothing_is_lost(three: Cluster) -> None:
     load = Load(three)
     for old, new in (("n1", "m1"), ("n2", "m2"), ("n3", "m3")):

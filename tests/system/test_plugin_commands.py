@@ -24,6 +24,7 @@ def new(name: str, kind: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.every_commit
 def test_a_new_plugin_passes_its_own_test(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert new("raftplug-new-one", kind)[0] == 0

@@ -76,7 +76,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", ["early", "Wrapper()", "io.TextIOWrapper(early.detach())", "open(1, 'w')"])
 def test_what_a_plugin_prints_goes_to_stderr(run, wrap):
     done = run("plugins", "--json", WRAP=wrap)

@@ -209,6 +209,7 @@ def test_no_list_of_commands_cuts_a_description():
 CELLS = st.lists(st.text("ab-/é語", min_size=1, max_size=30), max_size=5).map(" ".join)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=60, deadline=None)
 @given(st.lists(st.tuples(CELLS, CELLS, CELLS), max_size=3), st.integers(10, 120), st.booleans())
 def test_no_layout_breaks_a_word_or_a_users_value(rows, width, may_wrap):

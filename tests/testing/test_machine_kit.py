@@ -77,6 +77,7 @@ def test_a_wrong_state_machine_fails_the_check_that_is_meant_for_it(make: Any, c
     assert list(failed(make)) == [check], failed(make)
 
 
+@pytest.mark.slow
 def test_a_garbage_collection_within_the_machine_is_no_fault_of_it() -> None:
     def look(phase: str, info: dict[str, int]) -> None:
         time.perf_counter()

@@ -43,7 +43,7 @@ def expire_a_lease():
         assert second.obtain() and leader_and_term(cluster) == before
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @other_core_is_slow
 def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
     story(core, expire_a_lease)
@@ -216,6 +216,7 @@ def test_asyncio_sleeps_and_times_out_in_virtual_time(core):
     story(core, use_asyncio)
 
 
+@pytest.mark.slow
 def test_a_task_holds_a_lock_while_it_sleeps():
     async def main(client):
         async with AsyncLock(client, "printer", ttl=HOUR) as lock:
@@ -317,6 +318,7 @@ def test_a_cluster_in_real_time_is_unaffected():
         assert real.client.sleep_async(0.3).result(30) is None and time.monotonic() - began >= 0.3
 
 
+@pytest.mark.slow
 def test_clusters_of_one_thread_share_a_clock():
     with VirtualCluster(Counter) as first:
         with VirtualCluster(Counter) as second:

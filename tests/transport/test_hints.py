@@ -2,6 +2,8 @@
 
 import contextlib
 
+import pytest
+
 from raftplug import Client, Node
 from raftplug._base.ids import NO_CLUSTER, names_digest
 from raftplug.plugins import default
@@ -23,6 +25,7 @@ def direct(id, names):
     return made, told
 
 
+@pytest.mark.slow
 def test_a_transport_learns_members_and_secrets_and_has_its_address_signed(tmp_path):
     with contextlib.ExitStack() as stack:
         for id in IDS:

@@ -339,6 +339,7 @@ def test_nodes_and_clients_with_the_same_key_agree(start: Start, connect: Callab
     assert [row["problems"] for row in status["nodes"]] == [[], [], []]
 
 
+@pytest.mark.slow
 def test_the_key_of_the_environment_is_taken(
     start: Start, connect: Callable[..., raftplug.Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -425,6 +426,7 @@ def test_a_client_with_a_key_is_told_that_the_nodes_have_none(
         connect(OLD).read(None, timeout=60)
 
 
+@pytest.mark.slow
 def test_records_that_others_wrote_mislead_no_client_and_no_node_that_joins(
     start: Start, connect: Callable[..., raftplug.Client], valkey_server: EmbeddedServer
 ) -> None:
@@ -439,6 +441,7 @@ def test_records_that_others_wrote_mislead_no_client_and_no_node_that_joins(
     wait_until(lambda: joining.leader == "n1", "n4 follows n1")
 
 
+@pytest.mark.slow
 def test_a_node_that_joins_without_the_key_is_told(start: Start) -> None:
     assert start("n1", OLD, peers=("n1",)).propose(1).result(timeout=30) == 1
     with pytest.raises(errors.Unavailable, match="have a cluster key"):

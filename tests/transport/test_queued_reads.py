@@ -58,7 +58,7 @@ def site(redis_server, monkeypatch, request):
         yield Site(f"{redis_server.url}?protocol={request.param}", stack)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_frames_leave_the_server_without_a_further_request(site):
     site.open()
     site.until(site.groups)
@@ -93,7 +93,7 @@ def test_a_flush_is_followed_by_a_new_group(site):
     assert end.problems() == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_twin_takes_no_frame_away(site):
     site.open()
     site.until(site.groups)
@@ -102,14 +102,14 @@ def test_a_twin_takes_no_frame_away(site):
     site.arrive([site.send() for _ in range(40)])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_group_of_a_killed_predecessor_is_removed(site):
     site.control.xgroup_create(INBOX, "left", mkstream=True)
     site.open()
     assert len(site.until(lambda: b"left" not in site.groups() and site.groups())) == 1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_server_that_proves_near_loses_its_group(site, monkeypatch):
     end = site.open()
     site.until(site.groups)
@@ -120,7 +120,7 @@ def test_a_server_that_proves_near_loses_its_group(site, monkeypatch):
     assert end.problems() == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("right", ["-xgroup", "-xreadgroup"])
 def test_a_missing_right_is_tried_once_and_is_no_problem(site, right):
     site.control.execute_command("ACL", "SETUSER", "old", "on", ">x", "~*", "+@all", right)
@@ -134,7 +134,7 @@ def test_a_missing_right_is_tried_once_and_is_no_problem(site, right):
     assert end.problems() == site.control.acl_log() == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_right_that_is_granted_later_is_used(site, monkeypatch):
     monkeypatch.setattr(reads, "_DENIED_S", 0.05, raising=False)
     site.control.execute_command("ACL", "SETUSER", "default", "-xgroup")

@@ -73,7 +73,7 @@ def test_the_stream_keeps_the_last_entry_of_each_process_and_little_else(prefix:
     assert prefix.stored("foreign")[-1]["count"] == 899
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_copied_record_expires_ten_minutes_after_its_original(prefix: Prefix) -> None:
     prefix.add("killed", ahead_s=-400)
     prefix.age()
@@ -84,6 +84,7 @@ def test_a_copied_record_expires_ten_minutes_after_its_original(prefix: Prefix) 
     assert not prefix.stored("killed")
 
 
+@pytest.mark.slow_cases
 def test_a_record_supersedes_none_of_another_key(prefix: Prefix) -> None:
     prefix.add("killed")
     prefix.add("killed", key=7)

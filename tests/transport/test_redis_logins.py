@@ -128,7 +128,7 @@ def test_the_password_of_the_sentinels_is_rotated_too(tmp_path):
         assert user_of(url) == "default"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [*map(reply_text, ("WRONGPASS", "NOAUTH", "ERR token expired", "LOADING")), REFUSED])
 def test_only_refused_logins_back_off_and_new_credentials_do_not_wait(tmp_path, monkeypatch, error):
     (tmp_path / "secret").write_text("old")

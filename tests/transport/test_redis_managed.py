@@ -28,7 +28,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr(trial, "_PROBLEM_S", 0.5)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -48,6 +48,7 @@ def test_doctor_fails_where_no_node_can_run(start_server, arguments, text):
     assert any(each.startswith("FAIL") and text in each for each in checks.values()), checks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [(b"BLOCK", b"BLOCX"), (b":inbox", b":other")], ids=["refused", "never woken"])
 @pytest.mark.usefixtures("impatient")
 def test_doctor_fails_without_blocking_reads(start_server, monkeypatch, words):
@@ -59,7 +60,7 @@ def test_doctor_fails_without_blocking_reads(start_server, monkeypatch, words):
     assert (code, checks["frames"][:4]) == (1, "FAIL")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -79,7 +80,7 @@ def test_doctor_notes_what_is_optional_and_leaves_no_key(start_server, arguments
         assert control.keys() == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [shapes.Single, shapes.Sentinel, pytest.param(shapes.Cluster, marks=pytest.mark.slow)])
 def test_doctor_misses_nothing_in_the_documented_acl_and_accepts_the_former(tmp_path, kind):
     with kind(tmp_path, "acl") as shape:
@@ -117,6 +118,7 @@ def test_writes_take_effect_once_on_a_full_cache(start_server, tmp_path, policy)
         assert doctor(url)[0] == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("password", "rights", "advice"),
     [

@@ -161,7 +161,7 @@ def test_rights_that_are_granted_later_reach_running_nodes(single, nodes, monkey
     nodes.until(lambda: nodes.gone == ["b"])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("access", ["plain", "acl", "tls"])
 def test_subscriptions_give_way_on_a_full_server_and_return(tmp_path, nodes, monkeypatch, access):
     for name in ("_FIRST_REVIEW_S", "_REVIEW_S", "_REFUSED_S"):

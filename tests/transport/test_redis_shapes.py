@@ -66,6 +66,7 @@ def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answ
         carries(own.master_for("main"), tmp_path)
 
 
+@pytest.mark.slow
 def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_path, monkeypatch):
     resolve = socket.getaddrinfo
     with shapes.Single(tmp_path) as shape:
@@ -81,6 +82,7 @@ def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_pat
             until(lambda: named.ask("EXISTS", INBOX), streams)
 
 
+@pytest.mark.slow
 def test_a_redis_cluster_is_usable_with_a_dead_seed_and_a_migrating_slot(tmp_path):
     with shapes.Cluster(tmp_path, "acl") as shape:
         url = shape.url.replace("@", f"@{REFUSED},")
@@ -109,6 +111,7 @@ def test_every_form_of_a_redirection_is_read(named, address):
     assert found.address(b"key") == address
 
 
+@pytest.mark.slow
 def test_the_credential_provider_of_a_pool_is_asked_for_each_connection(tmp_path):
     class Provider(redis.CredentialProvider):
         def get_credentials(self):
@@ -163,6 +166,7 @@ def test_fakeredis_carries_a_cluster_also_after_an_outage(options, tmp_path):
         assert client.propose(1, timeout=60) == 3
 
 
+@pytest.mark.slow
 def test_the_tcp_server_of_fakeredis_carries_a_cluster(tmp_path):
     with fakeredis.TcpFakeServer(("127.0.0.1", 0)) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,)).start()

@@ -248,7 +248,7 @@ def test_a_process_starts_at_the_end_of_its_inbox(
 # ----------------------------------------------------- what comes back by itself
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_messages_flow_again_after_the_server_was_killed_and_restarted(
     redis_server: EmbeddedServer, open_streams: Open
 ) -> None:
@@ -273,6 +273,7 @@ def test_messages_flow_once_a_server_comes_that_was_not_there_at_the_start(
     flow(first, second, "n2")
 
 
+@pytest.mark.slow_cases
 def test_messages_flow_again_after_flushall(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -283,6 +284,7 @@ def test_messages_flow_again_after_flushall(
     flow(second, first, "n1")
 
 
+@pytest.mark.slow
 @PROTOCOLS
 def test_a_cursor_ahead_of_the_stream_is_noticed_when_idle(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, protocol: str
@@ -298,6 +300,7 @@ def test_a_cursor_ahead_of_the_stream_is_noticed_when_idle(
     assert got == [b"from a slower clock"]
 
 
+@pytest.mark.slow_cases
 @PROTOCOLS
 def test_an_inbox_that_is_gone_is_made_again_when_idle(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, protocol: str
@@ -386,6 +389,7 @@ def test_who_flushes_is_sent_what_comes_while_it_is_busy(
     wait_until(lambda: waiting() == 1, "the server waits with what comes for n1")
 
 
+@pytest.mark.slow_cases
 def test_a_failover_to_a_stale_replica_is_named_and_survived(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, start_server: Callable[..., EmbeddedServer]
 ) -> None:
@@ -456,6 +460,7 @@ def resident_bytes() -> int:
 # --------------------------------------------------------------------- costs
 
 
+@pytest.mark.slow
 def test_an_idle_pair_costs_a_few_commands_a_second(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -639,6 +644,7 @@ def test_what_was_queued_is_sent_before_closing(valkey_server: EmbeddedServer, o
     assert got == [b"%d" % number for number in range(500)]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("state", ["down", "paused"])
 def test_closing_needs_no_server(valkey_server: EmbeddedServer, open_streams: Open, state: str) -> None:
     streams = open_streams(valkey_server.url, "n1")
@@ -667,6 +673,7 @@ def announced(id: str, **more: Any) -> dict[str, Any]:
     return {"id": id, "cluster": CLUSTER.hex(), **more}
 
 
+@pytest.mark.slow
 @PROTOCOLS
 def test_the_directory_shows_the_newest_record_of_each_until_it_closes(
     redis_server: EmbeddedServer, open_streams: Open, protocol: str
@@ -683,6 +690,7 @@ def test_the_directory_shows_the_newest_record_of_each_until_it_closes(
     wait_until(lambda: records(client) == {"n2": None}, "who closed is gone", pump(second, client))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("loss", ["restart", "flushall"])
 def test_records_come_back_after_a_loss(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, loss: str
@@ -696,6 +704,7 @@ def test_records_come_back_after_a_loss(
     wait_until(lambda: "n1" in records(late), "it is seen", pump(first, late))
 
 
+@pytest.mark.slow
 def test_a_directory_cursor_ahead_of_the_stream_is_noticed(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -726,6 +735,7 @@ def test_rubbish_in_the_directory_and_in_an_inbox_hurts_nobody(
 # -------------------------------------------------------------------- rights
 
 
+@pytest.mark.slow_cases
 @PROTOCOLS
 def test_the_documented_rights_are_enough(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, protocol: str
@@ -745,6 +755,7 @@ def test_the_documented_rights_are_enough(
     assert set(denied) <= {"info", "config|get"}  # What only check() asks, for people.
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("right", ["-xadd", "-xread", "-expire", "-xinfo|stream", "-ping"])
 def test_a_missing_right_is_named(valkey_server: EmbeddedServer, open_streams: Open, right: str) -> None:
     client: Any
@@ -808,6 +819,7 @@ def test_a_server_that_is_no_redis_is_named(http_server: servers.TcpServer, open
     refused(open_streams(f"redis://127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "Redis protocol")
 
 
+@pytest.mark.slow
 @PROTOCOLS
 def test_a_server_that_says_nothing_is_named(
     silent_server: servers.TcpServer, open_streams: Open, protocol: str
@@ -833,6 +845,7 @@ def test_a_host_that_is_not_known_is_named(open_streams: Open, monkeypatch: pyte
     refused(open_streams(REFUSED_URL, "n1"), "cannot resolve")
 
 
+@pytest.mark.slow_cases
 def test_a_key_of_another_type_is_named_until_it_is_gone(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open
 ) -> None:
@@ -1078,7 +1091,7 @@ def test_a_sentinel_says_where_the_primary_is(valkey_server: EmbeddedServer, ope
         ignorant.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("binary", servers.BINARIES)
 def test_a_redis_cluster_carries_the_messages_of_nodes_in_different_slots(
     start_redis_cluster: Callable[..., servers.RedisCluster], open_streams: Open, binary: str | None
@@ -1163,6 +1176,7 @@ def test_the_first_frames_to_every_process_of_a_redis_cluster_arrive_in_order(
     assert sender.problems() == []
 
 
+@pytest.mark.slow
 def test_frames_that_a_redis_cluster_refuses_one_after_the_other_arrive_in_order(
     start_redis_cluster: Callable[..., servers.RedisCluster], open_streams: Open
 ) -> None:
@@ -1197,6 +1211,7 @@ def test_frames_that_a_redis_cluster_refuses_one_after_the_other_arrive_in_order
     assert got == [b"0", b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_a_frame_that_every_server_sends_elsewhere_is_dropped_in_the_end(open_streams: Open) -> None:
     """As while a Redis Cluster is of two minds."""
     listener = socket.create_server(("127.0.0.1", 0))

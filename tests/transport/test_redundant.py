@@ -105,6 +105,7 @@ def test_rolling_restarts_move_a_cluster_to_another_server(pair, tmp_path):
             pair[0].kill()
 
 
+@pytest.mark.slow
 def test_nodes_clients_and_commands_start_with_one_server_down_but_not_with_all(pair, tmp_path):
     urls = [REFUSED_URL, pair[0].url]
     with node_on(urls, tmp_path, "n1", ["n1"]) as node, Client(**node.client_options()) as client:
@@ -155,6 +156,7 @@ def test_a_server_known_to_be_unreachable_is_not_examined_while_another_is_usabl
         assert both.examine_server() == {"problems": ["no answer"]}
 
 
+@pytest.mark.slow
 def test_a_client_that_gets_no_answer_restores_its_inbox(pair):
     with contextlib.closing(RedisStreams(pair[0].url, own_id="~c", cluster=bytes(16), idle_s=1_000)) as client:
 

@@ -69,6 +69,7 @@ garbage = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.sampled_from(sorted(TAGS)), garbage)
 def test_any_plain_data_is_decoded_or_refused_with_one_error(tag, body):
     try:

@@ -163,6 +163,7 @@ def test_a_new_cluster_has_its_own_ids_and_keeps_them_and_its_absent_members(etc
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcd is not installed")
+@pytest.mark.every_commit
 def test_etcdctl_saves_a_backup_that_restores_and_defragments(cluster, etcd, tmp_path):
     put(etcd, b"saved", bytes(700_000))
     assert "Snapshot saved" in etcdctl(cluster.address, f"snapshot save {tmp_path}/file")

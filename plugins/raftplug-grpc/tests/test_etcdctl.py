@@ -73,6 +73,7 @@ def test_make_mirror_moves_keys_in_from_etcd(address):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_certificates_and_tokens_are_required(tmp_path):
     words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test"
     words += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out pem"

@@ -68,6 +68,7 @@ def test_watches_of_one_stream_have_their_own_ids_filters_and_ends(etcd):
         assert next(stream).created and next(stream).compact_revision == revision + 1
 
 
+@pytest.mark.slow
 def test_progress_follows_all_events_up_to_its_revision_and_no_later_one(etcd):
     first = put(etcd, b"other")
     with watching(etcd, key=b"p") as stream:
@@ -87,6 +88,7 @@ def test_progress_follows_all_events_up_to_its_revision_and_no_later_one(etcd):
                 assert event.kv.mod_revision == seen[response.watch_id]
 
 
+@pytest.mark.slow
 def test_large_requests_ranges_and_revisions_arrive_whole_beside_a_stalled_watcher(cluster, etcd):
     keys, value = {"key": b"big/", "range_end": b"big0"}, bytes(1536 << 10)
     with watching(Stubs(cluster.address), **keys) as stalled:
@@ -101,6 +103,7 @@ def test_large_requests_ranges_and_revisions_arrive_whole_beside_a_stalled_watch
         assert [next(stalled).events[0].kv.mod_revision for _ in range(7)] == revisions
 
 
+@pytest.mark.slow
 def test_a_backlog_arrives_in_small_responses_of_whole_revisions(etcd):
     txn = rpc.TxnRequest(success=[{"request_put": {"key": b"t%d" % n, "value": bytes(9_000)}} for n in range(101)])
     revisions = [etcd.Txn(txn).header.revision for _ in range(6)]

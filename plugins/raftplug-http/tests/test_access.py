@@ -115,7 +115,7 @@ def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path):
     file = tmp_path / "tokens"
     file.write_text(WRITER)
@@ -161,6 +161,7 @@ class Quoting(Machine):
         raise KeyError(self.quoted)
 
 
+@pytest.mark.slow
 def test_a_token_shows_the_problems_of_another_group_without_its_data(tmp_path):
     (tmp_path / "tokens").write_text(ADMIN)
     url = f"http://127.0.0.1:{free_ports(1)[0]}"

@@ -19,6 +19,8 @@ import etcd_oracle
 import pytest
 from served import served
 
+from support.extras import import_large
+
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
@@ -131,6 +133,7 @@ def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
 @pytest.mark.process
 @pytest.mark.slow
 def test_etcd3gw_passes_its_own_tests(url: str) -> None:
+    import_large("etcd3gw")
     port = url.rpartition(":")[2]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-c", os.devnull]
     done = subprocess.run(
@@ -146,6 +149,7 @@ def test_etcd3gw_passes_its_own_tests(url: str) -> None:
 @pytest.mark.process
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_answers_are_etcds() -> None:
     with etcd_oracle.etcd() as address:
         assert etcd_oracle.compare(address, 99, 2_000)["txn"] > 100

@@ -149,6 +149,7 @@ def test_the_status_of_any_node_has_all_nodes_and_their_urls(cluster: Served) ->
         assert {each["name"]: each["clientURLs"] for each in members} == {k: [v] for k, v in cluster.urls.items()}
 
 
+@pytest.mark.slow
 def test_a_node_joins_by_a_request(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
         (port,) = etcd_oracle.free_ports(1)

@@ -5,6 +5,7 @@ import os
 import re
 from urllib.request import urlopen
 
+import pytest
 from etcd_oracle import free_ports
 from raftplug_kv import Machine
 from served import ask, served, wait_until_ready
@@ -18,6 +19,7 @@ from support.deployment import Ledger
 WATCH = b'{"create_request": {"key": "YQ=="}}'
 
 
+@pytest.mark.slow
 def test_watches_outlast_an_election_and_end_when_the_quorum_is_lost(tmp_path, monkeypatch):
     monkeypatch.setattr(Waits, "probe_interval_s", 0.05)
     monkeypatch.setattr(Waits, "probe_timeout_s", 60)
@@ -58,6 +60,7 @@ def test_the_page_and_the_metrics_outlast_a_failure_of_the_served_group(tmp_path
         node.propose(1, group="other").result(60)
 
 
+@pytest.mark.slow
 def test_each_restore_gives_a_new_cluster_id_and_a_higher_term(tmp_path):
     backup, headers = tmp_path / "backup", []
     for name in ("original", "restored", "restored again"):

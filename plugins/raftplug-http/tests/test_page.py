@@ -16,8 +16,8 @@ from served import Served, ask, served, wait_until_ready
 
 from raftplug import Client, Gauge, Node, StateMachine
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.extras import import_large
 
-playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 PATIENCE_MS = 60_000
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
@@ -50,9 +50,13 @@ class Sum(StateMachine):
         self.value += transition
 
 
+def expect(locator):
+    return import_large("playwright.sync_api").expect(locator)
+
+
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    with playwright.sync_playwright() as driver:
+    with import_large("playwright.sync_api").sync_playwright() as driver:
         found = driver.chromium.launch(executable_path=CHROMIUM)
         yield found
         found.close()
@@ -74,9 +78,10 @@ def opened(browser: Any, url: str) -> Any:
 
 
 def see(page: Any, selector: str, text: str) -> None:
-    playwright.expect(page.locator(selector)).to_contain_text(text, timeout=PATIENCE_MS)
+    expect(page.locator(selector)).to_contain_text(text, timeout=PATIENCE_MS)
 
 
+@pytest.mark.every_commit
 def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Served, browser: Any) -> None:
     one, other, _ = cluster.urls.values()
     page = opened(browser, one)
@@ -93,7 +98,7 @@ def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Se
     page.locator("summary").press("Enter")
     ask(f"{other}/key", {"a/1": "changed"})
     see(page, "#keys", "changed")
-    playwright.expect(page.locator("pre")).to_be_visible(timeout=PATIENCE_MS)  # What a reader has opened stays so.
+    expect(page.locator("pre")).to_be_visible(timeout=PATIENCE_MS)  # What a reader has opened stays so.
     assert page.evaluate("document.activeElement.tagName") == "SUMMARY"
     ask(f"{other}/key/a/2", method="DELETE")
     see(page, "#count", "1")
@@ -142,7 +147,7 @@ def test_the_page_shows_values_as_the_commands_do(tmp_path: Path, browser: Any) 
         KV(client).put(b"b", b"7")
         KV(client).put(b"c", b"\xff")
         shown = ["55", "56", '"55"', '{"é": [null, 1.5]}', str(2**63 + 1), "7", '{"base64": "/w=="}']
-        values = playwright.expect(page.locator("#keys td:nth-child(2)"))
+        values = expect(page.locator("#keys td:nth-child(2)"))
         values.to_have_text(shown, timeout=PATIENCE_MS)
         page.reload()
         values.to_have_text(shown, timeout=PATIENCE_MS)
@@ -195,7 +200,7 @@ def test_a_group_with_another_state_machine_has_a_page_without_keys(tmp_path: Pa
         see(page, "#gauges tbody", "depthtube=<b>mail</b>1,234")
         see(page, "#gauges ul", "default: invalid name 'no name'")
         see(page, "#headline", "n1 leads")
-        playwright.expect(page.locator("#browser")).to_be_hidden(timeout=PATIENCE_MS)
+        expect(page.locator("#browser")).to_be_hidden(timeout=PATIENCE_MS)
         assert b"raftplug_is_leader" in urllib.request.urlopen(f"{cluster.urls['n1']}/metrics", timeout=30).read()
         page.close()
 

@@ -16,6 +16,7 @@ PAGE = Path(__file__).parents[3] / "docs/http.md"
 @pytest.mark.server
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_examples_run_as_printed():
     with dev() as cluster:
         script = "".join(re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text()))

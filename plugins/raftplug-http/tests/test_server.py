@@ -123,6 +123,7 @@ def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monke
         assert ask(f"{url}/healthz")[0] == 200
 
 
+@pytest.mark.slow
 def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path, monkeypatch):
     with served(tmp_path) as cluster, contextlib.ExitStack() as ending:
         (url,) = cluster.urls.values()

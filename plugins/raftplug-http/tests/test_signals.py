@@ -99,6 +99,7 @@ def test_invalid_gauges_are_omitted_and_reported(make, url):
         assert "more than 1,000" in ask(f"{url}/status")[1]["gauge_errors"][0]["text"]
 
 
+@pytest.mark.slow
 def test_a_group_whose_machine_hangs_is_not_ready_and_hides_no_metrics(make, url):
     machine, entered, released = Tubes(), threading.Event(), threading.Event()
     machine.apply_transition = lambda transition: entered.set() or released.wait(60)

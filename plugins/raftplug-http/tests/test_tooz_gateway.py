@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import fixtures
 import pytest
 from served import served
 
+from support.extras import import_large
 from support.ports import redirect_port_one
 
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
@@ -36,6 +36,7 @@ def run(test: unittest.TestCase) -> unittest.TestResult:
 @pytest.mark.slow
 def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most of them sleep most of their time, so they run at the same time; those that fork run before."""
+    fixtures = import_large("fixtures")
     redirect_port_one(monkeypatch)
     # It changes the temporary directory of the process, which this driver does not need.
     monkeypatch.setattr(fixtures, "NestedTempfile", fixtures.Fixture)

@@ -267,6 +267,7 @@ def test_a_value_that_cannot_be_decoded_is_named_and_kept(client):
     assert next(changes) == ("colour", "red")
 
 
+@pytest.mark.slow
 def test_a_dict_works_before_the_group_is_upgraded():
     class Earlier(Machine):
         version = 1
@@ -290,6 +291,7 @@ def test_owners_and_watchers_are_told_when_they_are_cut_off(monkeypatch):
         assert lease.lost.result(2) is None
 
 
+@pytest.mark.slow
 def test_a_group_with_another_machine_is_named():
     class Silent(StateMachine):
         def apply_transition(self, transition):

@@ -40,6 +40,7 @@ def shell() -> Iterator[Shell]:
         yield Shell(three)
 
 
+@pytest.mark.slow
 def test_keys_are_put_read_listed_and_deleted(shell: Shell) -> None:
     revision = shell.json("put", "a/1", "green")["revision"]
     assert shell.run("put", "a/2", "-", stdin=b"\xff\n").exit_code == 0
@@ -162,6 +163,7 @@ def test_every_command_has_a_help_with_an_example(shell: Shell) -> None:
         assert "Example:\n    raftplug kv " in shell.run(command.split()[0], "--help").stdout, command
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("text", "value"), [("8", 8), ("green", "green"), ('"8"', "8"), ("[1, null]", [1, None])])
 def test_commands_and_dicts_agree_on_values(shell, text, value):
     shared = DistributedDict(shell.three.client, "agreed/")
@@ -175,6 +177,7 @@ def test_commands_and_dicts_agree_on_values(shell, text, value):
     assert shell.json("txn", json.dumps(request))["succeeded"]
 
 
+@pytest.mark.slow
 def test_a_dump_keeps_text_keys_dicts_and_what_was_typed_before_a_dict_existed(shell):
     texts = {"all/json": {"a": [1.0]}, "all/null": None, "all/other": {1: b"\xff"}}
     for key, value in texts.items():

@@ -43,6 +43,7 @@ def test_a_history_with_a_stale_or_wrong_answer_is_found() -> None:
 @pytest.mark.server
 @pytest.mark.process
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_watchers_and_nodes_that_are_killed_miss_no_change() -> None:
     program = Path(__file__).with_name("killed_processes.py")
     done = subprocess.run(

@@ -48,6 +48,7 @@ def test_only_old_logs_batch_answers_that_are_too_large_together(version):
     assert (second or machine.apply_at(large, at))["deleted"] == 8
 
 
+@pytest.mark.slow
 def test_a_dropped_dict_is_recorded_again_when_it_is_used(virtual):
     kv = KV(virtual.client)
     flags = DistributedDict(virtual.client, "flags/")
@@ -67,6 +68,7 @@ def test_frameworks_recognize_a_watch_as_an_asynchronous_generator(virtual, make
     assert inspect.isasyncgen(watch) and not watch.ag_running
 
 
+@pytest.mark.slow
 def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):
     items = DistributedDict(virtual.client, "items/")
     for prefix, answer in (("first", None), ("second", False)):

@@ -148,7 +148,7 @@ def test_changes_arrive_at_once_and_a_busy_mirror_stays_fresh(kind, cluster, sto
         assert kind.value(mirror) == b"%d" % number
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @both
 def test_replicas_without_a_quorum_do_not_keep_it_fresh(kind, cluster, store, client):
     mirror, endless = kind.mirror(client, max_age=2), kind.mirror(client, max_age=None)
@@ -167,6 +167,7 @@ def test_replicas_without_a_quorum_do_not_keep_it_fresh(kind, cluster, store, cl
     assert kind.value(mirror) == b"2"
 
 
+@pytest.mark.slow_cases
 @both
 def test_it_leaves_a_deposed_leader_before_it_is_stale(kind, cluster, store, client):
     mirror, old = kind.mirror(client), cluster.leader()
@@ -176,6 +177,7 @@ def test_it_leaves_a_deposed_leader_before_it_is_stale(kind, cluster, store, cli
     cluster.wait_until(lambda: kind.value(mirror) == b"2", 10)
 
 
+@pytest.mark.slow_cases
 @both
 def test_an_answer_that_waited_out_a_suspension_proves_nothing(kind, cluster, client):
     client.held = []
@@ -191,12 +193,14 @@ def test_an_answer_that_waited_out_a_suspension_proves_nothing(kind, cluster, cl
         kind.value(mirror)
 
 
+@pytest.mark.slow_cases
 @both
 def test_it_is_fresh_after_a_load_that_took_longer_than_max_age(kind, cluster, client):
     client.before = lambda query: cluster.sleep(2 if len(client.reads) == 1 else 0.1)
     assert kind.value(kind.mirror(client, max_age=1)) == b"1"
 
 
+@pytest.mark.slow_cases
 @both
 def test_a_late_answer_does_not_undo_a_refresh(kind, cluster, store, client):
     client.held = []
@@ -256,7 +260,7 @@ def test_it_follows_a_restored_cluster_but_no_other(kind, cluster, store, client
                 kind.value(mirror)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @both
 def test_its_thread_ends_with_close_garbage_collection_or_the_client(kind, cluster, client):
     before = followers()
@@ -296,6 +300,7 @@ def test_asyncio_loads_refreshes_and_cancels(kind, cluster, store, client):
     cluster.wait_until(lambda: not followers() - before)
 
 
+@pytest.mark.slow
 @both
 def test_invalid_arguments_and_another_machine_are_refused(kind, client):
     for name, value in [("max_age", 0), ("max_age", "1"), ("max_bytes", 0), ("max_bytes", True), ("max_bytes", None)]:
@@ -338,7 +343,7 @@ def fill(store, letter):
     return store.txn([], [put(b"b%d" % number, letter * 150_000) for number in range(10)]).revision
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("compacts", [False, True])
 def test_a_load_of_several_pages_is_one_revision(store, client, compacts):
     def change(query):
@@ -352,6 +357,7 @@ def test_a_load_of_several_pages_is_one_revision(store, client, compacts):
     assert [each[:1] for each in KV(client).mirror(b"b").values()] == [b"y" if compacts else b"x"] * 10
 
 
+@pytest.mark.slow
 def test_a_revision_of_several_fragments_appears_at_once(cluster, store, client):
     fill(store, b"x")
     mirror, seen = KV(client).mirror(b"b"), []
@@ -362,7 +368,7 @@ def test_a_revision_of_several_fragments_appears_at_once(cluster, store, client)
     assert [each[:1] for each in mirror.values()] == [b"y"] * 10
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("compacts", [False, True])
 def test_it_reloads_if_the_missed_events_are_compacted_or_outweigh_the_keys(cluster, store, client, compacts):
     client.held = []

@@ -94,6 +94,7 @@ def test_an_interrupted_call_delays_no_later_one(it, call, kinds):
     call(it)
 
 
+@pytest.mark.slow
 def test_a_write_is_not_overtaken_by_an_interrupted_one_that_waited_for_a_batch(it, kinds):
     for attempt in attempts(kinds):
         it.kv._changes(put(b"b", b"in flight"))

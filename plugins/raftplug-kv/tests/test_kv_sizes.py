@@ -96,7 +96,7 @@ def test_a_store_above_its_quota_refuses_growth_and_nothing_else():
     assert group.machine.size() == 0
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_blocks_and_deferred_work_show_in_no_answer_and_no_snapshot(seed, monkeypatch):
     for name in ("blocks._MOST_KEYS", "blocks._SHORT", "machine._SWEEP_KEYS", "store._MANY", "store._FEW"):

@@ -19,6 +19,7 @@ from support.servers import PATIENCE_S
 from support.waiting import wait_until
 
 
+@pytest.mark.slow
 def test_a_job_that_a_standby_adds_runs(client):
     store, looked, ran = MemoryJobStore(), threading.Event(), threading.Event()
     next_run_time = store.get_next_run_time

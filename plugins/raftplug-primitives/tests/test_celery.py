@@ -103,6 +103,7 @@ def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) 
     assert tokens == sorted(tokens) and len(set(tokens)) == len({(each[TOKEN], each["origin"]) for each in sent}) >= 3
 
 
+@pytest.mark.slow
 def test_what_a_process_sent_just_before_its_end_is_sent_again_with_the_same_id() -> None:
     sent: list[str] = []
 
@@ -136,6 +137,7 @@ def overdue(three, name, *tasks, **settings):
     return scheduler
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("error", [OperationalError, TypeError])
 def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, monkeypatch):
     monkeypatch.setattr("raftplug_primitives.celery._RESEND_S", 3600)

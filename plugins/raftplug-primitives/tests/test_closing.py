@@ -8,6 +8,7 @@ from raftplug.errors import Unavailable
 from raftplug.kit.closing import finish_before_close
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Lock, Election])
 @pytest.mark.parametrize("releases", [False, True])
 def test_close_releases_only_what_has_the_option(virtual, kind, releases):
@@ -47,6 +48,7 @@ def test_close_releases_a_lock_through_an_election(virtual):
     assert Lock(virtual.client, "a").acquire(0)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("repair_s", [0, 1, 600])
 def test_close_waits_for_repairs_only_and_not_beyond_its_limit(virtual, repair_s):
     with virtual.client._another() as client:

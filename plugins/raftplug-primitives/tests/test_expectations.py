@@ -143,6 +143,7 @@ def test_of_those_who_wait_for_one_item_one_gets_it(
     assert len(queue) == int(kind is LockingQueue) == bool(queue)
 
 
+@pytest.mark.slow
 def test_a_lock_is_renewed_while_the_event_loop_is_blocked(virtual: VirtualCluster, client: Client) -> None:
     async def block() -> None:
         async with AsyncLock(client, "blocked", ttl=1) as lock:
@@ -172,6 +173,7 @@ def test_observers_have_no_threads_and_end_with_their_client(three: ThreeNodes) 
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_a_leader_that_cannot_reach_its_group_leads_no_more(three: ThreeNodes, client: Client) -> None:
     election = Election(client, "alone", ttl=1)
     assert election.campaign()

@@ -26,7 +26,7 @@ from raftplug_primitives import (
 from raftplug.errors import InvalidArgument
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Lock, RLock, partial(Semaphore, limit=1)])
 def test_threads_that_share_an_object_exclude_each_other(client, kind):
     lock, value = kind(client, "threads"), Value(client, "sum")

@@ -79,7 +79,7 @@ def test_a_task_whose_lock_expired_cannot_use_that_of_the_next(virtual, kind, ac
     virtual.run(run())
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("acquire", [directly, in_a_task, in_a_function_of_a_task])
 def test_a_task_acquires_a_lost_lock_again_without_releasing_it(virtual, acquire):
     async def run():
@@ -120,7 +120,7 @@ def test_a_task_consumes_its_own_item_before_a_prefetched_one(virtual):
     virtual.run(run())
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [asyncio.shield, partial(asyncio.wait_for, timeout=60)])
 def test_a_lost_lock_is_replaced_only_by_its_own_task(virtual, wrap):
     async def run():
@@ -134,6 +134,7 @@ def test_a_lost_lock_is_replaced_only_by_its_own_task(virtual, wrap):
     virtual.run(run())
 
 
+@pytest.mark.slow
 def test_a_thread_that_was_refused_may_extend_the_lock_for_its_holder(virtual):
     lock = Lock(virtual.client, "shared", ttl=1, renew=False)
     assert lock.acquire()
@@ -142,6 +143,7 @@ def test_a_thread_that_was_refused_may_extend_the_lock_for_its_holder(virtual):
     assert lock.release()
 
 
+@pytest.mark.slow
 def test_a_thread_that_fails_to_regain_a_lock_does_not_hold_it(client):
     lock = Lock(client, "regain", ttl=1, renew=False)
     assert lock.acquire()
@@ -169,6 +171,7 @@ def test_a_lease_is_not_held_after_another_object_has_ended_it(virtual, holder, 
     assert not lease.is_held() and unrelated.is_held()
 
 
+@pytest.mark.slow
 def test_an_expired_lease_does_not_release_a_later_one(virtual):
     expired = Lease(virtual.client, "shared", 1)
     later = Lease(virtual.client, "shared", 60)

@@ -97,6 +97,7 @@ def test_an_interrupted_block_ends(cluster, kind):
         assert settles(cluster, lock, 0), attempt
 
 
+@pytest.mark.slow
 def test_an_interrupted_inner_block_leaves_the_depth_of_a_reentrant_lock(cluster):
     lock = RLock(cluster.client, "a", ttl=TTL)
     for attempt in attempts([TimeLimit]):

@@ -56,6 +56,7 @@ def run(url, lock):
     ],
     ids=["killed", "stopped", "terminated", "exited"],
 )
+@pytest.mark.every_commit
 def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, number, job, code):
     runner = run("--ttl", "3s", "--", "sh", "-c", job)
     worker = int(runner.stdout.readline())

@@ -70,6 +70,7 @@ def test_a_lock_is_held_within_its_block_and_tokens_rise(client: Client) -> None
         _ = lock.token
 
 
+@pytest.mark.slow
 def test_a_try_that_fails_names_the_holder_and_leaves_nothing(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
@@ -121,6 +122,7 @@ def test_a_lock_that_is_renewed_outlives_its_ttl_and_one_that_is_not_is_lost(
     assert renewed.release() is True
 
 
+@pytest.mark.slow
 def test_extend_sets_the_ttl(virtual: VirtualCluster, client: Client) -> None:
     with Lock(client, "extend", ttl=1, renew=False) as lock:
         lock.extend(60)
@@ -286,6 +288,7 @@ def test_a_closed_client_has_lost_its_locks(virtual: VirtualCluster) -> None:
     assert not lock.is_held()
 
 
+@pytest.mark.slow
 def test_a_forked_child_holds_nothing_and_releases_nothing(client: Client, other: Client) -> None:
     with Lock(client, "fork") as lock:
         child = os.fork()

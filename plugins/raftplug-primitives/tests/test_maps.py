@@ -70,6 +70,7 @@ def test_of_many_that_compare_and_set_the_same_value_one_succeeds(client: Client
     assert "a" not in map
 
 
+@pytest.mark.slow
 def test_what_a_member_stores_ends_with_its_membership(client: Client) -> None:
     addresses = Map(client, "addresses")
     group, other = Group(client, "workers", ttl=1, renew=False), Group(client, "workers")
@@ -125,6 +126,7 @@ def test_clients_wait_at_a_barrier_while_it_exists(client: Client) -> None:
     assert passed.is_set()
 
 
+@pytest.mark.slow
 def test_a_lease_is_renewed_by_its_holder_and_refused_to_others(virtual: VirtualCluster, client: Client) -> None:
     first, same, other = (Lease(client, "cleanup", 1.5, holder) for holder in ("a", "a", "b"))
     assert first.obtain() and same.obtain() and not other.obtain()

@@ -51,6 +51,7 @@ def url(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_quick_start_runs_as_printed(cluster, tmp_path, capsys):
     assert "\nreport " in cluster.shell(blocks("sh"), tmp_path)
     for _ in range(2):
@@ -68,6 +69,7 @@ def test_a_group_with_another_machine_is_named(url):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_a_paused_process_knows_that_it_lost_its_lock(url: str) -> None:
     command = [sys.executable, "-c", WORKER, url]
     with Client(url, "primitives") as client, subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as worker:

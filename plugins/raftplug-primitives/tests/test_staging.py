@@ -70,6 +70,7 @@ def test_a_staged_store_equals_a_whole_one_at_its_commit(seed):
             state.apply({"op": "release", "ticket": ticket})
 
 
+@pytest.mark.slow
 def test_a_large_map_keeps_its_order_and_owners_over_a_restart():
     restarted, running = State(), State()
     for state in (restarted, running):
@@ -172,6 +173,7 @@ def applied(monkeypatch):
     return lambda: max(sizes)
 
 
+@pytest.mark.slow
 def test_every_collection_sends_a_large_write_in_parts(client, applied):
     given, queue = {n: [n] for n in range(10)}, Queue(client, "parts")
     Map(client, "parts").update(given)
@@ -199,6 +201,7 @@ def test_a_write_without_room_waits_and_is_never_sent_whole(client, applied, mon
     assert len(queue) == 10 and applied() == 3
 
 
+@pytest.mark.slow
 def test_a_write_may_exceed_one_entry_and_its_parts_are_bounded_in_bytes(client, applied):
     given = {n: bytes([n]) * 200_000 for n in range(9)}
     Map(client, "heavy").update(given)
@@ -227,6 +230,7 @@ def test_a_map_is_copied_from_one_state_of_another(client):
     assert target == {1: 2, 3: 4}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("error", "raised"), [(OutcomeUnknown, Unavailable), (KeyboardInterrupt, KeyboardInterrupt)])
 def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied, monkeypatch, error, raised):
     monkeypatch.setattr(staging, "_MOST_BYTES", 1)

@@ -6,6 +6,7 @@ import gc
 import unittest
 from collections.abc import Iterator
 from concurrent.futures import Executor, Future
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from tooz.coordination import get_coordinator
 
 from raftplug import Node
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.extras import import_large
 from support.ports import redirect_port_one
 
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
@@ -45,10 +47,18 @@ def load(name: str) -> unittest.TestSuite:
     return unittest.defaultTestLoader.loadTestsFromName(f"tooz.tests.{name}")
 
 
+def own_tests() -> list[str]:
+    """Name tooz's tests.  Without the packages that they import, their classes stand in for them, and fail."""
+    if not find_spec("testtools"):
+        return list(CASES)
+    return [f"{case}.{test._testMethodName}" for case in CASES for test in load(case)]
+
+
 @pytest.mark.process
-@pytest.mark.parametrize("name", [f"{case}.{test._testMethodName}" for case in CASES for test in load(case)])
+@pytest.mark.parametrize("name", own_tests())
 @pytest.mark.slow
 def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    import_large("testtools")
     monkeypatch.setenv("TOOZ_TEST_URL", url)
     redirect_port_one(monkeypatch)
     result = unittest.TestResult()
@@ -94,6 +104,7 @@ class AtOnce(Executor):
         return future
 
 
+@pytest.mark.slow
 def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_locks(virtual, monkeypatch) -> None:
     url = f"raftplug+{virtual.url}"
     late, other = get_coordinator(f"{url}?timeout=4", "late"), get_coordinator(url, "other")

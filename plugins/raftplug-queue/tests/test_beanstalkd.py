@@ -51,6 +51,7 @@ def test_random_commands_get_the_replies_of_beanstalkd(tmp_path):
     assert len(beanstalkd_oracle.run(tmp_path, seed=2, count=2500, nodes=1)) >= 19
 
 
+@pytest.mark.slow
 @on_both
 def test_delays_and_reservations_end_on_time(processes, port, connect):
     first, second = connect(), connect()
@@ -94,6 +95,7 @@ def test_a_pipeline_is_answered_in_order_however_it_is_cut(connect):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_greenstalk_and_pystalk_exchange_jobs(port):
     greenstalk, pystalk = pytest.importorskip("greenstalk"), pytest.importorskip("pystalk")
     with greenstalk.Client(("127.0.0.1", port)) as green, closing(pystalk.BeanstalkClient("127.0.0.1", port)) as other:

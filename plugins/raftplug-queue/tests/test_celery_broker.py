@@ -83,6 +83,7 @@ def test_options_are_checked_and_passwords_hidden(cluster):
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("threads", "solo"))]
 )
+@pytest.mark.every_commit
 def test_a_worker_runs_canvases_answers_control_and_sends_events(cluster, jobs, workers, tmp_path, pool):
     app = queue_tasks.make(tmp_path, cluster.url, task_default_queue=jobs.tube, result_backend=f"file://{tmp_path}")
     note, total = app.tasks["note"], app.tasks["total"]

@@ -41,6 +41,7 @@ def connect(site):
     return Connection(f"raftplug+{site.url}", transport=queue_tasks.TRANSPORT)
 
 
+@pytest.mark.slow
 def test_a_consumer_gets_a_connection_error_and_then_the_restored_queue(site):
     with connect(site) as connection:
         channel = connection.channel()

@@ -24,6 +24,7 @@ def cluster():
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_quick_starts_run_as_printed(cluster, tmp_path):
     _, python, beanstalkd, _, tasks, celery = cluster.blocks
     for name, text in {"first": python, "tasks": tasks, "last": beanstalkd}.items():

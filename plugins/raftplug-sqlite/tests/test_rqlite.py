@@ -125,7 +125,7 @@ def test_a_query_never_writes(port):
     assert ids(port) == []
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "pretty&timings", "associative"])
 def test_a_large_answer_is_complete(port, options):
     _, large, failed, again = results(port, f"query?{options}", ["select 1", MANY, "oops", MANY])
@@ -192,7 +192,7 @@ def test_any_json_gives_sql_values_or_one_error():
     assert accepted > 50
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "fmt=delete&vacuum&compress", "fmt=sql&tables=t&noleader"])
 def test_a_backup_loads_on_all_nodes(nodes, port, options):
     results(port, "execute", [insert(7)])
@@ -312,7 +312,7 @@ FAMILY = [
 ]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "earlier"),
     [

@@ -57,6 +57,7 @@ def test_a_snapshot_waits_for_no_writer_and_its_write_is_validated(open_one):
     assert writer.execute(ALL).fetchall() == [(1,), (2,), (3,), (9,)]
 
 
+@pytest.mark.slow
 def test_a_snapshot_outlives_its_leader(three, open_one):
     reader = open_one(isolation_level="SNAPSHOT")
     reader.execute(ALL)
@@ -263,6 +264,7 @@ def test_the_dialect_works_with_asyncio(three, open_one):
     assert not transactions(three) and open_one().execute(ALL).fetchall() == [(1,), (4,)]
 
 
+@pytest.mark.slow
 def test_a_group_with_the_rules_of_0_2_0_serves_the_driver():
     def make(directory, node_id):
         machine = Machine(directory, node_id, {})

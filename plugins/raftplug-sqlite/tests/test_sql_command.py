@@ -103,6 +103,7 @@ def test_every_format_keeps_every_value(sql):
     assert sql("dump", "--table", "LOG").count("CREATE") == 1
 
 
+@pytest.mark.slow
 def test_a_group_of_another_machine_is_named():
     with ThreeNodes("kv") as other:
         assert "give --group" in CliRunner().invoke(main, ["sql", "--redis", other.url, "select 1"]).output

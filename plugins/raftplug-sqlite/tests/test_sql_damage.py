@@ -60,7 +60,7 @@ def assert_found_and_repaired(db, use, snapshot):
     assert db.values() == [1] and verify(db)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["", "-wal"])
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damage_is_found_before_any_answer(newest, damage, suffix):

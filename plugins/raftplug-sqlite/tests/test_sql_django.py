@@ -78,6 +78,7 @@ class Plain(unittest.TestCase):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_a_project_survives_its_leader_and_its_tests_leave_the_data_alone(valkey_server, tmp_path):
     def python(*arguments):
         subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)

@@ -162,6 +162,7 @@ def test_a_write_commits_after_a_signal_has_ended_the_entry_of_atomic(tmp_path):
     subprocess.run([sys.executable, "-c", paths + SETUP + INTERRUPTED], cwd=tmp_path, check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_atomic_takes_the_turn_on_entry_unless_an_option_postpones_it(tmp_path):
     subprocess.run([sys.executable, "-c", SETUP + TURNS], cwd=tmp_path, check=True)

@@ -55,6 +55,7 @@ def stale(client, sql):
     return client.read({"op": "query", "sql": sql, "parameters": [], "steps": 10**6}, 30, consistency="stale")["rows"]
 
 
+@pytest.mark.slow
 def test_a_full_disk_in_any_kind_of_write_loses_and_repeats_nothing(tmp_path, disk):
     url, settings = f"memory://{os.urandom(8).hex()}", Settings(election_timeout_ms=100, heartbeat_ms=10)
     node = Node("n1", peers=["n1"], url=url, data_dir=tmp_path, machine="sqlite", bootstrap=True, settings=settings)

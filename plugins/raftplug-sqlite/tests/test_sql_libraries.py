@@ -185,6 +185,7 @@ def test_the_size_of_a_character_class_counts_as_steps(make):
     assert make().errors(insert, steps=100_000) == ["InterruptError"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("key", ["(SLUG(a))", "(b)", "(a) where slug(a) = 'A B'"])
 def test_a_new_version_rebuilds_the_indexes_on_its_functions(make, versions, key):
     versions[2] = [libraries.Function("slug", 1, str.upper)]

@@ -184,6 +184,7 @@ def image(sql):
     return local.serialize("main")
 
 
+@pytest.mark.slow
 def test_a_load_is_all_or_nothing(db):
     good = image("pragma page_size=1024; pragma auto_vacuum=1; create table t(a); insert into t values(5)")
     bad = [

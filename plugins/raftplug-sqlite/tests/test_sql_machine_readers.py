@@ -124,6 +124,7 @@ def test_the_queries_of_one_request_see_one_state_beside_a_writer(three, open_on
     assert together(database, [large], 1000) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays_busy", [False, True])
 def test_a_read_passes_a_statement_only_until_a_replica_has_shown_it(three, open_one, running, monkeypatch, stays_busy):
     reader, impatient = open_one(autocommit=True), open_one(autocommit=True, timeout=0.5)
@@ -163,6 +164,7 @@ def test_within_a_batch_the_last_change_is_that_of_the_last_commit(db, monkeypat
     assert ask(Machine.last_change_query, ()) == db.at.index
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("change", ["install", "snapshot"])
 def test_a_query_gets_the_functions_that_built_its_indexes(db, monkeypatch, change):
     functions = {1: libraries.Function("f", 1, abs), 2: libraries.Function("f", 1, lambda a: -a)}

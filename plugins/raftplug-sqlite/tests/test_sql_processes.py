@@ -12,6 +12,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_quick_start_of_the_driver_runs_as_printed(tmp_path):
     with dev("--nodes", "1") as running:
         text = running.localized(section("sqlite.md"))
@@ -50,5 +51,6 @@ def test_a_forked_child_goes_on_and_an_exit_rolls_back_at_once(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_every_acknowledged_transfer_is_there_once():
     assert sql_bank.run(0)["acknowledged"] > 20

@@ -32,6 +32,7 @@ def test_a_process_that_connects_repeatedly_keeps_its_client_until_an_idle_perio
         assert failed.client._is_closed()
 
 
+@pytest.mark.slow
 def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(tmp_path):
     sqlalchemy = pytest.importorskip("sqlalchemy")
 

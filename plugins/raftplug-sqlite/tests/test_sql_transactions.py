@@ -118,6 +118,7 @@ def test_a_thread_that_must_not_wait_can_roll_back(three, db, endless_leases):
     assert db.execute("select a from t").fetchall() == [(1,)]
 
 
+@pytest.mark.slow
 def test_the_machine_of_a_wrong_group_is_named():
     with ThreeNodes("kv") as nodes:
         for autocommit in (False, True):
@@ -144,6 +145,7 @@ def test_concurrent_writers_lose_no_update(engine, monkeypatch):
         assert sorted(pool.map(count, range(24))) == list(range(1, 25))
 
 
+@pytest.mark.slow
 def test_an_idle_reader_gives_way_and_continues_only_if_its_reads_hold(three, db):
     other = connect(three.client, autocommit=True)
     db.execute("select a from t where a < 5")
@@ -212,6 +214,7 @@ def test_an_alembic_migration_is_all_or_nothing(engine, end, names):
         assert connection.scalar(sa.text("select * from t")) == 1
 
 
+@pytest.mark.slow
 def test_a_full_disk_stops_only_its_replica():
     full = set()
 

@@ -81,6 +81,7 @@ def test_a_node_that_revises_its_guess_keeps_its_port(url, start):
 
 
 @pytest.mark.slow
+@pytest.mark.every_commit
 def test_commands_work_and_the_key_rotates(url, start, tmp_path):
     nodes = [start(id, url) for id in IDS]
     assert append(url) == 1

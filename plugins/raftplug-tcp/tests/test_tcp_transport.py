@@ -141,6 +141,7 @@ def test_a_silent_connection_is_replaced_and_an_idle_one_is_kept(net, monkeypatc
     assert net.gone == []
 
 
+@pytest.mark.slow
 def test_a_name_is_resolved_again_to_all_its_addresses(net, monkeypatch):
     nodes, resolve = [], socket.getaddrinfo
 
@@ -196,6 +197,7 @@ def test_a_rotation_closes_only_the_connections_of_the_retired_key(net):
     assert "key" in net.until(stale.problems)[0]
 
 
+@pytest.mark.slow
 def test_invalid_input_closes_only_its_connection(net):
     a, chance = net.open("a"), random.Random(1)
     b = net.open("b", a)
@@ -234,6 +236,7 @@ def test_frames_survive_any_segmentation(net, monkeypatch):
         assert got == sent
 
 
+@pytest.mark.slow
 def test_strangers_and_clients_cannot_crowd_out_nodes(net, monkeypatch):
     monkeypatch.setattr(transport, "_MOST_FILES", 32)
     a = net.open("a")
@@ -275,6 +278,7 @@ def test_peers_that_do_not_read_take_bounded_memory(net, monkeypatch):
     assert a._buffered == 0
 
 
+@pytest.mark.slow
 def test_certificates_are_verified_both_ways_and_reloaded(net, tmp_path):
     first, second = tmp_path / "1", tmp_path / "2"
     own, other = certify(first), certify(second)

@@ -142,7 +142,7 @@ def test_a_rerun_after_a_lost_answer_reports_no_conflict(group, monkeypatch):
     assert "already has" in succeeded(group.set('{"cents": 5}', "--yes", "--revision", revision)).stdout
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_timers_are_listed_retried_and_discarded(group):
     for seconds in (0, 0, 0, 3600):
         group.account.plan(seconds)
@@ -170,6 +170,7 @@ def test_a_long_key_does_not_widen_the_table_of_timers(capsys):
     assert max(map(len, capsys.readouterr().out.splitlines())) < 150
 
 
+@pytest.mark.slow
 def test_a_bare_class_is_refused(monkeypatch):
     with ThreeNodes(Bare) as three:
         monkeypatch.setattr(options.Target, "connect", lambda target: Lent(three.client))

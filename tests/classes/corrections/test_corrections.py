@@ -181,6 +181,7 @@ def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
         assert repr(encoded(driven, name)) == repr(driven.machine.types.encode(expected)), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "error"),
     [
@@ -223,6 +224,7 @@ def test_a_value_that_does_not_fit_is_refused(single, text, error):
         preview(single, text)
 
 
+@pytest.mark.slow
 def test_any_json_is_either_refused_or_can_be_stored(single):
     names = [name for name, *_ in CONVERSIONS]
     texts = st.sampled_from(["", "1", "NaN", "amount", "tags", "base64", "daily", "x", "y", "2030-01-31", "~set"])
@@ -269,6 +271,7 @@ def test_as_is_applies_only_where_nothing_tells_the_type(single):
     assert repr(values) == repr([Decimal("25.00"), {2030: Decimal(2)}, Decimal(2), [{"k": "v", "n": 1.0}]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_is", [False, True])
 @pytest.mark.parametrize(
     "attributes",

@@ -97,7 +97,7 @@ def node(request, edition, tmp_path):
     driven.machine.store.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "name", "value"),
     [
@@ -113,7 +113,7 @@ def test_stored_nested_objects_gain_an_attribute_with_a_default(edition, node, s
     assert node.read("a", "of_parts", name) == [value] * 2
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", [("# attribute", "self.notes = []"), ("# body", "notes = []")])
 def test_each_nested_object_gets_its_own_container_and_keeps_it_through_a_rollback(edition, node, edit):
     node.restart(edition(*edit))
@@ -142,7 +142,7 @@ def test_a_nested_attribute_without_a_default_is_refused(edition, node, statemen
         node.restart(edition("# attribute", statement))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "text"),
     [
@@ -167,7 +167,7 @@ def test_a_failed_timer_of_a_nested_object_has_its_own_name(edition, node):
     assert [each[1] for each in node.machine.query({calls.FAILED_TIMERS: None})] == ["Part._pay"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["# above", "# below"])
 @pytest.mark.parametrize("delay", ["(10,", "(11,"])
 @pytest.mark.parametrize("passed", [0, 15])
@@ -188,7 +188,7 @@ def test_a_timer_that_may_be_an_edited_one_is_not_set(edition, node, caplog):
     assert node.read("a", "get") == ["fee", "payout"] and "cannot tell which timer App._book" in caplog.text
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("passed", "booked"), [(0, ["interest", "payout"]), (11, ["fee", "interest", "payout"])])
 def test_a_new_attribute_with_the_id_of_an_old_timer_cancels_no_other(edition, node, passed, booked):
     node.sleep(passed)

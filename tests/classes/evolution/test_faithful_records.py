@@ -87,6 +87,7 @@ def test_migrate_sees_the_stored_value_of_a_newly_declared_field(start, row, old
     assert driven.read("a", "read") == [101, 101, 100, 100]
 
 
+@pytest.mark.slow_cases
 def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
     change = "if logged.version() == 1: self.rows[0].cents = 100"  # Other calls would await the migration.
     driven = start(app(DATACLASS, change=change))

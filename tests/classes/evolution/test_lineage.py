@@ -46,7 +46,7 @@ def bank(request, tmp_path):
     driven.machine.store.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_delays(bank, seed):
     chance, names, had = Random(seed), ["fee"], {"fee"}
@@ -68,6 +68,7 @@ def test_a_second_timer_with_the_same_arguments_is_set(bank):
     assert bank.read("a", "get") == ["fee"] * 3
 
 
+@pytest.mark.slow_cases
 def test_a_timer_in_the_place_of_another_is_reported_and_does_not_get_its_id(bank, caplog):
     bank.restart(edition(("tax", 10), kept=["tax"]))
     assert bank.call("a", "waive", "tax") is False

@@ -57,6 +57,7 @@ def test_an_attribute_may_become_a_constant_since_its_stored_value_prevails(grou
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 def test_a_property_that_became_an_attribute_can_be_rolled_back(group):
     old = wallet(more="@property\ndef double(self): return 2 * self.balance", read="self.double")
     group.start(old)
@@ -65,6 +66,7 @@ def test_a_property_that_became_an_attribute_can_be_rolled_back(group):
     assert group.read() == 200
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("new", [lazy("total"), wallet("total", init="self.owner, self.total = None, 0")])
 def test_an_attribute_that_only_a_method_assigns_cannot_be_renamed(group, new):
     group.start(lazy("balance"))
@@ -77,6 +79,7 @@ def test_such_an_attribute_does_not_keep_an_edit_from_adding_another(group):
     assert group.read() == 100
 
 
+@pytest.mark.slow
 def test_an_attribute_that_only_migrate_assigned_cannot_be_renamed(group):
     group.start(wallet())
     group.deploy(wallet(version=2, more=migrate("self.opening = self.balance"), read="self.opening"))
@@ -84,6 +87,7 @@ def test_an_attribute_that_only_migrate_assigned_cannot_be_renamed(group):
     group.refuses(wallet(version=2, init="self.balance = self.fee = self.first = 0", read="self.first"), "opening")
 
 
+@pytest.mark.slow_cases
 def test_a_mangled_name_cannot_move_to_a_base_class(group):
     group.start(lazy("balance", deposit="self.__sum = amount", read="self.__sum"))
     base = "class Base(Replicated):\n    def _keep(self, amount): self.__sum = amount"
@@ -91,6 +95,7 @@ def test_a_mangled_name_cannot_move_to_a_base_class(group):
     group.refuses(moved, "_App__sum")
 
 
+@pytest.mark.slow_cases
 def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
     group.start(wallet(init="self.balance, self.owner = 0, None"))
     group.deploy(wallet(init="self.owner = None", deposit="pass", read="0"))
@@ -127,6 +132,7 @@ SWITCHING = {
 }
 
 
+@pytest.mark.slow_cases
 def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
     group.start(wallet())
     group.refuses(wallet("total", init=BOTH), "move the values in migrate")
@@ -134,7 +140,7 @@ def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
     group.refuses(wallet(**SWITCHING), "move the values in migrate")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "last", [wallet("total", version=3), wallet("total", PROPERTY.replace("_balance", "total"), 3)]
 )
@@ -159,6 +165,7 @@ def test_methods_that_use_only_the_new_name_wait_for_the_migration(group):
     assert group.read() == 100
 
 
+@pytest.mark.slow
 def test_the_version_is_known_in_reads_and_properties():
     kind = class_in(wallet(version=3, read="logged.version()", more="@property\ndef level(self): return self.read()"))
     assert (kind().read(), kind().level) == (3, 3)
@@ -205,12 +212,14 @@ def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group
 NESTED = "class Row(Replicated):"
 
 
+@pytest.mark.slow_cases
 def test_the_attribute_of_a_nested_object_cannot_move_behind_a_property(group):
     group.start(rows(NESTED, "def __init__(self, amount): self.amount = amount", more="rows: list[Row]"))
     body = "def __init__(self, amount): self._amount = amount\n@property\ndef amount(self): return self._amount"
     group.refuses(rows(NESTED, body, more="rows: list[Row]"), r"Row\.amount")
 
 
+@pytest.mark.slow_cases
 def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
     parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
@@ -315,6 +324,7 @@ def test_the_renamed_attribute_of_a_plain_class_is_refused(group, decorator, old
     group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*leaves behind")
 
 
+@pytest.mark.slow_cases
 def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
     group.start(listed("@attrs.define", "amount: int"))
     group.refuses(listed("@attrs.define", "@property\ndef amount(self): return 0"), r"Row\.amount.*property")
@@ -373,6 +383,7 @@ def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
         assert group.read() == [(100, 1), (5, 0)]
 
 
+@pytest.mark.slow_cases
 def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_tell(group):
     group.start(nested(["self.exact = Decimal(amount)"]))
     statements = ["self.exact = Decimal(amount)", "self.new = 0"]
@@ -401,6 +412,7 @@ def test_a_timer_of_such_methods_waits_too(group):
     assert group.read() == 105
 
 
+@pytest.mark.slow_cases
 def test_a_later_version_must_keep_the_step_for_which_the_state_waits(group):
     group.start(wallet())
     step = migrate("if old_version == 1: self.total = self.balance")

@@ -220,6 +220,7 @@ def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, op
     assert graph([each.more for each in subject.rows]) == graph([row(1).more, row(2).more])
 
 
+@pytest.mark.slow_cases
 def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(caplog):
     fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
     kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
@@ -321,7 +322,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves
     assert body_of(copies[0]) == body_of(copies[1])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_its_own(number):
     kinds = row_class("eq"), make_dataclass("Key", ["id"], frozen=True), enum.Enum("Kind", "A B")
@@ -548,6 +549,7 @@ def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
     assert one is other and list(numbers) == [1, 8]
 
 
+@pytest.mark.slow_cases
 def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
     subject = edition("logged.call_later(1, s.a)", methods="ab")()
     for initial in ("", "logged.call_later(2, s.b)"):

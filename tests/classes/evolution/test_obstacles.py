@@ -69,6 +69,7 @@ def test_a_loose_annotation_of_pydantic_starts_while_it_is_unchanged(group):
     assert group.read() == 100
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("form", "words", "step"),
     [
@@ -97,6 +98,7 @@ def test_an_export_has_the_member_for_which_an_alias_stands(group):
     assert stored.state(secrets=False) == {"sums": {"ROSE": 100}}
 
 
+@pytest.mark.slow_cases
 def test_calls_wait_for_a_conversion_which_must_be_complete(group):
     group.start(annotated("int"), protocol=6)
     group.deploy(annotated("str", version=2, more=migrate("self.balance += 0")), upgrades=False)
@@ -121,7 +123,7 @@ SENT = [(f"{RECORDS[form]}\n    vat: int", "vat", "tax") for form in ("frozen", 
 SENT.append(("Row = enum.Flag('Row', 'A B')", "A B", "B A"))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("above", "old", "new"), SENT)
 def test_a_class_can_be_edited_freely_until_a_value_of_it_is_kept(group, above, old, new):
     source = wallet(above=above, more="@replicated\ndef send(self): logged.emit(Row(1))")

@@ -24,6 +24,7 @@ class Converted(Account):
         self.amount = float(self.amount)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "deletes"), [(None, False), ("a", False), ("a", True)])
 def test_each_correction_is_followed_by_another_try(key, deletes):
     def machine(kind):

@@ -93,7 +93,7 @@ def test_a_canary_answers_with_its_values_but_stores_none_and_copies_nothing(cor
     assert answers(fleet, "[s.fee, s.calls, s.rows[0].notes]") == [[7, [], [7]]] * 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_canary_that_is_elected_leaves_no_value(core):
     fleet = Fleet(core, app())
     fleet.deploy(app("s.fee = 5"), canary := fleet.followers[0])
@@ -218,7 +218,7 @@ def test_code_that_cannot_hold_a_shape_differs_and_keeps_its_state(caplog):
     assert "cannot take the shape" in caplog.text
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "tuple", "model"])
 def test_a_stored_object_has_the_values_of_the_shapes_that_it_missed(tmp_path, form, version):
@@ -287,6 +287,7 @@ def test_frequent_edits_do_not_keep_the_sweep_from_forgetting_shapes(tmp_path, m
     assert max(sizes[10:]) <= max(sizes[:10]) + 20 and driven.machine.query({calls.COUNT: None}) == 2
 
 
+@pytest.mark.slow
 def test_a_corrected_migration_of_a_stored_object_can_assign_what_the_correction_adds(tmp_path, monkeypatch):
     monkeypatch.setattr("raftplug.classes.keyed.sweep.OBJECTS_PER_ENTRY", 1)
     driven = Driven(app(), tmp_path)
@@ -331,6 +332,7 @@ def test_a_canary_keeps_no_provisional_value_that_a_call_gave_to_a_new_record(co
     assert answers(fleet, "[row.notes for row in s.rows]", [canary]) == [[[5], [5]]] and not copies(fleet)
 
 
+@pytest.mark.slow
 def test_an_attribute_that_a_pending_upgrade_drops_is_not_taken_for_a_renamed_one(tmp_path):
     driven = Driven(app("s.old = 1"), tmp_path)
     driven.call("a", "run", "s.old += 1")
@@ -340,7 +342,7 @@ def test_an_attribute_that_a_pending_upgrade_drops_is_not_taken_for_a_renamed_on
     assert driven.read("a", "ask", "[s.rows, s.fee]") == [[2], 5]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_running_group_logs_the_usage_of_its_code_once_it_has_protocol_5(core):
     def have_usage():
         return ["usage" in fleet.driver(id).applier.machine.state.interface for id in IDS]

@@ -86,7 +86,7 @@ def rows(tmp_path, monkeypatch):
     rows.store.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_file_that_passes_verification_has_the_right_rows(rows, seed):
     chance, found = Random(seed), 0
@@ -107,6 +107,7 @@ def test_a_file_that_passes_verification_has_the_right_rows(rows, seed):
     assert found > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", [b"key-07p", b"key-060", b"Key-070", b"{ey-070"])
 @pytest.mark.parametrize("use", ["get", "prefetch", "keys", "last_keys", "due"])
 def test_a_flipped_bit_in_an_index_hides_no_row(rows, wrong, use):
@@ -190,6 +191,7 @@ def test_a_filter_has_all_its_keys_and_few_others():
         assert sum(found.lacks(b"new" + key) for key in keys[:1000]) > 950
 
 
+@pytest.mark.slow
 def test_verification_raises_no_alarm_beside_commits_and_erasure(rows):
     for number in range(1, 30):
         rows.table.put(KEYS[number], None, 0, number, b"")

@@ -132,6 +132,7 @@ def test_a_call_beyond_a_limit_changes_nothing(carts, quota, error):
     assert (repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()) == before
 
 
+@pytest.mark.slow
 def test_a_new_group_keeps_its_quota_while_a_member_has_never_run(tmp_path):
     with ExitStack() as stack:
         options = {"url": "memory://absent", "peers": ["a", "b", "c"], "bootstrap": True}
@@ -150,6 +151,7 @@ def test_objects_over_their_quota_can_shrink(carts):
     assert carts.call("b", "add", "tea") == 1
 
 
+@pytest.mark.slow
 def test_an_object_cannot_call_another_one():
     class Caller(Cart):
         @raftplug.replicated
@@ -264,7 +266,7 @@ def test_after_a_full_disk_nothing_is_stored_until_a_reset(carts):
     assert (carts.call("a", "add", "tea"), carts.machine.query({calls.COUNT: None})) == (2, 1)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_read_a_call_and_the_sweep_see_the_same_migration(carts):
     carts.call("a", "add", "tea", 2)
     carts.restart(Cart2)
@@ -318,7 +320,7 @@ def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
     assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["correction", "deletion"])
 def test_a_failed_migration_is_not_reported_for_long_after_its_cause_has_ended(carts, remedy):
     for key in range(60):
@@ -498,7 +500,7 @@ def test_earlier_code_is_refused_for_its_version_even_without_objects(carts):
         carts.restart(Cart)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_edit_gives_all_objects_its_new_attributes_and_new_objects_its_values(carts):
     class Edited(Cart):
         def __init__(self):
@@ -565,7 +567,7 @@ def test_objects_share_one_edition_and_a_snapshot_alone_is_no_checkpoint(carts):
     assert carts.make(Cart).last_checkpoint() is None
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_new_attribute_that_a_call_sets_before_the_upgrade_outlasts_a_restart(carts):
     carts.restart(type("Cart", (Cart2,), {"close": lambda self: setattr(self, "mark", 1), "migrate": None}))
     carts.call("a", "close")
@@ -581,7 +583,7 @@ def test_objects_have_their_rules_and_their_keys_before_any_time_is_logged(carts
     assert carts.apply({calls.RECEIVE: 1})[2] == "b"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_timers_of_a_later_version_wait_in_every_object_through_a_rollback(carts):
     members = {"close": lambda self: logged.call_later(1, self._new), "_new": lambda self: self.add("milk")}
     carts.restart(later := type("Cart", (Cart,), {**members, "version": 2}))

@@ -117,7 +117,7 @@ def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_
     assert blobs.machine.patches.doubtful(after).low == after
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, seed):
     chance, keys = Random(seed), [f"key {number}" for number in range(12)]

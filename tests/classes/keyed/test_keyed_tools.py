@@ -89,6 +89,7 @@ def test_config_check_knows_its_options(registered, tmp_path, option):
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.slow
 def test_three_nodes_keep_the_objects_through_kills():
     with ThreeNodes(raftplug.keyed(Cart), options={"cache_objects": 1}) as three:
         carts = raftplug.objects(Cart, three.client)
@@ -98,6 +99,7 @@ def test_three_nodes_keep_the_objects_through_kills():
         assert carts["a"].count("tea") == 3
 
 
+@pytest.mark.slow
 def test_an_added_group_can_be_keyed(tmp_path):
     with alone(tmp_path / "n", {"a": Cart()}, bootstrap=True), raftplug.Client("memory://tools-n", "a") as client:
         client.add_group("b")

@@ -95,7 +95,7 @@ def test_an_object_that_does_not_fit_fails_alone_until_a_rollback(baskets):
     assert (baskets.read("bob", "summary"), problems(baskets)) == ([["tea"], 1], [])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_transaction_with_an_object_that_does_not_fit_changes_nothing(baskets):
     baskets.restart(basket(MutableLine))
     request = {calls.ATOMICALLY: [{"key": key, "call": ["ring"]} for key in ("alice", "bob")]}
@@ -113,7 +113,7 @@ def test_an_object_that_does_not_fit_can_be_deleted(baskets):
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([[], 0], [], None)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("timer", [("ring_in", 1), ("ring_on_the_clock",)], ids=["timer", "alarm"])
 def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, timer):
     def pass_time(seconds):
@@ -134,7 +134,7 @@ def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, 
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([["tea"], 2], [], None)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine, tags=[]))
@@ -145,7 +145,7 @@ def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets)
     assert (baskets.read("bob", "summary"), problems(baskets), baskets.machine.due()) == ([["tea"], 1], [], None)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(baskets):
     baskets.restart(basket(MutableLine, version=2))
     with pytest.raises(MigrationFailed, match="does not fit"):
@@ -290,7 +290,7 @@ def wallets(tmp_path):
     return driven
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", [DropsStep, ReplacesStep, ChangesHelper, HidesAttribute, EmptiesStep])
 def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
     pieces = wallets.snapshot()
@@ -303,7 +303,7 @@ def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
     assert wallets.read("59", "balance") == 500
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", [AddsStep, MatchesStep])
 def test_a_later_version_that_keeps_the_step_need_not_wait_for_the_sweep(wallets, edit):
     wallets.restart(edit)
@@ -380,6 +380,7 @@ def shop(number, *fields):
     return Shop
 
 
+@pytest.mark.slow
 def test_a_field_that_a_step_uses_must_stay_until_the_sweep_has_ended(tmp_path):
     shops = Driven(shop(1, "euros"), tmp_path)
     shops.call("a", "set_price", 5)

@@ -162,6 +162,7 @@ def test_a_unit_test_has_the_same_calls_timers_and_messages():
     assert testing.emitted(wallets) == [["alice", 10], ["bob", 4], ["alice", -4]]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("is_local", [False, True])
 def test_one_idempotency_key_stands_for_all_the_calls(is_local):
     with nullcontext() if is_local else VirtualCluster(raftplug.keyed(Wallet)) as cluster:
@@ -178,6 +179,7 @@ def test_one_idempotency_key_stands_for_all_the_calls(is_local):
         assert [raftplug.idempotent(wallets, "d").delete("bob") for _ in "12"] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_caller_gets_one_clear_error_for_an_invalid_call():
     with VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets, good = raftplug.objects(Wallet, cluster.client), Call("a", Wallet.add, 1)
@@ -259,6 +261,7 @@ def test_a_request_waits_until_every_member_executes_such_requests():
             assert waiting.result() == (1,)
 
 
+@pytest.mark.slow
 def test_a_corrected_migration_lets_a_retry_run_and_ends_its_report(tmp_path):
     class Broken(Wallet):
         version = 2

@@ -68,6 +68,7 @@ def test_only_handlers_have_the_reserve_and_pass_the_quota(tmp_path):
     assert relay.outcome("call", "a", "send", 1)[0] == "QuotaExceeded"
 
 
+@pytest.mark.slow
 def test_a_worker_needs_no_idempotency_key_for_the_reserve():
     with VirtualCluster(Relay, settings=raftplug.Settings(history_bytes=65_536)) as cluster:
         relay = raftplug.proxy(Relay, cluster.client)

@@ -204,6 +204,7 @@ def test_an_object_that_cannot_be_migrated_keeps_its_timer_and_holds_up_no_other
     assert ids(accounts) == [stuck]
 
 
+@pytest.mark.slow_cases
 def test_code_that_could_not_run_a_failed_timer_is_refused_until_it_is_discarded(driven, key):
     class Edited(Account):
         def _pay(self, invoice, amount, fee):
@@ -233,6 +234,7 @@ def test_a_patch_brings_the_failures_and_removals_that_a_replica_has_missed(tmp_
     assert behind.apply({calls.RETRY_TIMERS: kept})
 
 
+@pytest.mark.slow_cases
 def test_a_rollback_that_withdraws_a_timer_of_init_unlists_its_failure(driven, key):
     class Audited(Account):
         def __init__(self):
@@ -297,7 +299,7 @@ def test_a_malformed_request_changes_nothing(driven, key, selection):
     assert ids(driven) == [id]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_outbox_lists_retries_and_discards_across_pages(key, monkeypatch):
     monkeypatch.setattr("raftplug.classes.ledger.failed_timers._PAGE_BYTES", 1_000)
     with VirtualCluster(raftplug.keyed(Account) if key else Account) as cluster:

@@ -180,7 +180,7 @@ def test_replicas_with_other_code_deliver_the_same(edition):
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("old", KINDS)
 def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
     before = edition(old, "note: str = 'old'")
@@ -239,7 +239,7 @@ def test_a_renamed_exception_arrives_by_its_declared_name(edition):
     assert isinstance(error, app.Declined)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_message_outlasts_its_classes_but_waits_for_a_worker_that_is_as_new_as_the_nodes(edition, is_keyed):
     old, new = edition(), edition(Slip="Bill", GOOD="FINE")

@@ -114,6 +114,7 @@ def sender(name="Letter"):
     return type("Sender", (raftplug.Replicated,), {"send": send, "types": raftplug.Types(mail)})
 
 
+@pytest.mark.slow
 def test_a_message_whose_class_is_gone_fails_the_rehearsal_and_can_be_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr("support.carts.Cart", sender())
     with VirtualCluster(sender("Mail")) as cluster:
@@ -271,6 +272,7 @@ def test_replicas_compare_the_result_in_a_receipt_but_not_the_text_of_an_error()
     assert digest("1") != digest("2") and digest("a") == digest("b")
 
 
+@pytest.mark.slow
 def test_workers_share_the_outbox_of_the_group_and_wait_for_a_deferred_message():
     with VirtualCluster(raftplug.keyed(Post)) as cluster:
         posts = raftplug.objects(Post, cluster.client)

@@ -113,6 +113,7 @@ def test_a_state_that_release_0_6_0_has_filled_gets_its_room_back_and_keeps_its_
     assert ids(shop) == failed
 
 
+@pytest.mark.slow
 def test_an_upgraded_group_frees_its_quota_without_a_call():
     def sizes():
         return [node["sizes"]["state"] for node in cluster.client.status()["nodes"]]
@@ -148,7 +149,7 @@ def test_an_object_that_cannot_be_migrated_keeps_no_other_beyond_the_budget(tmp_
     assert ids(shop) == [stuck, latest]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_restarts_and_caches_do_not_change_which_timers_are_dropped(key, tmp_path, monkeypatch, seed):
     monkeypatch.setattr("raftplug.classes.timer_budget.OBJECT_BYTES", 4_000)

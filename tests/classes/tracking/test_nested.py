@@ -97,6 +97,7 @@ def test_nested_objects_roll_back_have_timers_and_pass_through_snapshots(tmp_pat
     assert len({(each.machine.digest(), each.machine.state_sizes()["state"]) for each in shops}) == 1
 
 
+@pytest.mark.slow
 def test_a_unit_test_and_a_cluster_agree():
     def played(shop):
         with pytest.raises(ValueError, match="1"):
@@ -217,6 +218,7 @@ def test_a_dataclass_with_a_built_in_base_gets_one_clear_error(base, frozen):
         assert earlier.outcome("call", "", "store")[0] == "TypeError"
 
 
+@pytest.mark.slow
 def test_a_cluster_runs_a_class_whose_nested_objects_cannot_be_records():
     with VirtualCluster(Named) as cluster:
         named = raftplug.proxy(Named, cluster.client)

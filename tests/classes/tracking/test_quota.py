@@ -337,6 +337,7 @@ def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
     assert (one.apply(request), full.outcome("apply", request)[0]) == (None, "QuotaExceeded")
 
 
+@pytest.mark.slow
 def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
     free, bound = Driven(Graph), Driven(Graph)
     for each in (free, bound):
@@ -347,6 +348,7 @@ def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
     assert shown(reloaded(bound)) == size
 
 
+@pytest.mark.slow
 def test_a_subclass_of_str_weighs_as_much_as_its_text(tmp_path):
     class Name(str):
         pass

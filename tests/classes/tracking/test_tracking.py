@@ -73,6 +73,7 @@ def compare_random_statements(seed):
         assert b"".join(parts) == expected
 
 
+@pytest.mark.slow
 def test_no_statement_changes_the_state_outside_a_call():
     subject, unchanged = Tracked(), state(Untracked())
     before = snapshot_of(subject)

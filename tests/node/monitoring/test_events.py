@@ -347,6 +347,7 @@ def test_snapshots_members_divergence_and_slowness_are_told_over_a_real_server(
         assert not seen("n1", "slow_apply")
 
 
+@pytest.mark.slow
 def test_whoever_watches_a_node_sees_leadership_move_and_a_peer_fall_silent(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

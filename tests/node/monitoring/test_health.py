@@ -114,7 +114,7 @@ def test_a_chain_expires_with_its_first_certificate_and_authorities_with_their_l
     assert [each.expires for each in expiries(str(both), str(both))] == [soon, late]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["raftplug_http", "raftplug_tcp"])
 def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tmp_path, user):
     pytest.importorskip(user)

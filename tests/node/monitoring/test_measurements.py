@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from raftplug import Client, StateMachine
 from raftplug.core import CommitLatency, Durations
 from raftplug.testing import ThreeNodes
@@ -49,6 +51,7 @@ def test_commit_latency_is_of_entries_that_were_committed_in_their_term() -> Non
     assert latency.total_us == expected > 0
 
 
+@pytest.mark.slow
 def test_the_status_of_a_group_has_the_measurements_of_each_node() -> None:
     with ThreeNodes(Sum) as three:
         for _ in range(20):

@@ -35,6 +35,7 @@ def roles(cluster):
     return leader, *(node for node in cluster.nodes.values() if node is not leader)
 
 
+@pytest.mark.slow
 def test_requests_of_every_origin_are_counted_once_where_they_enter():
     with VirtualCluster(Picky) as cluster:
         leader, follower, other = roles(cluster)
@@ -83,6 +84,7 @@ def test_an_invalid_weight_is_refused_before_it_reaches_a_node(requests):
         pass
 
 
+@pytest.mark.slow
 def test_requests_without_a_quorum_are_errors():
     with VirtualCluster(Picky, settings=Settings(max_pending=4)) as cluster:
         leader, *followers = roles(cluster)

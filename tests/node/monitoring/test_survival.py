@@ -62,6 +62,7 @@ def test_three_nodes_with_a_one_way_link_survive_no_failure(tmp_path, direction,
         assert counts(cluster, client) == (3, 1)
 
 
+@pytest.mark.slow
 def test_a_voter_that_answers_heartbeats_but_gets_no_entries_is_not_counted(tmp_path):
     with Deployment(tmp_path) as cluster:
         client = cluster.start().client()
@@ -77,6 +78,7 @@ def test_a_voter_that_answers_heartbeats_but_gets_no_entries_is_not_counted(tmp_
         assert counts(cluster, client) == (3, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["disk_full", "disk_stuck"])
 def test_a_voter_whose_disk_takes_no_writes_is_not_counted(tmp_path, monkeypatch, code):
     with Deployment(tmp_path) as cluster:
@@ -102,6 +104,7 @@ def test_a_voter_whose_disk_takes_no_writes_is_not_counted(tmp_path, monkeypatch
         assert counts(cluster, client) == (3, 1)
 
 
+@pytest.mark.slow
 def test_a_node_that_refuses_its_peers_key_says_so_through_them(tmp_path):
     with Deployment(tmp_path, key=OLD) as cluster, Client(cluster.url, "a", key=f"{OLD},{NEW}") as before:
         leader, follower = settle(cluster.start(), before)

@@ -90,6 +90,7 @@ def _as_before(item):
     return group, kind, (4).to_bytes(4, "little") + body[4:5] + note
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seconds", [YEAR, -YEAR])
 def test_a_first_leader_with_a_wrong_clock_hands_over_before_it_logs_its_time(core, seconds):
     world = Skewed(core, {"n1": seconds})
@@ -108,6 +109,7 @@ def test_a_first_leader_with_a_wrong_clock_hands_over_before_it_logs_its_time(co
     assert measured == {"n1": pytest.approx(seconds * 10**6, abs=5000), "n3": 0}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seconds", [YEAR, -3600])
 def test_a_write_in_the_turn_of_a_step_gets_the_right_time_and_the_leadership_stays_away(core, seconds):
     world = Skewed(core)
@@ -161,6 +163,7 @@ def test_a_leader_without_a_successor_serves_with_the_time_of_the_majority(core)
     assert world.leader() == "n1" and world.logged() == {0}
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("case", ["all differ", "one is old", "two are old", "one never ran"])
 def test_without_a_majority_for_another_time_the_leader_keeps_serving(core, case):
     ahead = {"n1": YEAR, "n3": -YEAR if case == "all differ" else 0}
@@ -178,6 +181,7 @@ def test_without_a_majority_for_another_time_the_leader_keeps_serving(core, case
     assert ("n1" in world.reports()) == (case != "two are old")
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_put_back_again_and_again_hands_over_ever_more_rarely(core):
     world = Skewed(core, {"n1": YEAR})
     world.settled()
@@ -191,6 +195,7 @@ def test_a_leader_that_is_put_back_again_and_again_hands_over_ever_more_rarely(c
     assert 3 <= world.term() - term <= 7 and world.logged() == {0}
 
 
+@pytest.mark.slow
 def test_a_wrong_clock_asks_for_no_share_of_the_leaders(core):
     world = Skewed(core, {"n1": YEAR}, groups=[f"g{number}" for number in range(12)])
     world.elect()
@@ -201,6 +206,7 @@ def test_a_wrong_clock_asks_for_no_share_of_the_leaders(core):
     assert "n1" not in map(world.leader, world.names)
 
 
+@pytest.mark.slow_cases
 def test_a_failover_waits_for_no_measurement(core):
     world = Skewed(core)
     leader, *_ = world.settled()
@@ -209,6 +215,7 @@ def test_a_failover_waits_for_no_measurement(core):
     assert world.driver(world.leader()).leadership.takes_proposals()
 
 
+@pytest.mark.slow_cases
 def test_a_group_that_logs_no_time_may_be_led_by_a_node_with_a_wrong_clock(core):
     world = Skewed(core, machine=Counter)
     leader = world.elect()
@@ -238,6 +245,7 @@ class Subscription(raftplug.Replicated):
         return self.charges, logged.time()
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_a_year_ahead_fires_no_timer(tmp_path):
     with Deployment(tmp_path, {"a": Subscription}) as site:
         ahead_ms, wall_ms = [0], site.clock.wall_ms
@@ -289,6 +297,7 @@ class Pair:
         self.nodes[target].receive(source, note)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("true_us", [0, 3 * 10**6])
 def test_delay_loss_disorder_and_common_steps_neither_make_nor_hide_a_difference(true_us):
     for seed in range(20):
@@ -348,6 +357,7 @@ def test_drift_is_found_without_a_step():
 _VALUES = st.sampled_from([None, True, "a", 1.5, [], 0, -1, ord("a"), 2**63 - 1, -(2**63), 2**64 - 1])
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200, deadline=None, database=None)
 @given(st.tuples(_VALUES, _VALUES, _VALUES, _VALUES | st.tuples(st.just(ord("a")), st.just(0), _VALUES), _VALUES))
 def test_no_note_raises_or_makes_an_answer_that_cannot_be_sent(fields):

@@ -46,6 +46,7 @@ class Links(World):
         return [each["state"] for each in told if (each["node"], each["peer"]) == (id, peer)]
 
 
+@pytest.mark.slow_cases
 def test_a_peer_that_nobody_hears_is_suspect_then_dead_then_alive_again(core):
     world = Links(core)
     leader, first, second = world.settled()
@@ -82,6 +83,7 @@ def test_an_isolated_node_declares_nobody_dead_and_counts_its_failed_proposals(c
         assert world.driver(id).status()["metrics"]["proposals_failed"] == 1
 
 
+@pytest.mark.slow_cases
 def test_probes_add_no_frames_and_wake_no_group(core):
     world = Links(core)
     leader, *_ = world.settled()
@@ -106,6 +108,7 @@ def test_the_successor_is_elected_at_once_in_one_term(core, quiesce_after_ms, is
         assert not any(world.raft(id).leader is None for id in others)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_late_report_to_a_follower_that_lags_delays_the_election_by_a_round(core, order):
     world = Links(core)
@@ -147,6 +150,7 @@ def test_invalid_rounds_delay_no_election(core):
     world.until(world.leader, 15)
 
 
+@pytest.mark.slow_cases
 def test_a_false_report_to_one_follower_deposes_nobody(core):
     world = Links(core)
     leader, first, _ = world.settled()
@@ -159,6 +163,7 @@ def test_a_false_report_to_one_follower_deposes_nobody(core):
     assert world.states(first, leader) == ["suspect", "alive"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
 def test_with_leases_a_report_shortens_no_wait(core, quiesce_after_ms):
     world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=quiesce_after_ms))
@@ -185,6 +190,7 @@ def test_with_leases_a_successor_waits_a_timeout_after_the_groups_last_contact(c
     world.until(world.leader, 20)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("age_ms", [0, 1100])
 def test_a_client_learns_of_the_new_leader_before_its_retry_timer(core, age_ms):
     world = Links(core)

@@ -62,6 +62,7 @@ def test_a_waiting_request_reveals_the_end_of_an_idle_leader(core, asker):
     world.until(future.done, 70)
 
 
+@pytest.mark.slow_cases
 def test_one_slow_answer_does_not_delay_the_next_failover(core):
     world = Checked(core)
     client = world.client()
@@ -123,6 +124,7 @@ def test_a_flood_of_notes_causes_few_checks_and_no_election(core):
     assert 0 < len(world.checks) <= 2 * 10 and {world.raft(id).term for id in IDS} == {term}
 
 
+@pytest.mark.slow
 def test_with_leases_lateness_shortens_no_wait(core):
     world = Checked(core, lease_ms=400)
     client = world.client()

@@ -62,6 +62,7 @@ def test_idle_nodes_send_each_peer_one_frame_a_second(core):
     assert not world.alarms() and not world.driver(leader).status()["problems"]
 
 
+@pytest.mark.slow_cases
 def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
     world = Resting(core, witnesses=("n3",))
     leader, *_ = world.settled()
@@ -72,7 +73,7 @@ def test_a_member_that_never_campaigns_rests_again_after_it_woke_alone(core):
     assert world.frames_in(2000) == 12 and world.raft(leader).term == term
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_nobody_rests_beside_a_node_that_does_not(core):
     world = Resting(core)
     *_, other = world.settled()
@@ -112,6 +113,7 @@ def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
         assert world.frames_in(2000) == 12, seed
 
 
+@pytest.mark.slow_cases
 def test_status_names_a_node_that_fell_silent_during_a_rest(core):
     world = Resting(core)
     *_, other = world.settled()
@@ -120,6 +122,7 @@ def test_status_names_a_node_that_fell_silent_during_a_rest(core):
     assert [row["id"] for row in world.result(future)["nodes"] if row["liveness"] == "dead"] == [other]
 
 
+@pytest.mark.slow_cases
 def test_requests_for_the_status_end_no_rest(core):
     world = Resting(core)
     world.settled()
@@ -190,7 +193,7 @@ class Counted(Resting):
         return super()._drop(source, target, message)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_parked_watch_costs_only_its_answers(core):
     world = Resting(core, machine=Watched)
     world.settled()

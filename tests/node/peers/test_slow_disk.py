@@ -83,6 +83,7 @@ class Disks(World):
         return max(self.raft(id).term for id in IDS) - self.term
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("sync_ms", [(1500,), (200,), (3000,), (1500, 0)], ids=str)
 def test_a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_write(core, sync_ms):
     world = Disks(core)
@@ -96,6 +97,7 @@ def test_a_leader_with_a_slow_disk_reports_it_and_hands_over_without_failing_a_w
     assert len(set(results)) == len(futures)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others_ms", [150, 300])
 def test_a_much_slower_leader_hands_over_to_disks_that_are_slow_too(core, others_ms, caplog):
     world = Disks(core)
@@ -109,6 +111,7 @@ def test_a_much_slower_leader_hands_over_to_disks_that_are_slow_too(core, others
     assert caplog.text.count("it hands leadership to") == 1
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_notices_the_slow_disk_and_its_recovery_and_then_rests(core):
     world = Disks(core)
     world.run(5000)
@@ -128,6 +131,7 @@ def test_an_idle_cluster_notices_the_slow_disk_and_its_recovery_and_then_rests(c
     assert world.elections() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sync_ms",
     [(0, 1500, 0), (1500, 1500, 0), (1500, 1500, 1500), (600, 300, 300)],
@@ -200,6 +204,7 @@ def test_peers_that_report_nothing_do_not_count_as_fast(core):
     assert world.elections() == 0
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("reluctant", [0, 1])
 def test_a_reluctant_node_is_the_last_choice(core, reluctant):
     world = Disks(core)
@@ -209,6 +214,7 @@ def test_a_reluctant_node_is_the_last_choice(core, reluctant):
     assert world.leader() == world.others[1 - reluctant]
 
 
+@pytest.mark.slow
 def test_a_leadership_that_keeps_coming_back_is_handed_over_ever_more_rarely(core):
     world = Disks(core)
     world.slow_down([world.old], 150)
@@ -219,6 +225,7 @@ def test_a_leadership_that_keeps_coming_back_is_handed_over_ever_more_rarely(cor
     assert 4 <= world.elections() <= 8
 
 
+@pytest.mark.slow
 def test_balancing_gives_no_group_to_a_node_with_a_slow_disk(core):
     world = Disks(core, groups=[f"g{number}" for number in range(12)])
     world.slow_down(["n1"], 200)

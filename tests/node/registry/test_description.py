@@ -38,6 +38,7 @@ def failure(deployment, node):
 # -- machines ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_a_restart_with_another_machine_is_refused_and_names_both(three, end):
     three.until(lambda: three.has_caught_up("n2"))
@@ -78,6 +79,7 @@ def test_a_machine_that_rejects_a_whole_log_without_a_name_is_refused_and_change
         assert nodes.start("n1").nodes["n1"].read(None) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_node_that_joins_with_another_machine_stops_before_it_votes(three):
     node = three.launch("n4", groups={"a": Shredder})
     assert "Ledger" in failure(three, node)
@@ -86,6 +88,7 @@ def test_a_node_that_joins_with_another_machine_stops_before_it_votes(three):
     assert three.until(lambda: three.has_caught_up("n4")) and three.nodes["n4"].read(None) == [1]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("wrong", IDS)
 def test_at_the_founding_the_majority_decides_on_the_machine(tmp_path, wrong):
     with Deployment(tmp_path) as three:
@@ -145,6 +148,7 @@ def test_classes_of_one_name_in_two_plugin_packages_do_not_match():
     assert not MachineName.of(one).matches(MachineName.of(other), {})
 
 
+@pytest.mark.slow
 def test_a_witness_may_have_any_machine(three):
     witness = three.launch("w", groups={"a": Shredder}, bootstrap=False, auto_join=False, join=True)
     three.client().change_members("witness", "w")
@@ -173,7 +177,7 @@ def test_the_description_outlasts_any_number_of_former_members():
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["staging", ""])
 def test_a_new_node_without_the_name_does_not_join_a_named_cluster(prod, name):
     with pytest.raises(WrongDirectory, match="served by the cluster 'prod'"):
@@ -183,11 +187,13 @@ def test_a_new_node_without_the_name_does_not_join_a_named_cluster(prod, name):
         prod.launch("n1", directory="other", cluster=name)
 
 
+@pytest.mark.slow
 def test_a_named_node_does_not_join_a_cluster_without_a_name(three):
     with pytest.raises(WrongDirectory, match="a cluster without a name, not 'staging'"):
         three.launch("s1", peers=["s1"], cluster="staging")
 
 
+@pytest.mark.slow
 def test_a_node_of_another_name_that_was_waiting_stops_when_the_cluster_appears(prod):
     prod.stop()
     waiting = prod.launch("n3", directory="other", cluster="staging")
@@ -197,6 +203,7 @@ def test_a_node_of_another_name_that_was_waiting_stops_when_the_cluster_appears(
     assert prod.until(lambda: prod.has_caught_up("n3"))
 
 
+@pytest.mark.slow
 def test_without_names_a_stranger_joins_with_a_warning(three, caplog):
     with caplog.at_level(logging.WARNING):
         three.start("s1", peers=["s1", "s2", "s3"])
@@ -230,6 +237,7 @@ def test_a_cluster_gains_a_name_and_is_renamed_by_rolling_restarts(three):
     assert [three.nodes[id].status()["cluster"] for id in IDS] == ["prod"] * 3
 
 
+@pytest.mark.slow
 def test_one_misspelt_name_does_not_name_the_cluster(three):
     three.restart("n1", cluster="prd")
     three.client().transfer_leadership("n1")
@@ -254,6 +262,7 @@ def test_copies_of_running_nodes_are_refused(three, flushed):
     assert [three.nodes[id].read(None) for id in IDS] == [[1, 2]] * 3
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_stopped_node_is_refused_once_the_original_runs_again(three):
     three.stop("n1")
     copy = three.copy("n1")

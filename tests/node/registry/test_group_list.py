@@ -62,6 +62,7 @@ def test_a_sole_voter_adds_a_group_by_a_restart(tmp_path):
         assert one.nodes["n1"].propose(2, group="0").result() is None
 
 
+@pytest.mark.slow
 def test_a_misspelt_group_on_one_node_leaves_no_trace(three, caplog):
     three.restart("n1", groups={"a": Ledger, "bb": Ledger})
     three.sleep(3)
@@ -70,6 +71,7 @@ def test_a_misspelt_group_on_one_node_leaves_no_trace(three, caplog):
     assert three.states() == {"a": "active"} and "not started" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_group_with_two_machines_waits_for_a_majority_of_one(three):
     three.restart("n1", groups=BOTH)
     three.restart("n2", groups={"a": Ledger, "b": Journal})
@@ -111,6 +113,7 @@ def test_an_added_group_is_not_founded_again_either(three):
         three.nodes["n1"].read(None, group="b")
 
 
+@pytest.mark.slow
 def test_recover_does_not_found_a_group_that_the_survivor_never_had(three):
     three.restart("n1", groups=BOTH)
     three.stop()
@@ -166,6 +169,7 @@ def test_removing_an_unknown_group_or_the_own_one_is_refused(both):
         both.client().remove_group("a", force=True)
 
 
+@pytest.mark.slow
 def test_members_that_lack_a_group_are_named(both):
     both.restart("n1", groups={"a": Ledger})
     both.sleep(1)
@@ -188,6 +192,7 @@ def test_a_removed_group_causes_no_warning(both, caplog):
     assert "not started" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_one_it_needs(both, tmp_path):
     with Archive(tmp_path / "backup", 2) as archive:
         for group in BOTH:

@@ -96,6 +96,7 @@ def test_frames_of_another_cluster_of_the_same_names_change_nothing(core: Any) -
     assert all(any("another cluster" in reason for reason in ours.nodes[node].refused) for node in IDS)
 
 
+@pytest.mark.slow_cases
 def test_what_an_earlier_founding_of_a_wiped_cluster_said_is_not_obeyed_by_the_next(core: Any) -> None:
     world = World(core)
     world.founded()
@@ -231,6 +232,7 @@ def test_two_nodes_that_each_recover_a_cluster_found_two(core: Any) -> None:
     assert len(ids) == 3 and None not in ids
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_node_that_joins_a_recovered_cluster_takes_its_last_id(core: Any, restarts: bool) -> None:
     world = World(

@@ -24,6 +24,7 @@ def joins_and_votes(site, id):
     assert site.nodes[id].read(None) == ["kept", "later"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [False, True])
 def test_the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start(site, has_snapshot):
     site.start().client().propose("kept")

@@ -84,7 +84,7 @@ def test_two_lost_volumes_found_no_second_cluster(core, evidence):
     assert "founds no cluster" in world.problems(world.first)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_two_lost_volumes_are_no_quorum_and_an_old_one_brings_it_back(core):
     world = Fleet(core)
     old = world.copy(world.second)
@@ -97,6 +97,7 @@ def test_two_lost_volumes_are_no_quorum_and_an_old_one_brings_it_back(core):
     assert world.result(world.read(world.third)) == 7
 
 
+@pytest.mark.slow_cases
 def test_a_directory_that_has_met_the_cluster_never_founds_one(core):
     world = Fleet(core)
     for id in (world.second, world.third):
@@ -109,6 +110,7 @@ def test_a_directory_that_has_met_the_cluster_never_founds_one(core):
     assert world.leader() is None
 
 
+@pytest.mark.slow_cases
 def test_waiting_nodes_join_after_a_recovery_and_removed_ones_do_not(core):
     world = Fleet(core)
     world.change("remove", "n4")
@@ -122,6 +124,7 @@ def test_waiting_nodes_join_after_a_recovery_and_removed_ones_do_not(core):
     assert world.result(world.read(world.third)) == 7
 
 
+@pytest.mark.slow_cases
 def test_a_cluster_whose_volumes_are_all_new_is_founded_again(core):
     world = Fleet(core)
     for id in IDS:
@@ -129,7 +132,7 @@ def test_a_cluster_whose_volumes_are_all_new_is_founded_again(core):
     assert world.result(world.propose(world.elect(), {"add": 1})) == 1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_lost_volume_and_a_new_node_join_all_groups_as_learners_first(core):
     world = Fleet(core, groups=(GROUP, "other"))
     world.hub.records.clear()
@@ -162,6 +165,7 @@ def test_a_replacement_keeps_the_role_though_all_crash_at_each_step(core, role):
     assert (after.voters, after.learners, after.witnesses) == (before.voters, before.learners, before.witnesses)
 
 
+@pytest.mark.slow
 def test_a_member_that_answers_is_not_replaced(core):
     world = Fleet(core)
     before, world.nodes["original"] = world.members(), world.nodes[world.third]
@@ -176,6 +180,7 @@ def test_a_pause_of_the_leader_is_no_silence_of_a_member():
     assert [claims.observe("n1", now).lasted for now in (0, 50, 9_000)] == [0, 50, 150]
 
 
+@pytest.mark.slow_cases
 def test_a_replaced_directory_that_comes_back_stops(core):
     world = Fleet(core)
     id, old = world.third, world.copy(world.third)

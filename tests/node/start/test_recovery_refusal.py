@@ -30,7 +30,7 @@ def files(site):
     return {path: path.read_bytes() for path in (site.root / "n1").rglob("*") if path.is_file()}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["option", "environment", "file"])
 def test_it_refuses_beside_a_quorum_and_changes_nothing(site, source):
     before, config = files(site), site.root / "raftplug.toml"
@@ -60,6 +60,7 @@ def test_it_recovers_soon_if_it_sees_no_quorum_or_is_forced(site, rest):
     assert ("no transport is configured" in told.stderr) == (rest == "no transport")
 
 
+@pytest.mark.slow
 def test_the_configured_name_of_another_cluster_does_not_hide_the_quorum(tmp_path):
     with Deployment(tmp_path, cluster="prod") as site:
         site.start().client().propose("kept", 30)

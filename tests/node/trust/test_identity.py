@@ -53,6 +53,7 @@ def test_the_disk_remembers_the_latest_life_of_every_other_node(world: World) ->
         assert world.knows(id, id) is None
 
 
+@pytest.mark.slow_cases
 def test_a_restarted_node_is_heard_at_once(world: World) -> None:
     for _ in range(3):
         world.restart("n1")
@@ -124,6 +125,7 @@ class SameInbox:
         return [message for _, target, message in new if target == "n1"]
 
 
+@pytest.mark.slow_cases
 def test_an_old_frame_that_is_said_again_stops_nobody_who_lives_now(world: World) -> None:
     before = [message for source, target, message in world.said if (source, target) == ("n1", "n2")]
     world.restart("n1")
@@ -199,6 +201,7 @@ def test_who_was_not_heard_for_many_lives_and_whose_first_frames_are_lost_is_ask
     assert world.result(world.propose("n1", 1, group=world.names[0])) == 1
 
 
+@pytest.mark.slow_cases
 def test_two_who_do_not_believe_each_other_do_not_go_on_about_it(world: World) -> None:
     """Both directories are older than what the other one has heard."""
     older = {id: world.copy(id) for id in ("n1", "n2")}

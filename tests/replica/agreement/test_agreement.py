@@ -135,6 +135,7 @@ def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
     assert taken == [0, 0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow_cases
 def test_a_strict_answer_follows_its_committed_seal(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     assert fleet.add(1) == 1
@@ -386,6 +387,7 @@ def test_a_record_that_can_be_neither_written_nor_marked_holds_answers_until_the
     assert fleet.acts() == [Act.GRANT, Act.REVOKE, Act.SEAL]
 
 
+@pytest.mark.slow_cases
 def test_lists_that_vary_in_order_survive_edits_without_snapshots(core):
     chance = random.Random(1)
     fleet = Fleet(core, lambda: Plain(shows=lambda value: chance.sample(range(20), 20)))
@@ -452,6 +454,7 @@ def test_a_verdict_outlasts_a_restart_though_the_wrong_state_is_saved(core, on_d
     assert fleet.values() == [1, 1, 1]
 
 
+@pytest.mark.slow_cases
 def test_the_last_member_with_the_right_state_is_not_removed(core):
     fleet = Fleet(core, Plain)
     fleet.deploy(lambda: Plain("new", 2), fleet.followers[0])
@@ -500,7 +503,7 @@ def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core)
     assert fleet.add(["add", 1]) == 301 and not any(map(fleet.problems, IDS))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
     @dataclass(frozen=frozen)

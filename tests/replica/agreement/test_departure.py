@@ -66,6 +66,7 @@ class Streaming(Bank):
         self.value = int(b"".join(pieces))
 
 
+@pytest.mark.slow_cases
 def test_a_member_that_makes_its_last_snapshot_helps_to_commit_nothing(core):
     fleet = Fleet(core)
     one, two = fleet.followers

@@ -46,7 +46,7 @@ def as_release_040():
     return mock.patch("raftplug.replica.assembly.identity_of", earlier)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
@@ -89,6 +89,7 @@ def test_a_used_part_is_granted_and_then_asked_for(core):
     assert fleet.values() == [2 * USING] * 3
 
 
+@pytest.mark.slow_cases
 def test_an_upgrade_after_a_power_loss_needs_no_code_and_renews_the_grant(core):
     with as_release_040():
         fleet = Fleet(core, Converting)

@@ -289,6 +289,7 @@ def test_the_one_replica_that_has_diverged_is_named_on_it_and_on_the_leader(worl
     assert any(odd in each and event["digest"] in each and str(event["index"]) in each for each in problems)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_a_diverged_replica_serves_nothing_and_the_others_go_on(world: World) -> None:
     leader = world.elect()
@@ -342,6 +343,7 @@ def test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again(core: A
     assert world.result(world.read(honest)) == world.machines[honest].value
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more(world: World) -> None:
     leader = world.elect()

@@ -233,6 +233,7 @@ def test_a_record_is_incomplete_after_a_process_that_did_not_write_it(core: Any)
         world.result(world.read("n1", consistency=STALE))
 
 
+@pytest.mark.slow_cases
 def test_the_record_of_another_log_is_dropped(core: Any) -> None:
     world, other = added(core, 1, 2), added(core, 7, 8)
     file_of(world, "n1").replace(file_of(other, "n1").read(), True)
@@ -318,6 +319,7 @@ class Quiet:
         return Tracking.of(self)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", [{"factor": 2}, {"on_tick": 2}])
 @pytest.mark.usefixtures("protocol_2")
 def test_the_effects_of_a_tracked_machine_are_part_of_the_outcome(core: Any, edit: dict[str, int]) -> None:

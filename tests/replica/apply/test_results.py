@@ -359,7 +359,7 @@ def test_a_result_that_cannot_be_delivered_is_told_as_such_to_everybody(core: An
     assert [code for code, _ in batches] == [FAILED, UNDELIVERABLE]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("over", [0, 1])
 def test_the_largest_result_is_delivered_to_everybody_or_to_nobody(core: Any, over: int) -> None:
     world = World(core, machine=Large)
@@ -635,7 +635,7 @@ class Pends(Duck):
         yield from left
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Duck, Takes, Makes, Both, Streams, Pends])
 def test_a_machine_need_have_no_method_that_is_optional(core: Any, kind: Any) -> None:
     """As a replica of little-raft's API, and as one of a node."""

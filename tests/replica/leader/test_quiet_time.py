@@ -97,11 +97,12 @@ def test_a_single_node_logs_the_time_when_it_stops():
     assert 0 <= lost_by(EVENTS["leader restarts"], has_timer=False, is_alone=True) < 15
 
 
+@pytest.mark.slow
 def test_a_crash_of_all_nodes_delays_a_timer_by_the_outage_and_minutes():
     assert 3600 <= lost_by(lose_power, has_timer=True) < 3600 + 200
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("has_timer", [True, False])
 def test_an_idle_group_logs_only_for_a_timer_and_rarely(has_timer):
     with VirtualCluster(Trial) as cluster:

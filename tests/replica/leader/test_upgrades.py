@@ -64,6 +64,7 @@ def make_old(node):
     node.tap(lambda _, items: [(*each[:2], b"") if each[1] == NODE_HEARTBEAT else each for each in items], None)
 
 
+@pytest.mark.slow_cases
 def test_a_closed_session_is_dropped_everywhere_unless_it_has_a_name(core, has_seals):
     world = World(core)
     world.elect()
@@ -107,6 +108,7 @@ def test_the_protocol_rises_only_when_the_last_member_is_upgraded(core):
     assert "too old" in world.driver(leader).status()["problems"][0]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_protocol_2_begins_with_an_entry_that_release_892cfac_refuses(core):
     world = World(core)
@@ -125,6 +127,7 @@ def test_protocol_2_begins_with_an_entry_that_release_892cfac_refuses(core):
     )
 
 
+@pytest.mark.slow_cases
 def test_seals_begin_behind_a_fence_when_the_last_member_is_upgraded(core):
     world = World(core, settings=Settings(snapshot_entries=0))
     make_old(world.nodes["n3"])
@@ -152,7 +155,7 @@ def test_a_newer_snapshot_layout_is_refused_by_name():
         Reader(StoredSnapshot(1, 1, 0, len(data), 1, bytes(32)), lambda number: data)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_serial_numbers_grow_over_each_restore_of_one_backup(core):
     world = World(core, machine=Tokens)
     leader = world.elect()
@@ -182,7 +185,7 @@ def test_an_epoch_begins_once_per_restore_and_never_goes_back():
     assert Protocol.in_tick(new_epoch(2**62, restoring=False).encode()).epoch < 2**53
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_deadline_passes_though_leaders_change_and_never_early(core):
     world = World(core, machine=Tokens)
     leader = world.elect()
@@ -227,7 +230,7 @@ def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
     assert not world.driver(leader).status()["problems"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("has_run", [False, True])
 def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_run):
     world = World(core, machine=Tokens)
@@ -282,7 +285,7 @@ class Counted(Replicated):
         self.count += 1
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_class_follows_the_earlier_rules_until_every_member_has_the_present_ones(core):
     def rules():
         world.result(world.propose(world.elect(), ["add"]))
@@ -300,6 +303,7 @@ def test_a_class_follows_the_earlier_rules_until_every_member_has_the_present_on
     assert rules() == [True] * 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("supported", [4, 5, 6])
 def test_a_class_gets_the_latest_rules_that_every_member_has(core, supported):
     with patch("raftplug.wire.releases.SUPPORTED", supported):

@@ -28,6 +28,7 @@ def test_a_live_voter_stays_while_another_is_dead(three, action, id, dead_for):
     assert three.client().change_members(action, "n3")["voters"] == ["n1", "n2"]
 
 
+@pytest.mark.slow
 def test_a_refused_change_is_not_made_when_the_dead_voter_returns(three):
     three.kill("n3")
     with pytest.raises(InvalidArgument, match="no working quorum"):
@@ -36,6 +37,7 @@ def test_a_refused_change_is_not_made_when_the_dead_voter_returns(three):
     assert three.voters() == list(IDS)
 
 
+@pytest.mark.slow
 def test_a_voter_that_waits_on_a_new_volume_counts_as_dead(three):
     three.replace_volume("n3", bootstrap=False, auto_join=False, join=True)
     with pytest.raises(InvalidArgument, match="no working quorum: n3"):
@@ -54,6 +56,7 @@ def test_a_quiesced_group_that_is_whole_takes_the_change(three):
     assert three.client().change_members("remove", "n2")["voters"] == ["n1", "n3"]
 
 
+@pytest.mark.slow
 def test_force_makes_the_change(three):
     three.kill("n3")
     three.sleep(2)
@@ -77,6 +80,7 @@ def test_a_dry_run_gives_the_verdict_and_changes_nothing(three):
     assert three.voters() == list(IDS)
 
 
+@pytest.mark.slow
 def test_adding_or_replacing_with_a_node_that_never_runs_keeps_the_quorum(three):
     three.kill("n3")
     three.client().change_members("add", "n8")
@@ -86,6 +90,7 @@ def test_adding_or_replacing_with_a_node_that_never_runs_keeps_the_quorum(three)
     assert three.client().members()["voters"] == list(IDS)
 
 
+@pytest.mark.slow
 def test_the_last_live_voter_that_may_lead_stays(three):
     for id in ("w1", "w2"):
         three.start(id, bootstrap=False, auto_join=False, join=True)
@@ -98,7 +103,7 @@ def test_the_last_live_voter_that_may_lead_stays(three):
         three.client().change_members("remove", "n1")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["demote", "learn"])
 def test_a_learner_that_is_demoted_before_it_has_caught_up_never_votes(three, action):
     three.client().change_members("add", "n4")

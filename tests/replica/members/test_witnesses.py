@@ -80,6 +80,7 @@ def change(world: World, action: str, *ids: str) -> Any:
     return world.result(future)
 
 
+@pytest.mark.slow_cases
 def test_a_witness_executes_nothing_and_its_log_is_compacted(world: World) -> None:
     add_to(world, 50)
     world.until(lambda: driver(world).applied >= 50 and driver(world).raft.snapshot_index >= 40)
@@ -146,6 +147,7 @@ def test_the_last_voter_that_may_lead_cannot_leave(world: World) -> None:
         change(world, "remove", "n1", "n2")
 
 
+@pytest.mark.slow_cases
 def test_a_witness_that_is_added_again_as_another_member_needs_another_directory(world: World) -> None:
     add_to(world, 30)
     world.until(lambda: driver(world).raft.snapshot_index > 0)

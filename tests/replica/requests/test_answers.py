@@ -75,6 +75,7 @@ def others_of(id: str) -> list[str]:
     return [each for each in IDS if each != id]
 
 
+@pytest.mark.slow_cases
 def test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over(core: Any) -> None:
     """It may be in the snapshot: the deposed leader cannot see."""
     world = World(core, settings=Settings(snapshot_entries=10, keep_entries=0))
@@ -127,6 +128,7 @@ def test_the_rejection_by_another_directory_confirms_no_read(core: Any) -> None:
     assert not future.done() or isinstance(error_of(future), Unavailable)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("protocol_2")
 def test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong(core: Any) -> None:
     world = SlowWorld(core, settings=Settings(digest_entries=10), machine=SlowDigested)
@@ -238,6 +240,7 @@ def test_when_a_node_stops_a_read_that_looks_at_the_machine_ends(core: Any) -> N
     world.release()
 
 
+@pytest.mark.slow_cases
 def test_a_read_that_looks_at_the_machine_ends_at_its_deadline(core: Any) -> None:
     world = SlowWorld(core)
     leader = world.make_slow()
@@ -249,6 +252,7 @@ def test_a_read_that_looks_at_the_machine_ends_at_its_deadline(core: Any) -> Non
     assert all(isinstance(error_of(each), Unavailable) for each in (looking, waiting))
 
 
+@pytest.mark.slow_cases
 def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken(world: World) -> None:
     leader = world.elect()
     other = others_of(leader)[0]
@@ -322,6 +326,7 @@ def test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown(wo
     assert isinstance(error_of(own), NotLeader)
 
 
+@pytest.mark.slow
 def test_no_field_of_a_request_or_reply_stops_a_replica(core):
     """The compiled core checks annotated types, which must not turn a peer's odd value into a TypeError."""
     world = World(core)

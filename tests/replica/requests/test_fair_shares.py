@@ -29,6 +29,7 @@ def started(core, **options):
     return world, leader, next(id for id in IDS if id != leader)
 
 
+@pytest.mark.slow_cases
 def test_a_backlog_of_stale_reads_is_served_in_order_and_delays_no_write(core):
     world, leader, _ = started(core)
     served = []
@@ -55,7 +56,7 @@ def deferring(core):
     return *started(core, machine=Reports), asked
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on(core):
     world, leader, follower, asked = deferring(core)
     patient = call(world, follower, "remote", codec.encode(1))
@@ -122,6 +123,7 @@ class Full(Counter):
         return Wait("never")
 
 
+@pytest.mark.slow_cases
 def test_the_leaders_limits_bind_every_replica_and_outlast_the_log(core):
     settings = Settings(max_state_bytes=1_000, history_bytes=7, snapshot_entries=2)
     world, leader, follower = started(core, machine=Full, settings=settings)
@@ -146,6 +148,7 @@ class Unmeasured:
         self.text = text
 
 
+@pytest.mark.slow_cases
 def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_quota(core):
     world, leader, _ = started(core, machine=Unmeasured, settings=Settings(max_state_bytes=2_000, snapshot_entries=2))
     for text, codes in [("x" * 5_000, ["quota_reached"]), ("", [])]:
@@ -155,6 +158,7 @@ def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_qu
         assert [each["code"] for each in world.driver(leader).status()["problem_details"]] == codes
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", [("wait", codec.encode(bytes(600))), ("read", id, STALE, 600)])
 def test_queries_are_refused_beyond_their_bytes_until_there_is_room_again(core, arguments):
     world, leader, _ = started(core, machine=Full, settings=Settings(max_uncommitted_bytes=1_000))

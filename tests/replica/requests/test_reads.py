@@ -29,6 +29,7 @@ def test_followers_and_learners_answer_linearizably(tmp_path: Path) -> None:
         assert client.members()["learners"] == ["n4"]
 
 
+@pytest.mark.slow
 def test_reads_that_come_together_share_a_round() -> None:
     with virtually_leading() as (_, node):
         node.read(GET)

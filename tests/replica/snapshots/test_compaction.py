@@ -45,7 +45,7 @@ def write(world, count):
     return sum(name == "raftplug_snapshot" and event["node"] == leader for name, event in world.events), largest
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
 def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(core, state, interval):
     world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))

@@ -122,6 +122,7 @@ def test_a_member_that_lacks_the_deletion_does_not_begin(single):
     assert single.answers(index + 1, count=3) == ["it is catching up"] * 3
 
 
+@pytest.mark.slow_cases
 def test_a_member_that_is_copying_a_snapshot_does_not_begin(single):
     follower = single.followers[0]
     index = single.move(SECRET)
@@ -142,6 +143,7 @@ def test_the_file_of_keyed_objects_is_rewritten_before_the_erasure_is_complete(k
     assert not files_have_secret(tmp_path / keyed.first)
 
 
+@pytest.mark.slow_cases
 def test_an_erasure_names_the_reader_that_prevents_the_rewrite(keyed):
     reader = keyed.machines[keyed.first].store.file.open_reader()
     answers = keyed.answers(keyed.driver(keyed.first).applied, count=3)
@@ -149,11 +151,13 @@ def test_an_erasure_names_the_reader_that_prevents_the_rewrite(keyed):
     assert "cannot rewrite the file of its objects yet: a snapshot or an export" in answers[-1]
 
 
+@pytest.mark.slow
 def test_a_witness_erases_its_log(keyed):
     assert keyed.answers(keyed.driver(keyed.first).applied, "n3")[-1] is None
     assert not any(SECRET.encode() in row for row in keyed.stored("log", "n3"))
 
 
+@pytest.mark.slow
 def test_the_check_before_an_erasure_changes_nothing(single):
     single.move(SECRET)
     before = single.stored("piece") | single.stored("log")

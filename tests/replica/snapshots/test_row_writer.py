@@ -130,7 +130,7 @@ def test_a_crash_at_any_step_leaves_one_whole_checkpoint(fleet, step):
     fleet.until(lambda: len({machine.digest() for machine in fleet.machines.values()}) == 1)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_full_disk_stops_an_idle_replica_which_then_rebuilds_its_state(fleet):
     before = fleet.checkpoints.index
     fleet.freeze()
@@ -162,6 +162,7 @@ def test_a_read_that_meets_the_full_disk_first_is_refused_as_by_a_stopped_replic
     fleet.until(lambda: fleet.has(Status.OUT_OF_SPACE, fleet.first))
 
 
+@pytest.mark.slow
 def test_a_query_that_raises_out_of_space_itself_has_failed(fleet):
     driver, future = fleet.driver(fleet.first), Future()
 
@@ -209,7 +210,7 @@ def test_without_a_thread_the_loop_writes_the_rows(fleet):
     fleet.until(lambda: fleet.checkpoints.index > before)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
     monkeypatch.setattr(fleet.store, "_most_bytes", 8_000)
     fleet.is_slow = True
@@ -219,7 +220,7 @@ def test_a_large_memtable_ends_the_delay(fleet, monkeypatch):
     assert fleet.jobs
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_changed_objects_are_encoded_a_few_at_a_time(fleet, monkeypatch):
     machine, changed = fleet.machines[fleet.first], []
     begin_checkpoint = machine.begin_checkpoint

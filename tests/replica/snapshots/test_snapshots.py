@@ -130,6 +130,7 @@ def test_an_offer_that_cannot_be_is_refused(change: dict[str, Any]) -> None:
         snapshot_format.checked(StoredSnapshot(**{**good, **change}))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=80))
 def test_bytes_that_are_no_piece_are_refused(body: bytes) -> None:
     with pytest.raises(MalformedMessage):
@@ -308,6 +309,7 @@ def kinds(world: World, id: str) -> list[str]:
     return [each["kind"] for name, each in world.events if name == "raftplug_snapshot" and each["node"] == id]
 
 
+@pytest.mark.slow_cases
 def test_each_piece_is_asked_for_once_and_no_more_than_the_window_at_a_time(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     caught_up(world, lagging)
@@ -332,7 +334,7 @@ def test_lost_pieces_are_asked_for_again(core: Any) -> None:
     assert not to_lose and len(traffic.numbers(lagging)) > len(set(traffic.numbers(lagging)))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     chance = random.Random(5)
@@ -346,7 +348,7 @@ def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
     assert any("damaged snapshot piece" in reason for reason in world.nodes[lagging].refused)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     forged: list[int] = []
@@ -370,6 +372,7 @@ def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -
     nothing_is_left(world, lagging)
 
 
+@pytest.mark.slow_cases
 def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     have = in_the_middle(world, lagging).have
@@ -420,7 +423,7 @@ def test_a_fetch_goes_on_while_another_leader_offers_another_snapshot(core: Any)
     assert {whom for who, whom, _ in traffic.asked if who == lagging} == {old}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any) -> None:
     """A leader that is fast must not keep away for ever who fetches slowly."""
     world, traffic, leader, lagging = behind(core)
@@ -577,7 +580,7 @@ def test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk(c
     nothing_is_left(world, lagging)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other(core: Any) -> None:
     later = replace(SMALL, snapshot_entries=SMALL.snapshot_entries + 2)  # The fence and the grant add no data.
     world = Slow.world = World(core, settings=later, machine=Slow)
@@ -606,6 +609,7 @@ def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_othe
     caught_up(world, other)
 
 
+@pytest.mark.slow_cases
 def test_any_number_may_fetch_at_once_each_at_its_own_pace(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     caught_up(world, lagging)
@@ -654,6 +658,7 @@ def back_up(world: World, client: ClientLoop, node: str) -> Download:
     return download
 
 
+@pytest.mark.slow_cases
 def test_backups_one_after_the_other_do_not_wait(core: Any) -> None:
     world = World(core, settings=SMALL)
     leader, client = world.elect(), world.client()
@@ -717,6 +722,7 @@ def test_transitions_go_on_while_a_snapshot_is_written_and_are_not_in_it(core: A
     assert world.machines[leader].value == 30
 
 
+@pytest.mark.slow_cases
 def test_a_machine_that_streams_is_restored_by_what_it_streamed(core: Any) -> None:
     world, _, _, lagging = behind(core, machine=Streaming)
     caught_up(world, lagging)
@@ -748,6 +754,7 @@ def test_a_machine_whose_stream_fails_is_told_of_and_costs_nothing_but_space(cor
     assert world.raft(leader).log.base_index == 0
 
 
+@pytest.mark.slow_cases
 def test_an_offer_to_a_machine_that_takes_no_snapshots_changes_nothing(core: Any) -> None:
     world, _, leader, lagging = behind(core)
     driver = world.nodes[lagging].drivers[GROUP]
@@ -892,6 +899,7 @@ def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core
     assert not any(name == "raftplug_diverged" for name, _ in world.events)
 
 
+@pytest.mark.slow_cases
 def test_a_transition_that_a_machine_on_disk_has_is_not_executed_again_for_who_repeats_it(core: Any) -> None:
     world = DiskWorld(core, Settings(snapshot_entries=0))
     world.elect()
