@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-DEVELOPERS_EXTRAS = {"test", "lint", "docs", "bench", "mutation"}
+DEVELOPERS_EXTRAS = {"test", "test-slow", "lint", "docs", "bench", "mutation"}
 SUPPORTED = {"alembic", "attrs", "flask", "gevent", "pydantic", "tenacity", "wrapt"}
 
 

@@ -22,7 +22,7 @@ jobs:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     container: python:3.11-bookworm # The scripts install Debian's packages.
-    timeout-minutes: 60
+    timeout-minutes: 40
     steps:
       - uses: actions/checkout@v7
       - uses: mamba-org/setup-micromamba@v3
@@ -35,18 +35,19 @@ jobs:
       image: python:3.11-bookworm
       # Privileged for network and mount namespaces.  The seeded searches are faster if they fit in shared memory.
       options: --privileged --shm-size=2g
-    timeout-minutes: 360
+    timeout-minutes: ${{ matrix.minutes }}
     strategy:
       fail-fast: false
       matrix:
-        steps:
-          - without_a_server newest_python lowest_versions
-          - seeds
-          - searches
-          - oracles foreign_suites earlier_releases previous_release
-          - windows arm64 macos frozen
-          - scenarios wagtail
-          - mutants
+        include:
+          - { minutes: 90, steps: slow }
+          - { minutes: 60, steps: pythons without_a_server newest_python lowest_versions }
+          - { minutes: 50, steps: seeds }
+          - { minutes: 60, steps: searches }
+          - { minutes: 90, steps: oracles foreign_suites earlier_releases previous_release }
+          - { minutes: 45, steps: windows arm64 macos frozen }
+          - { minutes: 90, steps: scenarios wagtail }
+          - { minutes: 120, steps: mutants }
     steps:
       - uses: actions/checkout@v7
         with:
@@ -58,6 +59,7 @@ jobs:
     if: startsWith(github.ref, 'refs/tags/') || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container: python:3.11-bookworm
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$PWD" && .ci/release
@@ -69,6 +71,7 @@ jobs:
   wheels: # Compiled, for the other Pythons and platforms.
     if: startsWith(github.ref, 'refs/tags/') || github.event_name == 'workflow_dispatch'
     runs-on: ${{ matrix.os }}
+    timeout-minutes: 120 # Each Python compiles the core with -O3.
     strategy:
       matrix:
         os: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]

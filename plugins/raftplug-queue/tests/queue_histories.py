@@ -93,8 +93,10 @@ def run(seed, seconds=30):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--start", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=100)
     logging.disable(logging.WARNING)
-    for seed in range(parser.parse_args().seeds):
+    given = parser.parse_args()
+    for seed in range(given.start, given.start + given.seeds):
         print(f"seed {seed}:", end=" ", flush=True)
         print(run(seed), "jobs finished")
