@@ -5,6 +5,7 @@ from contextlib import closing, suppress
 import pytest
 from raftplug_sqlite import connect, sharing
 
+from raftplug import Node
 from raftplug.client.restore import restore
 from raftplug.testing import ThreeNodes
 from support.deployment import Deployment
@@ -54,3 +55,17 @@ def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(t
             site.nodes["n1"] = site.launch("n1", directory)
             assert [run("select x from t") for _ in range(2)] == [None, value]
         engine.dispose()
+
+
+def test_a_new_connection_to_a_node_has_its_rotated_key(tmp_path):
+    groups = {"default": "sqlite"}
+    with (
+        Node(
+            "n1", peers=["n1"], url="memory://rotated", data_dir=tmp_path, bootstrap=True, groups=groups, key="a" * 16
+        ) as node,
+        closing(connect(node)) as before,
+    ):
+        assert before.execute("SELECT 1").fetchall() == [(1,)]
+        node.rotate_key("b" * 16)
+        with closing(connect(node)) as after:
+            assert after.execute("SELECT 2").fetchall() == [(2,)]

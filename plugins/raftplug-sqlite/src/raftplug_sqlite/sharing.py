@@ -104,7 +104,9 @@ def share(user: object, url: str | list[str] | Node, group: str, options: dict[s
     if sys.is_finalizing():  # A frozen thread may hold the mutex.
         raise Unavailable("the process is exiting")
     variables = sorted((name, os.environ[name]) for name in os.environ if name.startswith("RAFTPLUG_"))
-    key: Hashable = (_frozen(url), group, _frozen([*sorted(options.items()), *variables]))
+    given = {**url.client_options(), **options} if isinstance(url, Node) else {"url": url, **options}
+    cluster_key = _frozen(given.get("key"))  # A node's changes with each rotation.
+    key: Hashable = (_frozen(url), group, cluster_key, _frozen([*sorted(options.items()), *variables]))
     try:
         hash(key)
     except TypeError:
@@ -112,7 +114,6 @@ def share(user: object, url: str | list[str] | Node, group: str, options: dict[s
     forks.notice()
     with _mutex:
         if (shared := _shared.get(key)) is None:
-            given = {**url.client_options(), **options} if isinstance(url, Node) else {"url": url, **options}
             shared = _shared[key] = Shared(Client(**{**given, "group": group}), key)
         shared.users.add(user)
         return shared
