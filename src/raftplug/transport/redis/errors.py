@@ -8,6 +8,7 @@ password.
 from __future__ import annotations
 
 import errno
+import re
 import socket
 import ssl
 from typing import Any, Final
@@ -35,6 +36,12 @@ _CLIENT_CERTIFICATE: Final = (
     "the server requires a TLS client certificate that it trusts: give ssl_certfile, ssl_keyfile"
 )
 _NOT_TRUSTED: Final = "its TLS certificate is not trusted: "
+_HOW_TO_TRUST: Final = "; give its CA's file as ssl_ca_certs, or skip the verification with ssl_cert_reqs=none"
+_UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)  # OpenSSL's codes for a chain that is self-signed or incomplete.
+BAD_TLS_FILE: Final = "; it must be in PEM format, and an encrypted key needs its ssl_password"
+_SERVER_SAYS: Final = "the server says: "
+_NO_HELLO: Final = re.compile(r"(unknown|unsupported) command\W+HELLO", re.IGNORECASE)
+_ECHOED_CHARACTERS: Final = 6  # A server may shorten what it repeats, so a password is recognized by its beginning.
 
 # Error replies by their first word.
 _REPLIES: Final = {
@@ -75,6 +82,7 @@ _LASTING: Final = (
     OTHER_MACHINE.partition("{host}")[2],
     _TLS,
     _NOT_TRUSTED,
+    BAD_TLS_FILE,
     *_ACCESS_DENIED,
 )
 
@@ -99,7 +107,7 @@ def reply_text(text: str, key: bytes = b"the key") -> str:
     for part, meaning in _REPLIES_BY_PART.items():
         if part in text:
             return meaning.format(key=name)
-    return _REPLIES.get(text.partition(" ")[0], "the server says: {text}").format(key=name, text=text)
+    return _REPLIES.get(text.partition(" ")[0], _SERVER_SAYS + "{text}").format(key=name, text=text)
 
 
 def os_text(error: OSError) -> str:
@@ -107,7 +115,7 @@ def os_text(error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
         return REFUSED
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _NOT_TRUSTED + error.verify_message
+        return _NOT_TRUSTED + error.verify_message + (_HOW_TO_TRUST if error.verify_code in _UNKNOWN_ISSUER else "")
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return _CLOSED  # Also from a proxy whose server is not up yet.
     if isinstance(error, ssl.SSLError):
@@ -148,8 +156,10 @@ def connect_text(error: BaseException, has_password: bool) -> str:
         return NO_REDIS
     if isinstance(error, redis.TimeoutError):
         return os_text(TimeoutError())
+    if _NO_HELLO.search(text):
+        return f"{_SERVER_SAYS}unknown command HELLO; add protocol=2 to the URL's options"
     if isinstance(error, redis.ResponseError):
-        return f"the server says: {text}"
+        return _SERVER_SAYS + text
     return _CLOSED if isinstance(error, redis.RedisError) else f"cannot connect ({type(error).__name__})"
 
 
@@ -163,6 +173,20 @@ def _socket_error_behind(error: BaseException) -> OSError | None:
     return None
 
 
+def without_login(text: str, password: object) -> str:
+    """Return a result of `connect_text`, cut off where the server's reply begins to repeat the login.
+
+    The password of a credential provider is not known here, but it follows the word AUTH.
+    """
+    if not text.startswith(_SERVER_SAYS) and not is_denied(text):
+        return text
+    ours, colon, reply = text.partition(": ")
+    kept = re.split(r"(?i)(?<=\bAUTH\b)", reply)[0]
+    if password:
+        kept = kept.partition(as_text(password)[:_ECHOED_CHARACTERS])[0]
+    return text if kept == reply else f"{ours}{colon}{kept} [the rest may repeat the password]"
+
+
 def sentinel_text(text: str) -> str:
     """Return the text of an error for a sentinel, whose credentials are not those of the server."""
     return _SENTINEL_AUTH if text in (_REPLIES["NOAUTH"], _REPLIES["WRONGPASS"]) else text
@@ -170,7 +194,7 @@ def sentinel_text(text: str) -> str:
 
 def is_refused_login(text: str) -> bool:
     """Return whether this result of `connect_text` is a server's refusal of the handshake."""
-    return text.startswith((*_ACCESS_DENIED, "the server says: "))
+    return text.startswith((*_ACCESS_DENIED, _SERVER_SAYS))
 
 
 def is_about_credentials(text: str) -> bool:

@@ -17,8 +17,9 @@ from time import monotonic
 from typing import Any, Final, Literal, NamedTuple
 
 from raftplug.errors import InvalidArgument
-from raftplug.transport.redis.errors import Lost, is_refused_login, may_pass
+from raftplug.transport.redis.errors import BAD_TLS_FILE, REFUSED, Lost, is_refused_login, may_pass, without_login
 from raftplug.transport.redis.url import RedisURL, parse
+from raftplug.transport.redis.validation import check_tls_files
 
 _FIRST_PAUSE_S: Final = 0.25
 _LONGEST_PAUSE_S: Final = 5.0
@@ -96,7 +97,7 @@ class Login:
         if last is not None and monotonic() < last.until:
             raise Lost(last.text)
         try:
-            connection = connect({**getattr(self._url, self._field), **credentials})
+            connection = _connect_or_explain(connect, {**getattr(self._url, self._field), **credentials})
         except Lost as error:
             if len(self._refusals) >= _REFUSALS_REMEMBERED:
                 self._refusals.clear()
@@ -127,6 +128,21 @@ class Login:
     def _credentials(self, url: RedisURL) -> dict[str, Any]:
         arguments = getattr(url, self._field)
         return {name: arguments[name] for name in _CREDENTIALS if arguments.get(name)}
+
+
+def _connect_or_explain(connect: Connect, arguments: dict[str, Any]) -> Any:
+    """Connect, or raise a `Lost` that has no password, and names the TLS file if one is at fault."""
+    try:
+        return connect(arguments)
+    except Lost as error:
+        text = without_login(str(error), arguments.get("password"))
+    if text != REFUSED:
+        try:
+            check_tls_files(arguments)  # OpenSSL's errors name no file, and look like those of a socket.
+        except InvalidArgument as error:
+            # A missing file may yet be mounted, but waiting does not mend a malformed one.
+            text = str(error) if may_pass(text) else f"{error}{BAD_TLS_FILE}"
+    raise Lost(text)  # Outside the handler, so that the server's reply is not its context.
 
 
 def _is_same_server(url: RedisURL, other: RedisURL) -> bool:

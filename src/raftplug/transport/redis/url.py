@@ -33,6 +33,7 @@ _FORMS: Final = (
 _OVERRIDDEN: Final = {"socket_timeout": CONNECT_S, "socket_connect_timeout": CONNECT_S, "retry_on_timeout": False}
 _IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval", *_OVERRIDDEN)
 _SENTINEL_OPTIONS: Final = ("sentinel_username", "sentinel_password")
+_HINTS: Final = {"db": ": the database must be a number", "ssl_cert_reqs": ": write required, optional or none"}
 _WITH_SEVERAL_HOSTS: Final = ("redis+sentinel", "redis+cluster")
 
 
@@ -57,6 +58,10 @@ class RedisURL(NamedTuple):
     sentinel_connection: Callable[..., Any] = Connection
     sentinel_arguments: Mapping[str, Any] = MappingProxyType({})
     source: urls.FromFiles | None = None
+
+    def __repr__(self) -> str:
+        """Leave out the arguments and the source, which hold passwords."""
+        return f"<RedisURL {self.scheme} {self.hosts}>"
 
 
 class ParsedURL(str):
@@ -209,6 +214,8 @@ def _convert_option(connection: Any, name: str, text: str) -> Any:
     """Return the value of one option, converted and checked by redis-py."""
     if name not in _parameters(connection):
         raise _invalid(f"option {name!r} requires TLS: use rediss:// or ssl=true")
+    if name == "ssl_cert_reqs":
+        text = text.lower().removeprefix("cert_")  # Celery writes CERT_NONE.
     try:
         value = parse_url(urls.build("redis", options={name: text}))[name]  # type: ignore[no-untyped-call]
         if isinstance(value, bool):
@@ -220,7 +227,7 @@ def _convert_option(connection: Any, name: str, text: str) -> Any:
     except Exception as error:  # redis-py raises many kinds, whose messages may quote the value.
         if is_interrupt(error):
             raise
-        hint = ": the database must be a number" if name == "db" else ""
+        hint = _HINTS.get(name, "")
         raise _invalid(f"invalid value of option {name!r}{hint}") from None
     return value
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 from raftplug.errors import InvalidArgument
 from raftplug.transport.redis.url import parse
@@ -23,7 +23,11 @@ def check_prefix(prefix: str) -> None:
 
 def check_url(url: str) -> None:
     """Raise InvalidArgument if the URL is invalid, or a TLS file that it names cannot be loaded."""
-    arguments = parse(url).arguments
+    check_tls_files(parse(url).arguments)
+
+
+def check_tls_files(arguments: Mapping[str, Any]) -> None:
+    """Raise InvalidArgument if a TLS file among these arguments of a connection cannot be loaded."""
     ca_directory = arguments.get("ssl_ca_path")
     ca_file = arguments.get("ssl_ca_certs")
     certificate = arguments.get("ssl_certfile")
