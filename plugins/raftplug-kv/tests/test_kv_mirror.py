@@ -52,8 +52,8 @@ class OfKeys:
     def mirror(self, client, **options):
         return KV(client).mirror(b"a", **options)
 
-    def mirror_async(self, client):
-        return AsyncKV(client).mirror(b"a")
+    def mirror_async(self, client, **options):
+        return AsyncKV(client).mirror(b"a", **options)
 
     def value(self, mirror):
         return mirror[b"a"]
@@ -68,8 +68,8 @@ class OfRead:
     def mirror(self, client, **options):
         return raftplug.mirror(self.store(client).get, b"a", **options)
 
-    def mirror_async(self, client):
-        return raftplug.mirror(raftplug.async_proxy(Flags, client).get, b"a")
+    def mirror_async(self, client, **options):
+        return raftplug.mirror(raftplug.async_proxy(Flags, client).get, b"a", **options)
 
     def value(self, mirror):
         return mirror.value
@@ -436,3 +436,70 @@ def test_a_reads_mirror_on_a_follower_has_read_only_objects_and_the_methods_erro
     store.put(b"b", rule)
     assert mirror.value == store.get(b"b") == Rule({"ann"}, ([1],))
     mirror.close()
+
+
+def with_default(kind, value):
+    return {"defaults": {b"a": value}} if isinstance(kind, OfKeys) else {"default": value}
+
+
+@both
+@pytest.mark.parametrize("max_age", [None, pytest.param(2, marks=pytest.mark.slow)])
+def test_defaults_are_shown_only_until_the_group_first_answers(kind, cluster, store, client, caplog, max_age):
+    cluster._hub.drop = lambda *_: True
+    mirror = kind.mirror(client, max_age=max_age, **with_default(kind, b"0"))
+    assert kind.value(mirror) == b"0"
+    with pytest.raises(Unavailable):
+        mirror.refresh(4)
+    before = client._clock.boottime()
+    assert kind.value(mirror) == b"0" and client._clock.boottime() - before < 0.01
+    assert caplog.text.count("shows its defaults") == 1
+    cluster._hub.drop = lambda *_: False
+    cluster.wait_until(lambda: kind.value(mirror) == b"1")
+    cluster._hub.drop = lambda *_: True
+    cluster.sleep(3)
+    if max_age is None:
+        assert kind.value(mirror) == b"1"
+    else:
+        with pytest.raises(Stale):
+            kind.value(mirror)
+
+
+@both
+def test_with_defaults_the_first_look_up_loads_the_stored_value(kind, cluster, store, client):
+    options = with_default(kind, b"0")
+    mirrors = [kind.mirror(client, **options), cluster.run(kind.mirror_async(client, **options))]
+    assert all("is not loaded yet" in repr(each) for each in mirrors)
+    cluster.sleep(3)
+    assert not client.reads
+    assert [kind.value(each) for each in mirrors] == [b"1", b"1"]
+
+
+def test_defaults_stand_in_for_keys_that_the_dict_lacks(cluster, store):
+    flags = DistributedDict(cluster.client, "flags/")
+    mirror = flags.mirror(defaults={"beta": False, "users": []})
+    flags["beta"] = True
+    assert mirror.copy() == {"beta": True, "users": []}
+    del flags["beta"]
+    assert mirror.refresh().copy() == {"beta": False, "users": []} and not flags
+    with pytest.raises(ReadOnlyState):
+        mirror["users"].append("ann")
+    for wrong in ([], {1: 1}, {"a": object()}, {b"other": b""}):
+        with pytest.raises(InvalidArgument):
+            flags.mirror(defaults=wrong)
+        with pytest.raises(InvalidArgument):
+            store.mirror(b"a", defaults=wrong)
+
+
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.process
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_mirror_with_defaults_is_loaded_in_a_forked_child(no_fakeredis):
+    def child():
+        assert mirror.refresh()["beta"] is True
+
+    with EmbeddedServer(real=True) as server, ThreeNodes(Machine, url=server.url) as three:
+        flags = DistributedDict(three.client, "flags/")
+        mirror = flags.mirror(defaults={"beta": False})
+        flags["beta"] = True
+        assert in_child(child) == ""

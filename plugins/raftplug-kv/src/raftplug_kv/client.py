@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -12,13 +12,14 @@ from raftplug import Client
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
+from raftplug.kit.ops import short
 from raftplug.outcomes import may_take_effect
 from raftplug_kv._compat import FormerMachine
 from raftplug_kv.errors import NotInRange
 from raftplug_kv.lease import Lease as Lease
 from raftplug_kv.lease import stop_renewing
 from raftplug_kv.machine import IN_SEVERAL
-from raftplug_kv.mirror import MAX_BYTES, MirroredPrefix
+from raftplug_kv.mirror import MAX_BYTES, MirroredPrefix, default_items
 from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
@@ -322,10 +323,17 @@ class _Calls:
             pause = min(2 * pause, 0.1)
         return (yield from self._send(transition))
 
-    def _mirror(self, prefix: bytes, max_age: float | None, max_bytes: int) -> MirroredPrefix[bytes, bytes]:
+    def _mirror(
+        self, prefix: bytes, max_age: float | None, max_bytes: int, defaults: Mapping[bytes, bytes] | None
+    ) -> MirroredPrefix[bytes, bytes]:
         if type(prefix) is not bytes:
             raise InvalidArgument(f"the prefix must be bytes, not {type(prefix).__name__}")
-        return MirroredPrefix(self._client, prefix, max_age, max_bytes)
+        for key, value in () if defaults is None else default_items(defaults):
+            if type(key) is not bytes or type(value) is not bytes or not key.startswith(prefix):
+                raise InvalidArgument(
+                    f"the default for {short(key)} needs bytes as its value, and a key that begins with {short(prefix)}"
+                )
+        return MirroredPrefix(self._client, prefix, max_age, max_bytes, defaults=defaults)
 
     def _watch(self, key: bytes, end: bytes, revision: int, timeout: float | None, require_leader: bool) -> Watching:
         query = {"op": "watch", "key": key, "range_end": end, "cursor": revision}
@@ -376,7 +384,12 @@ class KV(_Calls, FormerMachine):
     _read_page = sync(_Calls._page)
 
     def mirror(
-        self, prefix: bytes = b"", *, max_age: float | None = 10.0, max_bytes: int = MAX_BYTES
+        self,
+        prefix: bytes = b"",
+        *,
+        max_age: float | None = 10.0,
+        max_bytes: int = MAX_BYTES,
+        defaults: Mapping[bytes, bytes] | None = None,
     ) -> MirroredPrefix[bytes, bytes]:
         """Load the keys with a prefix into a local, read-only mapping, and keep it current.
 
@@ -384,12 +397,15 @@ class KV(_Calls, FormerMachine):
             prefix: the mapping's keys include it.
             max_age: the age in seconds beyond which look-ups raise Stale; at least 0.1, or None for no limit.
             max_bytes: the size beyond which they raise TooLarge.  Each key counts with its value, plus 128 bytes.
+            defaults: the values of keys that the store lacks, and all that the mirror shows until it is loaded.  The
+                call then returns at once.  The first look-up starts the load, and waits for up to 2 seconds.
 
         Raises:
             Unavailable: the keys were not loaded within the timeout of this `KV`.
             TooLarge: they exceed `max_bytes`.
         """
-        return self._mirror(prefix, max_age, max_bytes).refresh(self._timeout)
+        made = self._mirror(prefix, max_age, max_bytes, defaults)
+        return made.refresh(self._timeout) if defaults is None else made
 
     def scan(self, prefix: bytes = b"", revision: int = 0) -> Iterator[KeyValue]:
         """Iterate over all keys that begin with `prefix`, at one revision, reading them in pages.
@@ -484,10 +500,16 @@ class AsyncKV(_Calls):
     _read_page = coroutine(_Calls._page)
 
     async def mirror(
-        self, prefix: bytes = b"", *, max_age: float | None = 10.0, max_bytes: int = MAX_BYTES
+        self,
+        prefix: bytes = b"",
+        *,
+        max_age: float | None = 10.0,
+        max_bytes: int = MAX_BYTES,
+        defaults: Mapping[bytes, bytes] | None = None,
     ) -> MirroredPrefix[bytes, bytes]:
         """As `KV.mirror`.  Look-ups in the result need no `await`."""
-        return await self._mirror(prefix, max_age, max_bytes).refresh_async(self._timeout)
+        made = self._mirror(prefix, max_age, max_bytes, defaults)
+        return await made.refresh_async(self._timeout) if defaults is None else made
 
     async def scan(self, prefix: bytes = b"", revision: int = 0) -> AsyncIterator[KeyValue]:
         """As `KV.scan`, for `async for`."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import nullcontext, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+from raftplug.errors import InvalidArgument, QuotaExceeded, RaftplugError, TooLarge
 from raftplug.kit.keepalive import clock
 from raftplug.kit.mirror import read_only
 from raftplug.outcomes import may_take_effect, was_executed
@@ -17,7 +17,7 @@ from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, KeyValue, compare, delete, get, put, take_event
 from raftplug_kv.encoding import decoded, encoded, from_text, utf8
 from raftplug_kv.errors import InvalidValue, Unsupported
-from raftplug_kv.mirror import MAX_BYTES, MirroredPrefix, Row
+from raftplug_kv.mirror import MAX_BYTES, MirroredPrefix, Row, default_items
 from raftplug_kv.requests import MOST_OPERATIONS, Request
 from raftplug_kv.store import ALL, prefix_end
 from raftplug_kv.watching import Changes
@@ -197,15 +197,23 @@ class DistributedDict(MutableMapping[str, Any]):
         self._reader()
         return Changes(watching, lambda each: self._change(take_event(each).kv))
 
-    def mirror(self, *, max_age: float | None = 10.0, max_bytes: int = MAX_BYTES) -> MirroredPrefix[str, Any]:
+    def mirror(
+        self, *, max_age: float | None = 10.0, max_bytes: int = MAX_BYTES, defaults: Mapping[str, Any] | None = None
+    ) -> MirroredPrefix[str, Any]:
         """Load the items into a local mapping with read-only values, and keep it current; see `KV.mirror`."""
+        if defaults is not None:
+            defaults = {
+                key: read_only(decoded(self._key(key), encoded(value))) for key, value in default_items(defaults)
+            }
         made: MirroredPrefix[str, Any] = MirroredPrefix(
-            self._client, self._prefix.decode(), max_age, max_bytes, self._mirrored
+            self._client, self._prefix.decode(), max_age, max_bytes, self._mirrored, defaults
         )
-        self._reader()
-        return made.refresh(self._timeout)
+        return made.refresh(self._timeout) if defaults is None else made
 
     def _mirrored(self, client: Client, rows: list[Row], timeout: float) -> list[tuple[str, Any]]:
+        # Here, since the group may be away when the mirror is made.  The values are right without the record.
+        with suppress(RaftplugError):
+            DistributedDict(client, self._prefix.decode(), timeout)._reader()
         found = [KeyValue(*row) for row in rows]
         typed, items = Catalog(KV(client, timeout)).typed(found), []
         for each in found:

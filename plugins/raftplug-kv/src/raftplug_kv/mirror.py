@@ -70,6 +70,13 @@ class PrefixSnapshot(Mapping[K, V]):
 _Copy = PrefixSnapshot[Any, Any]
 
 
+def default_items(defaults: Mapping[K, V]) -> ItemsView[K, V]:
+    """The items of a caller's `defaults`, or InvalidArgument."""
+    if not isinstance(defaults, Mapping):
+        raise InvalidArgument(f"defaults must be a dict, not {type(defaults).__name__}")
+    return defaults.items()
+
+
 def _size(row: Row) -> int:
     return len(row[0]) + len(row[1]) + KEY_BYTES
 
@@ -81,10 +88,15 @@ def _raw(client: Client, rows: list[Row], timeout: float) -> list[tuple[Any, Any
 class _Prefix:
     """The `Source` of a prefix: it applies events, and reloads if they are compacted or larger than the keys."""
 
-    def __init__(self, prefix: bytes, max_bytes: int, decode: Decode) -> None:
+    def __init__(self, prefix: bytes, max_bytes: int, decode: Decode, defaults: Mapping[Any, Any]) -> None:
         self._prefix, self._max_bytes, self._decode = prefix, max_bytes, decode
         self._range = {"key": prefix or ALL, "range_end": prefix_end(prefix)}
         self._too_large_at = 0  # A revision; loading again is pointless until the prefix changes after it.
+        self._defaults = {key: (value, 0) for key, value in defaults.items()}
+
+    def defaults(self) -> _Copy:
+        """Return a new snapshot without any stored key."""
+        return PrefixSnapshot(self._defaults.copy(), 0, 0)
 
     def fetch(self, client: Client, copy: _Copy | None, timeout: float) -> _Copy:
         if copy is None:
@@ -127,7 +139,7 @@ class _Prefix:
         return changed
 
     def _load(self, client: Client, timeout: float) -> _Copy:
-        loaded: _Copy = PrefixSnapshot({}, 0, 0)
+        loaded = self.defaults()
         query = {"op": "page", **self._range}
         while True:
             try:
@@ -148,6 +160,8 @@ class _Prefix:
             if row[4]:
                 new._entries[key] = value, _size(row)
                 new._bytes += _size(row)
+            elif key in self._defaults:
+                new._entries[key] = self._defaults[key]
         if new._bytes > self._max_bytes:
             raise self._too_large(new.revision)
 
@@ -176,15 +190,23 @@ class MirroredPrefix(Mirror[PrefixSnapshot[K, V]], Mapping[K, V]):
     `refresh_async()` first.  The mirror does not follow a restore if its client was given an open transport.
     """
 
-    def __init__(self, client: Client, prefix: K, max_age: float | None, max_bytes: int, decode: Decode = _raw) -> None:
+    def __init__(
+        self,
+        client: Client,
+        prefix: K,
+        max_age: float | None,
+        max_bytes: int,
+        decode: Decode = _raw,
+        defaults: Mapping[K, V] | None = None,
+    ) -> None:
         max_bytes = whole(max_bytes, "max_bytes", 1, sys.maxsize)
-        source = _Prefix(prefix.encode() if isinstance(prefix, str) else prefix, max_bytes, decode)
-        super().__init__(client, source, short(prefix), max_age)
+        source = _Prefix(prefix.encode() if isinstance(prefix, str) else prefix, max_bytes, decode, defaults or {})
+        super().__init__(client, source, short(prefix), max_age, None if defaults is None else source.defaults())
         self._key_type: type = type(prefix)
 
     @property
     def revision(self) -> int:
-        """The revision that the mirror shows.  Writes outside the prefix need not raise it."""
+        """The revision that the mirror shows; 0 until it is loaded.  Writes outside the prefix need not raise it."""
         return self._current().revision
 
     def snapshot(self) -> PrefixSnapshot[K, V]:

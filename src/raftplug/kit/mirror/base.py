@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import logging
 import math
 import weakref
 from collections.abc import Iterator
@@ -15,13 +16,15 @@ from raftplug.arguments import seconds
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future
-from raftplug.errors import ClusterError, InvalidArgument, Stale, Unavailable
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, Stale, Unavailable
 from raftplug.kit.mirror.follower import Follower, Source
 
 S = TypeVar("S")
 
+_logger = logging.getLogger("raftplug")
 _LEAST_AGE_S: Final = 0.1
 _RESUME_S: Final = 5.0  # How long look-ups wait for the first update after a fork.
+_FIRST_LOAD_S: Final = 2.0  # How long they wait for the first load before they show the defaults.
 
 
 def read_only(value: S) -> S:
@@ -39,13 +42,21 @@ class Mirror(Generic[S]):
         source: reads the state.
         name: what is mirrored, for messages.
         max_age: the age in seconds beyond which look-ups raise Stale; at least 0.1, or None for no limit.
+        defaults: what look-ups get until the first load, which the first of them starts.  Without defaults, call
+            `refresh` first.
     """
 
-    def __init__(self, client: Any, source: Source[S], name: str, max_age: float | None) -> None:
+    def __init__(
+        self, client: Any, source: Source[S], name: str, max_age: float | None, defaults: S | None = None
+    ) -> None:
         limit = seconds(max_age, "max_age", past=True)
         if limit is not None and limit < _LEAST_AGE_S:
             raise InvalidArgument(f"max_age must be at least {_LEAST_AGE_S} seconds, not {short(max_age)}")
         self._follower = Follower(client, source, f"the mirror of {name}", limit or math.inf)
+        self._defaults = defaults
+        self._has_warned = False
+        if defaults is not None:
+            self._follower.resumed = math.inf
         weakref.finalize(self, self._follower.end).atexit = False
 
     @property
@@ -102,7 +113,9 @@ class Mirror(Generic[S]):
         self.close()
 
     def __repr__(self) -> str:
-        return f"<{self._follower.name} {self._follower.ended or f'is at most {self.age:.1f} s old'}>"
+        follower = self._follower
+        state = f"is at most {self.age:.1f} s old" if self._has_answer() else "is not loaded yet"
+        return f"<{follower.name} {follower.ended or state}>"
 
     def __reduce__(self) -> Any:
         raise InvalidArgument("a mirror cannot be pickled or copied: make a new one where it is needed")
@@ -115,6 +128,8 @@ class Mirror(Generic[S]):
     def _checked(self) -> S:
         follower = self._follower
         follower.require_open()
+        if self._defaults is not None and not self._await_first_answer():
+            return self._defaults
         if self.age >= follower.max_age and (left := follower.resumed + _RESUME_S - follower.now()) > 0:
             with contextlib.suppress(Unavailable):
                 self.refresh(min(left, _RESUME_S))
@@ -124,6 +139,24 @@ class Mirror(Generic[S]):
         if (refusal := follower.refusal) is not None:
             raise copy.copy(refusal)
         return follower.copy  # type: ignore[no-any-return]
+
+    def _has_answer(self) -> bool:
+        return self._follower.proven > -math.inf
+
+    def _await_first_answer(self) -> bool:
+        """Return whether the group has ever answered.  Only the look-ups of the first moments wait for that."""
+        follower = self._follower
+        follower.start()
+        left = follower.resumed + _FIRST_LOAD_S - follower.now()
+        if left > 0 and not self._has_answer():
+            with contextlib.suppress(RaftplugError):
+                self.refresh(min(left, _FIRST_LOAD_S))
+        if self._has_answer():
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            _logger.warning("%s shows its defaults until it is loaded: %s", follower.name, self._why())
+        return False
 
     def _attempts(self, timeout: float | None) -> Iterator[tuple[Future, float | None]]:
         """Yield futures to wait for, each with the remaining time, until a fetch has succeeded."""
@@ -146,7 +179,7 @@ class Mirror(Generic[S]):
     @contextlib.contextmanager
     def _closing_unless_loaded(self) -> Iterator[None]:
         """If the first refresh fails, the caller never gets the mirror, and could not close it."""
-        is_first = self._follower.copy is None
+        is_first = self._follower.copy is None and self._defaults is None
         try:
             yield
         except BaseException:

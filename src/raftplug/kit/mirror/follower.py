@@ -71,7 +71,7 @@ class Follower(Generic[S]):
         copy: None until it is loaded.
         problem: the error of the last fetch.
         ended: why it was closed; empty while it is open.
-        resumed: when this process first used a mirror that it has inherited by a fork.
+        resumed: when this process first used a mirror that it has inherited by a fork, or that has defaults.
     """
 
     def __init__(self, client: Any, source: Source[S], name: str, max_age: float) -> None:

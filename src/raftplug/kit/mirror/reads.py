@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, NamedTuple, TypeVar, TypeVarTuple, overload
+from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple, overload
 
 from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
@@ -21,6 +21,8 @@ from raftplug.typed.exceptions import as_declared
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
+
+_NO_DEFAULT: Final[Any] = ...
 
 
 class _Result(NamedTuple):
@@ -61,7 +63,10 @@ class _Read:
         digest, plain = answer
         if (size := len(codec.encode(plain))) > self._max_bytes:
             raise TooLarge(f"the result of {self.name} has {size} bytes; its mirror's max_bytes is {self._max_bytes}")
-        return _Result(digest, tracked_copy(self._types.decode(plain), MIRRORED, self._types))
+        return self.result(self._types.decode(plain), digest)
+
+    def result(self, value: Any, digest: bytes = b"") -> _Result:
+        return _Result(digest, tracked_copy(value, MIRRORED, self._types))
 
 
 class MirroredRead(Mirror[_Result], Generic[R]):
@@ -88,6 +93,7 @@ def mirror(  # type: ignore[overload-overlap]
     max_age: float | None = 10.0,
     max_bytes: int = LARGEST_RESULT,
     timeout: float | None = 10.0,
+    default: R = ...,
 ) -> Coroutine[Any, Any, MirroredRead[R]]: ...
 @overload
 def mirror(
@@ -97,6 +103,7 @@ def mirror(
     max_age: float | None = 10.0,
     max_bytes: int = LARGEST_RESULT,
     timeout: float | None = 10.0,
+    default: R = ...,
 ) -> MirroredRead[R]: ...
 def mirror(
     method: Any,
@@ -105,6 +112,7 @@ def mirror(
     max_age: float | None = 10.0,
     max_bytes: int = LARGEST_RESULT,
     timeout: float | None = 10.0,
+    default: Any = _NO_DEFAULT,
 ) -> Any:
     """Load the result of a read method, and keep it current in this process.
 
@@ -114,7 +122,17 @@ def mirror(
         max_age: the age in seconds beyond which `value` raises Stale; at least 0.1, or None for no limit.
         max_bytes: the encoded size beyond which `value` raises TooLarge.
         timeout: seconds to wait for the first result; None means no limit.
+        default: the `value` until the first result arrives.  The call then returns at once, and the first use of
+            `value` waits for up to 2 seconds.
     """
     source = _Read(method, args, max_bytes)
-    made: MirroredRead[Any] = MirroredRead(source.client, source, source.name, max_age)
-    return (made.refresh_async if inspect.iscoroutinefunction(method) else made.refresh)(seconds(timeout))
+    defaults = None if default is _NO_DEFAULT else source.result(default)
+    made: MirroredRead[Any] = MirroredRead(source.client, source, source.name, max_age, defaults)
+    is_async = inspect.iscoroutinefunction(method)
+    if defaults is not None:
+        return _ready(made) if is_async else made
+    return (made.refresh_async if is_async else made.refresh)(seconds(timeout))
+
+
+async def _ready(value: R) -> R:
+    return value
