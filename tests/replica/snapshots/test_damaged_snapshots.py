@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftplug import Settings, Snapshot, core
+from raftplug import Settings, Snapshot, codec, core
 from raftplug.errors import Corrupt, StateDamaged
 from raftplug.replica.damage import Damage
 from raftplug.replica.snapshots.activity import WriteActivity
@@ -13,6 +13,7 @@ from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage.interface import Discarded, StoredSnapshot
+from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Put
 from raftplug.storage.snapshot_transfer import encode_request
 from support.world import GROUP, IDS, Counter, World
@@ -61,6 +62,12 @@ def test_a_patch_that_meets_damage_is_refused_and_has_the_files_checked(error):
     source = PatchSource(context, applier, store_of(OLD), Mock(), Mock())
     assert source.ask("n2", since=3, wanted=5, proven=5, can_save=True) == [3]
     assert context.damage.is_suspected == context.touch.called == (error is StateDamaged)
+
+
+def test_a_patch_is_given_up_if_a_later_row_is_damaged():
+    context, patch = Mock(settings=Settings(), damage=Damage(GROUP, int)), Mock(is_refused=False)
+    PatchSource(context, Mock(), store_of(OLD), Mock(), Mock())._end_step(patch, StateDamaged("a bad row"))
+    assert patch.is_refused and context.damage.is_suspected
 
 
 @cases(("discarded", "count"), [("", 0), ("a bad header", 1)])
@@ -137,6 +144,7 @@ def test_an_idle_replica_makes_its_damaged_snapshot_again(world):
     assert not compaction.is_saved(damaged.index) and not compaction.ask(None, damaged.index)[1]
     world.until(lambda: driver.damage.repairs, 100)
     assert compaction.is_saved(damaged.index) and compaction.ask(None, damaged.index)[1]
+    assert not compaction.is_saved(damaged.index + 1)
     assert driver.snapshots.current.index == damaged.index and driver.snapshots.current.slot != damaged.slot
 
 
@@ -154,6 +162,20 @@ def test_a_node_that_starts_with_a_damaged_snapshot_takes_no_state_but_the_leade
     world.restart(world.one)
     assert world.raft(world.one).repairing and world.raft(world.one).log.last_index == 0
     world.until(lambda: world.machines[world.one].value == 7, 2_000)
+
+
+def test_a_node_that_has_joined_starts_without_the_snapshot_that_names_its_members(world, monkeypatch):
+    monkeypatch.setattr(RecordStorage, "configuration", lambda *_: codec.encode(core.Configuration([]).plain()))
+    world.flip(HEADER)
+    world.restart(world.one)
+    world.until(lambda: world.machines[world.one].value == 7, 2_000)
+
+
+def test_a_node_that_knows_no_other_refuses_a_damaged_snapshot(world):
+    world.flip(HEADER)
+    world.storages[world.one].heard = {}
+    with pytest.raises(Corrupt, match="no other node is known: restore a backup"):
+        world.boot(world.one)
 
 
 def test_a_rebuild_that_meets_a_damaged_snapshot_copies_another_members(world):
