@@ -9,8 +9,8 @@ compares only a part of a tuple, or drops a statement such as a call or the assi
 functions that have only moved are left alone.  Mutants exist only in functions of `.py` files, on the Python core, and
 not in programs that a test starts.
 
-First a *survey*, in at most half of the time, runs the default tests to learn which reach which mutant.  Then each
-mutant gets its tests in a forked process, the quickest first, in rounds of growing length, until one fails.
+First a *survey*, in at most half of the time left, runs the default tests to learn which reach which mutant.  Then
+each mutant gets its tests in a forked process, the quickest first, in rounds of growing length, until one fails.
 
 Repeat the command to go on where the time ran out, or to try new tests on the survivors.  A mutant stays killed until
 its function changes, or the file `--record` is deleted.
@@ -92,8 +92,11 @@ class Search:
         versions = {path: digest(path.read_bytes()) for path in {item.path for item in session.items}}
         self._items = {f"{item.nodeid} {versions[item.path]}": item for item in session.items}
         try:
-            self._survey()
-            self._run_mutants()
+            while True:
+                self._survey()
+                self._run_mutants()
+                if self._is_survey_complete() or time.monotonic() >= self._deadline:
+                    break
         finally:
             self._save()
             self._report()
@@ -116,9 +119,13 @@ class Search:
                 self._surveyed |= self._run(None, tests, deadline)
                 tests = [test for test in tests if test not in self._surveyed]
         self._save()
+        self._tests_of.clear()
         for test in sorted(self._items.keys() & self._surveyed.keys(), key=self._cost_s):
             for key in self._surveyed[test].reached:
                 self._tests_of[key].append(test)
+
+    def _is_survey_complete(self) -> bool:
+        return self._items.keys() <= self._surveyed.keys()
 
     def _cost_s(self, test: str) -> float:
         """Waiting counts for less than computing, since on a busy machine every test waits."""
@@ -164,7 +171,7 @@ class Search:
             return Status.KILLED
         if key in self._stalled:
             return Status.STALLED
-        if self._untried(key) or not self._items.keys() <= self._surveyed.keys():
+        if self._untried(key) or not self._is_survey_complete():
             return Status.UNFINISHED if self._passed[key] else Status.NOT_RUN
         return Status.SURVIVED if self._passed[key] else Status.UNREACHED
 
