@@ -55,10 +55,14 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
         says('propose --group bank ["deposit",5]', 0, "null")
         with raftplug.Client(url) as client:
             wait_until(lambda: [each["state"] for each in client.groups()] == ["active"] * 4, "all groups")
-        says("lock ls", 2, "(give --group locks)")
-        says("sql select(1)", 2, "(give --group db)")
+        says("lock ls --group default", 2, "(give --group locks)")
+        says("sql select(1) --group default", 2, "(give --group db)")
         says("queue stats", 2, "(give --group; ")
-        says('propose ["deposit",5]', 1, "group default runs kv; for another group, give --group bank or db or locks")
+        says(
+            'propose --group default ["deposit",5]',
+            1,
+            "group default runs kv; for another group, give --group bank or db or locks",
+        )
         says('read --group bank ["deposit",5]', 1, "use `raftplug propose`")
         says('read --group bank ["size"]', 1, "the nodes' class has no method 'size'")
         for command in ("read 1", "kv get a", "status", "members list", "snapshot", "objects show"):

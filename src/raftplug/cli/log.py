@@ -41,6 +41,7 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     from raftplug.storage.log_blocks import entries_in
 
     with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
+        group = options.stored_group(group, storage.groups())
         stored = storage.load(group)
         if stored is None:
             there = ", ".join(storage.groups())

@@ -8,7 +8,7 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -20,11 +20,13 @@ from raftplug._base.settings import CONFIG_VARIABLE, Settings
 from raftplug._util.foreign import short
 from raftplug.cli import output
 from raftplug.cli.config import VARIABLES, Config
+from raftplug.cli.group_choice import GroupChoice, Need, need_of
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.wire.cluster_key import read_key_file
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LONGEST_S = 86_400.0
+_LOOKUP_S = 2.5  # If no node runs, a command without --group fails so much later.
 DISCOVERY_S = 10.0
 """How long a command with a long timeout looks for its group, so that a misspelt name fails early."""
 KeyOption = tuple[str, ...] | None
@@ -252,7 +254,13 @@ redis = url(
     required=True,
 )
 group = configured(
-    "group", "--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="Name of the Raft group."
+    "group",
+    "--group",
+    type=GROUP,
+    metavar="NAME",
+    default="default",
+    show_default=True,
+    help="Name of the Raft group; not needed if only one fits.",
 )
 _prefix = configured(
     "prefix",
@@ -304,7 +312,7 @@ def timeout(default: float) -> Callable[[_Command], _Command]:
     )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Target:
     """The group that a command sends its requests to."""
 
@@ -321,6 +329,66 @@ class Target:
         from raftplug.client.client import Client
 
         return Client(self.url, self.group, prefix=self.prefix, settings=Settings.load(), key=self.key, session=session)
+
+
+class _DefaultTarget(Target):
+    """The target of a command that was given no group.  Its first `connect` may change `group` to the one that fits.
+
+    That is not done earlier, so that a command refuses invalid input without waiting for the cluster.
+    """
+
+    need: Callable[[], Need] | None = None  # None once the group is settled, and in a copy by `dataclasses.replace`.
+    lookup_s: float = _LOOKUP_S
+
+    def connect(self, session: str | None = None) -> Client:
+        need, self.need = self.need, None
+        if need is not None:
+            with contextlib.suppress(RaftplugError):  # The command's own request reports what is wrong.
+                self._choose(need)
+        return super().connect(session)
+
+    def _choose(self, need: Callable[[], Need]) -> None:
+        from raftplug.client.groups import served_groups
+
+        place: dict[str, Any] = {"prefix": self.prefix, "key": self.key, "settings": Settings.load()}
+        served = served_groups(self.url, **place, including=self.group, timeout=self.lookup_s)
+        if self.group != "default" and self.group not in served:  # The configuration means another cluster.
+            return
+        if served in ([], [self.group]):  # The usual case, which need not load the plugins' machines.
+            return
+        choice = GroupChoice(need(), lambda group: replace(self, group=group).connect(), self.lookup_s)
+        chosen = choice.choose(self.group, served)
+        if chosen != self.group:
+            output.note(f"using group {chosen}, the only one that fits")
+            object.__setattr__(self, "group", chosen)  # It is frozen for the commands.
+
+
+def is_group_named() -> bool:
+    """Whether the user has named the command's group.  A node's list of groups gives only a default."""
+    source = click.get_current_context().get_parameter_source("group")
+    if source is ParameterSource.DEFAULT_MAP:
+        config = configuration()
+        return "group" in config.table or bool(os.environ.get(VARIABLES["group"])) or len(config.group_names()) < 2
+    return source is not ParameterSource.DEFAULT
+
+
+def fitting(target: Target, need: Need | None = None) -> Target:
+    """Return a target that takes the only group that fits, unless one was named.  `need` defaults to the command's."""
+    ctx = click.get_current_context(silent=True)
+    if ctx is None or is_group_named():
+        return target
+    if not isinstance(target, _DefaultTarget):
+        target = _DefaultTarget(target.url, target.group, target.prefix, target.key)
+    target.need = lambda: need or need_of(ctx)
+    if isinstance(timeout := ctx.params.get("timeout"), float):
+        target.lookup_s = min(_LOOKUP_S, timeout / 4)
+    return target
+
+
+def stored_group(group: str, stored: list[str]) -> str:
+    """Return the group of a command on a data directory: the only one that is stored there, unless one was named."""
+    is_default = click.get_current_context().get_parameter_source("group") is ParameterSource.DEFAULT
+    return stored[0] if is_default and len(stored) == 1 else group
 
 
 def target_without_hints(function: Callable[..., None]) -> Callable[..., None]:
@@ -351,6 +419,7 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def command(*, target: Target, **others: Any) -> None:
+        target = fitting(target)
         try:
             function(target=target, **others)
         except RaftplugError as error:

@@ -12,6 +12,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
@@ -19,6 +20,7 @@ import click
 from raftplug import reading
 from raftplug._util.foreign import text_of
 from raftplug.cli import INTERRUPTED, options, output
+from raftplug.cli.group_choice import need_of_request
 from raftplug.cli.requests import RequestCommand, parse_request
 from raftplug.cli.typed_calls import TypedCalls
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
@@ -94,12 +96,14 @@ def command(
             raise InvalidArgument("standard input is closed: give the lines there, as in `raftplug propose … - < FILE`")
         load = _Load(sys.stdin.buffer, timeout or _EACH_S, window, session or f"load-{secrets.token_hex(8)}")
         load.check()
+        if not options.is_group_named():
+            target = options.fitting(target, need_of_request(load.first_request()))
         with target.connect(load.session) as client:
             load.run(client)
         load.tell(as_json)
         return
     value = parse_request(transition, "the transition")
-    with target.connect(session) as client:
+    with options.fitting(target, need_of_request(value)).connect(session) as client:
         # In a named session, a single transition is line 1.
         sequence = None if session is None else 1
         calls = TypedCalls(client, timeout or _ONE_S)
@@ -133,6 +137,7 @@ class _Load:
         self._error: BaseException | None = None
         self._flying: deque[tuple[int, Future, int]] = deque()
         self._flying_bytes = 0
+        self._unread = self._read()
 
     def check(self) -> None:
         """Check all lines before the first is proposed, if the file can be read twice.
@@ -160,6 +165,12 @@ class _Load:
             raise InvalidArgument(f"line {checked + 1}: {error}; nothing was proposed") from None
         self._total = checked
         self._source.seek(start)
+
+    def first_request(self) -> Any:
+        """Return the request in the first line, without consuming it; None if there is none."""
+        first = list(islice(self._unread, 1))
+        self._unread = chain(first, self._unread)
+        return first[0].request if first else None
 
     def run(self, client: Client) -> None:
         """Propose the lines until one fails, and wait for the answers under way."""
@@ -233,7 +244,7 @@ class _Load:
         """The lines with converted arguments.  A batch of calls does not wait for input that has yet to arrive."""
         batch: list[_Line] = []
         size = 0
-        for line in self._read():
+        for line in self._unread:
             is_call = calls.may_convert(line.request)
             if is_call:
                 batch.append(line)

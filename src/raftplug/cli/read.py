@@ -6,6 +6,7 @@ import click
 
 from raftplug._base.constants import Consistency
 from raftplug.cli import options
+from raftplug.cli.group_choice import need_of_request
 from raftplug.cli.requests import RequestCommand, parse_request
 from raftplug.cli.typed_calls import TypedCalls
 
@@ -35,7 +36,7 @@ def command(target: options.Target, timeout: float, consistency: Consistency, as
       raftplug read --redis redis://localhost:6379 --group accounts '["balance","alice"]'
     """
     request = parse_request(query, "the query")
-    with target.connect() as client:
+    with options.fitting(target, need_of_request(request)).connect() as client:
         calls = TypedCalls(client, timeout, consistency)
         value = client.read(calls.convert(query, request), timeout=timeout, consistency=consistency)
     calls.print_result(value, as_json)

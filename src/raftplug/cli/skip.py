@@ -59,6 +59,8 @@ def command(data_dirs: tuple[Path, ...], group: str, entries: tuple[int, ...], f
         marked = []
         for data_dir in data_dirs:
             storage = stack.enter_context(contextlib.closing(DirectoryStorage(data_dir, None, begin=False)))
+            if not marked:  # An index means an entry of one group, in all directories.
+                group = options.stored_group(group, storage.groups())
             stored = storage.load(group, repair=True)
             if stored is None:
                 raise InvalidArgument(f"{data_dir} has no group {group!r}: it has {', '.join(storage.groups())}")

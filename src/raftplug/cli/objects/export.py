@@ -75,7 +75,7 @@ def command(
     with output.binary_stdout() if streams else _complete_file(path) as destination:
         if backup is None:
             assert url is not None
-            export = _from_group(options.Target(url, group, prefix, key), choices)
+            export = _from_group(options.fitting(options.Target(url, group, prefix, key)), choices)
         else:
             export = _from_backup(backup, group, choices)
         with export:
