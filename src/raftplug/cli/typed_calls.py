@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -14,6 +14,8 @@ from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 if TYPE_CHECKING:
     from raftplug.client.client import Client
 
+_MOST_WARNINGS: Final = 20
+
 
 class TypedCalls:
     """Has a node convert the arguments of calls.  The requests of any other state machine stay as they are."""
@@ -23,6 +25,7 @@ class TypedCalls:
         self._timeout = timeout
         self._consistency = consistency
         self._group_converts: bool | None = None  # None until it has been asked.
+        self._misfits: set[str] = set()
 
     def may_convert(self, request: Any) -> bool:
         """Return whether a request has the form of a call, and the group may run a class."""
@@ -31,14 +34,14 @@ class TypedCalls:
         return _is_call(request) and not _is_beyond_conversion(request)
 
     def convert(self, text: str, request: Any) -> Any:
-        """Return what to send for JSON that was parsed as `request`.  Raises InvalidArgument if it does not fit."""
+        """Return what to send for JSON that was parsed as `request`.  Raises InvalidArgument if that fails."""
         (converted,) = self.convert_all([text], [request])
         if isinstance(converted, InvalidArgument):
             raise converted
         return converted
 
     def convert_all(self, texts: list[str], requests: list[Any]) -> list[Any]:
-        """As `convert` for several requests, with an InvalidArgument in place of each that does not fit."""
+        """As `convert` for several requests, with an InvalidArgument in place of each that fails."""
         if not any(map(self.may_convert, requests)):
             return requests
         from raftplug import codec
@@ -61,10 +64,23 @@ class TypedCalls:
         self._group_converts = type(answer) is dict and calls.CONVERTED in answer
         if not self._group_converts:
             return requests
+        for item in answer[calls.CONVERTED]:
+            if "misfit" in item:
+                self._warn(item["misfit"])
         return [
-            InvalidArgument(item["error"]) if "error" in item else codec.decode(item["request"])
+            codec.decode(item["request"]) if "request" in item else InvalidArgument(item["error"])
             for item in answer[calls.CONVERTED]
         ]
+
+    def _warn(self, misfit: str) -> None:
+        """Warn once of each misfit: a file may have one in every line."""
+        if misfit in self._misfits or len(self._misfits) > _MOST_WARNINGS:
+            return
+        self._misfits.add(misfit)
+        if len(self._misfits) > _MOST_WARNINGS:
+            output.note("warning: further arguments do not fit their annotations, and are sent as they are")
+        else:
+            output.note(f"warning: {misfit}; it is sent as it is")
 
     def print_result(self, result: Any, as_json: bool) -> None:
         """Print a result: for a person as `objects show` would, and for a program with its tags."""

@@ -40,6 +40,13 @@ class Book(raftplug.Replicated):
     def echo(self, *days: "date", side: Side = None, fill: Fill = None, table: dict = None, **others: str | Decimal):  # noqa: RUF013
         return [*days, *filter(None, [side, fill, table]), *others.values()]
 
+    @raftplug.replicated
+    def count(self, number: int):
+        return number
+
+    def prices(self, values: list[Decimal]):
+        return values
+
     def strict(self, value: list[str]):
         return value
 
@@ -80,6 +87,10 @@ def test_the_commands_convert_or_refuse_and_print_tags_only_for_programs(tmp_pat
     url = "memory://arguments"
     groups = {"g": raftplug.keyed(Book)}
     with raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True):
+        misfit = run("read", '{"key": "k", "call": ["strict", [5.0]]}')
+        assert misfit.stdout == "[5.0]\n" and misfit.stderr.startswith("warning: strict: value[0] must be")
+        load = run("propose", "-", lines='{"key": "k", "call": ["count", 5.0]}\n' * 3)
+        assert load.stdout.startswith("3 acknowledged") and load.stderr.count("warning: count: number") == 1
         assert run("propose", add("10.10")).stdout == '{"~decimal": "10.10"}\n'
         assert "add: price must be a Decimal" in run("propose", add("true")).stderr
         assert "line 3: add: price" in run("propose", "-", lines=add(1.5) + "\n" + add("[]") + add(7)).stderr
@@ -95,3 +106,24 @@ def test_a_refusal_tells_how_to_send_the_argument_as_it_is(value):
     tagged = re.search("write (.*)", answer["error"])[1].replace("VALUE", json.dumps(value))
     (answer,) = machine.query({calls.CONVERT: [f'["strict", {tagged}]']})[calls.CONVERTED]
     assert repr(codec.decode(answer["request"])) == repr(["strict", value])
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        *[(["strict", value], value) for value in (1.5, 8, "a", True, None, [1, "a"], {"a": [1.5]})],
+        (["prices", ["1.5", None]], [Decimal("1.5"), None]),
+        (by_keyword(fill={"price": "2", "count": 5.0}), [Fill(Decimal(2), 5.0)]),
+    ],
+)
+def test_a_misfit_stays_as_it_is_and_the_rest_is_converted(call, expected):
+    machine = Driven(Book).machine
+    (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
+    assert "must be" in answer["misfit"]
+    assert repr(machine.types.decode(machine.query(codec.decode(answer["request"])))) == repr(expected)
+
+
+@pytest.mark.parametrize("call", [["prices", ["1,5"]], ["echo", "2030-02-30"], by_keyword(side="BYU")])
+def test_a_mistyped_value_of_a_class_is_not_sent_as_text(call):
+    (answer,) = Driven(Book).machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
+    assert answer.keys() == {"error"}

@@ -9,12 +9,12 @@ import inspect
 import json
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple, is_typeddict
 
 from raftplug import codec
 from raftplug.classes import calls
-from raftplug.classes.corrections.conversion import DEEPEST, Converter, Mismatch, NoForm, is_deeper, is_tagged
-from raftplug.classes.corrections.expectations import Place
+from raftplug.classes.corrections.conversion import DEEPEST, Converter, NoForm, is_deeper, is_tagged
+from raftplug.classes.corrections.expectations import Choice, Place
 from raftplug.classes.definition import definition_of
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.annotations import UNKNOWN, resolved
@@ -22,38 +22,55 @@ from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import TAGS
 
 _TAG_NAMES: Final = {"Decimal": "float", "NoneType": "none"}  # For parsed JSON, where they differ from its class.
+_LIKE_JSON: Final = (str, int, float, bool, list, tuple, set, frozenset, dict, Literal)
+
+
+class _Misfit(NamedTuple):
+    """An argument that does not fit its annotation, and is sent as it is."""
+
+    reason: str
+    refusal: str  # The commands of release 0.7.0 cannot warn, so they refuse it with this text.
 
 
 def converted_requests(kind: type, texts: list[str]) -> dict[str, Any]:
     """Answer `calls.CONVERT` for a class."""
-    answers: list[dict[str, Any]] = []
-    for text in texts:
-        try:
-            request = _converted(kind, json.loads(text, parse_float=Decimal))
-            answers.append({"request": codec.encode(request)})
-        except (InvalidArgument, InvalidTransition, RecursionError, ArithmeticError) as error:
-            answers.append({"error": str(error)})
-    return {calls.CONVERTED: answers}
+    return {calls.CONVERTED: [_answer(kind, text) for text in texts]}
 
 
-def _converted(kind: type, request: Any) -> Any:
+def _answer(kind: type, text: str) -> dict[str, Any]:
+    """Return the converted "request", or an "error".  "misfit" names the first argument that stays as it is."""
+    misfits: list[_Misfit] = []
+    try:
+        request = codec.encode(_converted(kind, json.loads(text, parse_float=Decimal), misfits))
+    except (InvalidArgument, InvalidTransition, RecursionError, ArithmeticError) as error:
+        return {"error": str(error)}
+    if misfits:
+        return {"request": request, "misfit": misfits[0].reason, "error": misfits[0].refusal}
+    return {"request": request}
+
+
+def _converted(kind: type, request: Any, misfits: list[_Misfit]) -> Any:
     """Return a request with converted arguments.  What is no valid call stays, and the machine refuses it."""
     match request:
         case [str(name), *args]:
-            positional, _ = _arguments(kind, name, args, {})
+            positional, _ = _arguments(kind, name, args, {}, misfits)
             return [name, *positional]
         case {calls.CALL: [str(name), list(args), dict(kwargs)]}:
-            return _plain(request) | {calls.CALL: [name, *_arguments(kind, name, args, kwargs)]}
+            return _plain(request) | {calls.CALL: [name, *_arguments(kind, name, args, kwargs, misfits)]}
         case {"call": call}:
-            return _plain(request) | {"call": _converted(kind, call)}
+            return _plain(request) | {"call": _converted(kind, call, misfits)}
         case {calls.ONCE: [key, seconds, call, *options]}:
-            return _plain(request) | {calls.ONCE: [*_plain([key, seconds]), _converted(kind, call), *_plain(options)]}
+            return _plain(request) | {
+                calls.ONCE: [*_plain([key, seconds]), _converted(kind, call, misfits), *_plain(options)]
+            }
         case {calls.ATOMICALLY: list(parts)}:
-            return _plain(request) | {calls.ATOMICALLY: [_converted(kind, part) for part in parts]}
+            return _plain(request) | {calls.ATOMICALLY: [_converted(kind, part, misfits) for part in parts]}
     return _plain(request)
 
 
-def _arguments(kind: type, name: str, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+def _arguments(
+    kind: type, name: str, args: list[Any], kwargs: dict[str, Any], misfits: list[_Misfit]
+) -> tuple[list[Any], dict[str, Any]]:
     """Return the encoded positional and keyword arguments of a call."""
     definition = definition_of(kind)
     signature = definition.writes.get(name) or definition.reads.get(name) or inspect.Signature()
@@ -61,6 +78,7 @@ def _arguments(kind: type, name: str, args: list[Any], kwargs: dict[str, Any]) -
     by_position = [parameter for parameter in parameters if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD]
     by_kind = {parameter.kind: parameter for parameter in parameters}
     converter = _ArgumentConverter(definition.types, uses_annotations=True, as_is=True)
+    tolerant = _TolerantConverter(definition.types, uses_annotations=True, as_is=True)
 
     def encoded(given: Any, parameter: inspect.Parameter | None) -> Any:
         if parameter is None or given is parameter.default is None:  # `note: str = None` is a common annotation.
@@ -69,20 +87,29 @@ def _arguments(kind: type, name: str, args: list[Any], kwargs: dict[str, Any]) -
         if not is_deeper(given, DEEPEST):
             try:
                 return definition.types.encode(converter.convert(given, place))
-            except Mismatch as mismatch:
+            except InvalidArgument as error:
                 if is_tagged(given):
                     raise
-                tag = _TAG_NAMES.get(type(given).__name__, type(given).__name__)
-                advice = f'to send {parameter.name} as it is, write {{"~{tag}": VALUE}}'
-                raise InvalidArgument(f"{mismatch}; {advice}") from None
+                try:
+                    value = tolerant.convert(given, place)
+                except InvalidArgument as lasting:
+                    raise InvalidArgument(_refusal(lasting, given, parameter.name)) from None
+                misfits.append(_Misfit(str(error), _refusal(error, given, parameter.name)))
+                return definition.types.encode(value)
         if place.annotation not in (UNKNOWN, Any, dict, list):
-            raise InvalidArgument(f"{place.path} is nested more than {DEEPEST} levels deep")
+            reason = f"{place.path} is nested more than {DEEPEST} levels deep"
+            misfits.append(_Misfit(reason, reason))
         return _plain(given)
 
     positional = [encoded(given, parameter) for given, parameter in zip(args, by_position, strict=False)]
     positional += [encoded(given, by_kind.get(inspect.Parameter.VAR_POSITIONAL)) for given in args[len(by_position) :]]
     others = by_kind.get(inspect.Parameter.VAR_KEYWORD)
     return positional, {key: encoded(given, signature.parameters.get(key, others)) for key, given in kwargs.items()}
+
+
+def _refusal(error: InvalidArgument, given: Any, parameter: str) -> str:
+    tag = _TAG_NAMES.get(type(given).__name__, type(given).__name__)
+    return f'{error}; to send {parameter} as it is, write {{"~{tag}": VALUE}}'
 
 
 def _annotation(kind: type, method: str, parameter: inspect.Parameter) -> Any:
@@ -140,3 +167,26 @@ class _ArgumentConverter(Converter):
 
     def _optional(self, kind: type, stored: Any) -> set[str]:
         return set(shape_of(kind).defaults({}))
+
+
+class _TolerantConverter(_ArgumentConverter):
+    """Leaves a misfit as it is, as Python and a proxy do, and converts the rest of the argument.
+
+    A value that cannot become the Decimal, date or other class that is expected is still refused.  It is most likely
+    mistyped, and would be stored as text among the converted ones.
+    """
+
+    def _choose(self, given: Any, place: Place, choices: list[Choice]) -> Any:
+        try:
+            return super()._choose(given, place, choices)
+        except _Unconvertible:  # A part of it.
+            raise
+        except InvalidArgument as error:
+            takes_json = any(choice.kind in _LIKE_JSON or is_typeddict(choice.kind) for choice in choices)
+            if given is None or takes_json or isinstance(error, NoForm):
+                return self._unconverted(given, place)
+            raise _Unconvertible(str(error)) from None
+
+
+class _Unconvertible(InvalidArgument):
+    """JSON stands for no value of the class that is expected in its place."""
