@@ -10,7 +10,7 @@ from apscheduler.events import EVENT_JOB_SUBMITTED
 from apscheduler.jobstores.base import JobLookupError
 from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
-from raftplug_primitives import Election, Primitives
+from raftplug_primitives import AsyncElection, Election, Primitives
 from raftplug_primitives.apscheduler import LeaderOnly
 
 from raftplug import Client
@@ -87,6 +87,21 @@ def test_jobs_run_only_while_the_process_leads() -> None:
         wait_until(lambda: len(runs) > before, "jobs run again")
         scheduler.shutdown()
         assert None in election.observe(PATIENCE_S)  # Nobody leads any more.
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_jobs_run_with_an_election_for_asyncio(client, is_running):
+    scheduler, ran = BackgroundScheduler(), threading.Event()
+    if is_running:
+        scheduler.start()
+    LeaderOnly(scheduler, AsyncElection(client, "async", ttl=600))
+    if not is_running:
+        scheduler.start()
+    scheduler.add_job(ran.set, misfire_grace_time=None)
+    assert ran.wait(PATIENCE_S)
+    wait_until(lambda: not scheduler.get_jobs(), "the job is removed")
+    scheduler.shutdown()
+    assert None in Election(client, "async").observe(PATIENCE_S)
 
 
 def test_the_leader_resigns_when_its_client_closes(client):

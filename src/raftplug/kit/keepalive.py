@@ -13,6 +13,7 @@ An owner that is cut off treats its lease as expired before the group does.  Ren
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import sys
@@ -27,8 +28,11 @@ from raftplug.client.connection import runner_of
 from raftplug.core import Future
 from raftplug.errors import RaftplugError
 from raftplug.facade import Steps
+from raftplug.kit.closing import is_closing
 
 __all__ = ["BELIEF", "Hold", "Keepalive", "Renew", "clock", "keepalive"]
+
+_logger = logging.getLogger("raftplug")
 
 Renew = Callable[[Client, list[int], float], Steps[Iterable[int]]]
 """A generator function `(client, ids, timeout)` that renews leases, yields its futures, and returns the expired ids.
@@ -64,6 +68,8 @@ class Hold:
         renews: whether the lease is renewed.
         renew_at: the `clock` time of the next renewal; infinity while one is in flight.
         lost: a future that completes when the lease is lost, but not when it is released.
+        label: what the warning about its loss calls it, such as "lock 'report'".  With None, a granted lease is called
+            by its id, and the loss of any other is not logged.
         anchor: None, or a weak reference: once its object is garbage, the lease is lost instead of being renewed.
         on_close: None, or a transition that ends the lease.  When the client closes or the process exits, the lease
             is lost and this is proposed, so that others need not wait for the TTL.
@@ -73,9 +79,11 @@ class Hold:
         "__weakref__",
         "_clock",
         "_generation",
+        "_is_reported",
         "anchor",
         "deadline",
         "id",
+        "label",
         "lost",
         "on_close",
         "pid",
@@ -93,6 +101,8 @@ class Hold:
         self.renews = True
         self.renew_at = math.inf
         self.lost: Future[None] = Future()
+        self.label: str | None = None
+        self._is_reported = False
         self.anchor: Callable[[], object] | None = None
         self.on_close: Any = None
         self.pid = os.getpid()
@@ -113,6 +123,15 @@ class Hold:
         """Raise InvalidArgument if the lease is inherited; `what` names it, such as "this lock"."""
         if self.is_inherited():
             raise forks.refusal(what, "only that process may renew or end it")
+
+    def report_loss(self) -> None:
+        """Log a warning that the lease is lost, once.  Call it if you learn of a loss before the `Keepalive` does."""
+        if self._is_reported or not (self.token or self.label):
+            return
+        self._is_reported = True
+        is_overdue = self._clock() >= self.deadline
+        reason = f"it was not renewed within its TTL of {self.ttl:g} s" if is_overdue else "its lease has ended"
+        _logger.warning("this process has lost %s: %s", self.label or f"lease {self.id}", reason)
 
     def renewed(self, sent: float) -> None:
         """Record a successful renewal whose request was sent at `sent`."""
@@ -298,11 +317,17 @@ class Keepalive:
         """Remove leases that are lost.  Returns those that were there."""
         return [hold for hold in holds if self._holds.pop(hold.id, None) is not None]
 
-    @staticmethod
-    def _end(lost: list[Hold]) -> None:
+    def _end(self, lost: list[Hold]) -> None:
         """Tell the program, without the mutex: a callback may run here if the client is closed."""
+        if not lost:
+            return
+        client = self._client()
+        is_intended = client is not None and is_closing(client)
         for hold in lost:
             hold.lost.set_result(None)
+        if not is_intended:
+            for hold in lost:  # Last, since a log handler may be slow.
+                hold.report_loss()
 
 
 def _drive(steps: Steps[Iterable[int]], last: Future | None, outcome: Future) -> None:

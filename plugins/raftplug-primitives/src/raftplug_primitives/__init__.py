@@ -10,6 +10,7 @@ observer.py     the iterators of `observe`
 contender.py    what locks, semaphores and elections have in common
 locks.py        Lock, RLock, ReadLock, WriteLock, Semaphore, and their forms for asyncio
 election.py     Election, Group: whose holders others want to know
+terms.py        runs and stops the job of `keep_running`
 counter.py      Counter
 barrier.py      Barrier, DoubleBarrier
 queue.py        Queue, LockingQueue

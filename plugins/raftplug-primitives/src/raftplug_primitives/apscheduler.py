@@ -11,8 +11,8 @@ from apscheduler.events import EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED
 from apscheduler.jobstores.base import JobLookupError
 from apscheduler.schedulers.base import BaseScheduler
 
-from raftplug.errors import RaftplugError
-from raftplug_primitives.election import Election
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug_primitives.election import AsyncElection, Election
 
 __all__ = ["LeaderOnly"]
 
@@ -36,11 +36,13 @@ class LeaderOnly:
 
     Args:
         scheduler: any scheduler of APScheduler 3.
-        election: an `Election` object that nothing else uses.  It is released when its client closes or the process
-            exits, as with `release_on_close`.
+        election: an `Election` or `AsyncElection` that nothing else uses.  It is released when its client closes or
+            the process exits, as with `release_on_close`.
     """
 
-    def __init__(self, scheduler: BaseScheduler, election: Election) -> None:
+    def __init__(self, scheduler: BaseScheduler, election: Election | AsyncElection) -> None:
+        if not hasattr(election, "is_leader"):
+            raise InvalidArgument(f"election must be an Election or an AsyncElection, not {type(election).__name__}")
         self._scheduler = scheduler
         self._election = election
         election._release_on_close = True  # A web server ends its workers without shutting their schedulers down.
@@ -51,6 +53,8 @@ class LeaderOnly:
         self._thread = threading.Thread()
         scheduler.add_listener(self._start, EVENT_SCHEDULER_STARTED)
         scheduler.add_listener(self._stop, EVENT_SCHEDULER_SHUTDOWN)
+        if scheduler.running:
+            self._start(None)
 
     def _process_if_leader(self) -> float:
         """Start the jobs that are due.  Returns the seconds until the next call."""
@@ -78,11 +82,17 @@ class LeaderOnly:
         election = self._election
         while not self._stopped.is_set():
             try:
-                if not election.is_leader() and election.leader() is None and election.campaign(0):
+                if not election.is_leader() and self._call("leader") is None and self._call("campaign", 0):
                     _logger.info("this process runs the jobs of %r from now on", election.name)
                     self._scheduler.wakeup()
             except RaftplugError as error:
                 _logger.warning("this process does not run the jobs of %r: %s", election.name, error)
             self._stopped.wait(_PAUSE_S)
         with suppress(RaftplugError):
-            election.resign()
+            self._call("resign")
+
+    def _call(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the election in its blocking form, since this thread has no event loop."""
+        if isinstance(self._election, AsyncElection):
+            return getattr(Election, method)(self._election, *arguments)
+        return getattr(self._election, method)(*arguments)

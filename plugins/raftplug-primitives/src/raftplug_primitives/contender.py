@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 import threading
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -50,8 +49,8 @@ _logger = logging.getLogger("raftplug.primitives")
 
 _ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
 _RETRY_S: Final = 0.2
-_MOST_UNCLAIMED: Final = 64  # Lost tickets of ended threads or tasks that are kept until someone releases them.
 _LEAST_S: Final = 1.0  # For a request that does not wait: a brief wait for the lock must not make it fail.
+_HELD_PARTS: Final = {"queue": "its item of ", "group": "its place in ", "barrier": "its place in "}
 _TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
 
 
@@ -128,6 +127,16 @@ class Contender:
         self._is_cancelled = False
 
     # -- without I/O -----------------------------------------------------------------------------------------------
+
+    def __repr__(self) -> str:
+        granted = [each for each in self._granted.copy() if not each.is_inherited()]
+        if tokens := [each.token for each in granted if each.is_held()]:
+            state = f"held with token {max(tokens)}"
+        elif self._waiting:
+            state = "waiting"
+        else:
+            state = "lost" if granted else "not held"
+        return f"<{type(self).__name__} {self.name!r}, {state}>"
 
     def is_held(self) -> bool:
         """Whether this object certainly holds the resource.  It sends no request."""
@@ -230,20 +239,23 @@ class Contender:
                 other.deny(user)
 
     def _forget_replaced(self) -> None:
-        """Forget each lost ticket whose user has a later one."""
+        """Forget each lost ticket whose user has a later one, or has ended."""
         caller = self._caller()
         # An item that was fetched in the background must not take the place of the one that is being worked on.
         acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
-        later: Counter[Owner | None] = Counter()
+        later: set[Owner | None] = set()
         for old in self._granted[::-1]:
             user = old.user()
             if user is caller:
                 user = acquirer
-            is_replaced = later[user] >= (_MOST_UNCLAIMED if user is None else 1)
-            is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
-            if is_replaced and not is_counted and not old.is_held():
-                self._forget(old)
-            later[user] += 1
+            if user is None or user in later:
+                self._forget_if_lost(old)
+            later.add(user)
+
+    def _forget_if_lost(self, hold: Ticket) -> None:
+        is_counted = self._kind == "semaphore" and hold in self._blocks  # Its block must still raise LockLost.
+        if not is_counted and not hold.is_held():
+            self._forget(hold)
 
     # -- plans for `guarded`: each notes how often a ticket is to be listed after an interrupted call ---------------
 
@@ -401,8 +413,10 @@ class Contender:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
         limit = limit_of(self._client, until)
         for old in self._granted.copy():
-            if old.is_inherited() or (self._is_single and not old.is_held()):
+            if old.is_inherited():
                 self._forget(old)
+            elif self._is_single or old.user() is None:  # Nobody would release it, and it would hide its successors.
+                self._forget_if_lost(old)
         while not self._is_cancelled:
             hold = Ticket(self._ttl, *self._lineage())
             self._waiting.append(hold)
@@ -456,6 +470,7 @@ class Contender:
                     if not (yield from renew_tickets(self._client, [hold.id], self._patience(limit))):
                         self._keepalive.add(hold, sent)
                 hold.item = answer.get("item")
+                hold.label = f"{_HELD_PARTS.get(self._kind, '')}{self._kind} {self.name!r} (token {answer['token']})"
                 if not self._is_cancelled and self._keepalive.grant(hold, answer["token"], self._renew):
                     return answer
                 answer = None
@@ -493,6 +508,7 @@ class Contender:
         else:
             was_held = yield bounded(self._client, asked, limit, is_write=True)
         if not was_held:
+            hold.report_loss()
             self._deny_others(hold)
         return bool(was_held)
 
@@ -504,12 +520,15 @@ class Contender:
             asked: the request that makes it: of two that are under way, either may be executed first.
             op: "consume" also removes its item.
         """
+        is_lost = hold.token and not hold.is_held()
         hold.token = 0
         self._keepalive.remove(hold)
         if asked is None:
             self._end_ticket(hold, op, hold.ttl)
         else:
             finish_before_close(self._client, asked).when_done(lambda _: self._end_ticket(hold, op, hold.ttl))
+        if is_lost and not is_closing(self._client):
+            hold.report_loss()
 
     def _release_if_closing(self, hold: Ticket, _: Future) -> None:
         """End a ticket that was still being made when the client began to close."""

@@ -30,6 +30,9 @@ class _Calls:
         self._request_s = seconds_of(timeout)
         self._default = default
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     def _add(self, amount: int | float = 1) -> Steps[int | float]:
         """Add a number, and return the sum.
 

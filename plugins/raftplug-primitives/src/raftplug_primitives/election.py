@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
+import threading
 from collections.abc import Awaitable, Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from raftplug import Client
+from raftplug.errors import ClusterError, InvalidArgument, QuotaExceeded, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.closing import is_closing
 from raftplug.kit.guards import guarded
 from raftplug_primitives.contender import Contender, Holder, holders_of
 from raftplug_primitives.locks import AsyncLock, Lock
 from raftplug_primitives.observer import AsyncObserver, Observer
+from raftplug_primitives.terms import Term
+from raftplug_primitives.tickets import Ticket
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_logger = logging.getLogger("raftplug.primitives")
+
+_PAUSE_S: Final = 1.0  # Between two campaigns of `keep_running`, so that a job that fails at once does not spin.
 
 
 class _Public(Contender):
@@ -34,6 +45,7 @@ class _Public(Contender):
 
 class _Candidate(_Public):
     _kind = "election"
+    _term: Term | None = None  # The latest one of `keep_running`.
 
     def is_leader(self) -> bool:
         """Whether this object is certainly the leader.  It sends no request."""
@@ -42,6 +54,51 @@ class _Candidate(_Public):
     def _leader(self) -> Steps[Holder | None]:
         """Return the leader, or None if there is none."""
         return _first((yield from self._holders()))
+
+    def cancel(self) -> None:
+        """Cancel another thread's campaign and all later ones, as `Lock.cancel` does.  It also ends `keep_running`."""
+        super().cancel()
+        if self._term is not None:
+            self._term.set()
+
+    def _forget(self, hold: Ticket) -> bool:
+        if self._term is not None and self._term.ticket is hold and not hold.is_inherited():
+            self._term.set()  # A resignation does not complete `lost`, but must stop the job too.
+        return super()._forget(hold)
+
+    def _next_term(self, pause: float) -> Steps[Term | None]:
+        """Campaign after a pause, until this object leads.  Returns None after `cancel`, or once the client closes."""
+        try:
+            while not self._is_cancelled:
+                yield self._client.sleep_async(pause, interruptible=True)  # Raises if waiting is pointless.
+                pause = _PAUSE_S
+                if (ticket := (yield from self._campaign_once())) is not None:
+                    self._term = Term(self._client, self.name, ticket)
+                    if self._is_cancelled or ticket not in self._granted:  # That call may have missed this term.
+                        self._term.set()
+                    _logger.info("this process runs the job of %r from now on", self.name)
+                    return self._term
+        except RaftplugError as error:
+            if not is_closing(self._client):
+                # Nobody may ever look at the outcome of a background task.
+                _logger.error("this process no longer campaigns for %r: %s", self.name, error)
+                raise
+        return None
+
+    def _campaign_once(self) -> Steps[Ticket | None]:
+        try:
+            taken = yield from self._take(None)
+        except (ClusterError, QuotaExceeded) as error:
+            if is_closing(self._client):
+                raise
+            _logger.warning("still waiting for %r: %s", self.name, error)
+            return None
+        return taken if isinstance(taken, Ticket) else None
+
+    def _end_term(self, term: Term) -> None:
+        """Resign without waiting for the reply, so that an outage does not delay a shutdown."""
+        term.set()
+        self._reduce(term.ticket, 0)
 
 
 class Election(_Candidate, Lock):
@@ -57,11 +114,42 @@ class Election(_Candidate, Lock):
     campaign = guarded(sync(Contender._acquire), Contender._plan_taking)
     resign = guarded(sync(Contender._release), Contender._plan_release)
     leader = sync(_Candidate._leader)
+    _begin_term = guarded(sync(_Candidate._next_term), Contender._plan_taking)
 
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Wait until this object leads, call a function, resign, and return its result.  Raises as a `with` block."""
+        """Wait until this object leads, call a function, resign, and return its result.  Raises as a `with` block.
+
+        A loss does not stop the function.  For one that runs for long, use `keep_running`.
+        """
+        if inspect.iscoroutinefunction(function):
+            _logger.warning("a coroutine would run after the resignation from %r: use an AsyncElection", self.name)
         with self:
             return function(*args, **kwargs)
+
+    def keep_running(
+        self, job: Callable[Concatenate[threading.Event, P], object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Keep a job running on one candidate: call `job(stop, *args, **kwargs)` whenever this object leads.
+
+        The event `stop` is set when the leadership ends, and the job must then return.  Once it has returned or raised,
+        for whatever reason, this object resigns, and campaigns again a second later.  Its exceptions are logged.
+
+        The call waits through outages.  It returns after `cancel`, or when the client is closed.
+
+        Raises:
+            InvalidArgument: the job is a coroutine function, or the group runs another state machine.
+            ClusterError: the client's cluster was replaced by one that it cannot follow.
+        """
+        if inspect.iscoroutinefunction(job):
+            raise InvalidArgument("the job is a coroutine function: use `await AsyncElection(...).keep_running(job)`")
+        _check_job(job)
+        pause = 0.0
+        while (term := self._begin_term(pause)) is not None:
+            try:
+                term.run(lambda stop: job(stop, *args, **kwargs))
+            finally:
+                self._end_term(term)
+            pause = _PAUSE_S
 
     def observe(self, timeout: float | None = None) -> Observer[Holder | None]:
         """Iterate over the leaders: first the current one, or None, then each change.
@@ -80,11 +168,26 @@ class AsyncElection(_Candidate, AsyncLock):
     campaign = guarded(coroutine(Contender._acquire), Contender._plan_taking)
     resign = guarded(coroutine(Contender._release), Contender._plan_release)
     leader = coroutine(_Candidate._leader)
+    _begin_term = guarded(coroutine(_Candidate._next_term), Contender._plan_taking)
 
     async def run(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """As `Election.run`, for a coroutine function."""
         async with self:
             return await function(*args, **kwargs)
+
+    async def keep_running(self, job: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """As `Election.keep_running`, but `job(*args, **kwargs)` runs in a task, which is cancelled at a loss.
+
+        Cancelling this call cancels the job, waits for its end, and resigns.
+        """
+        _check_job(job)
+        pause = 0.0
+        while (term := await self._begin_term(pause)) is not None:
+            try:
+                await term.run_async(lambda: job(*args, **kwargs))
+            finally:
+                self._end_term(term)
+            pause = _PAUSE_S
 
     def observe(self, timeout: float | None = None) -> AsyncObserver[Holder | None]:
         """As `Election.observe`, for `async for`."""
@@ -131,6 +234,11 @@ class AsyncGroup(_Member, AsyncLock):
     def observe(self, timeout: float | None = None) -> AsyncObserver[list[Holder]]:
         """As `Group.observe`, for `async for`."""
         return AsyncObserver(self._client, self._query(), timeout, holders_of)
+
+
+def _check_job(job: object) -> None:
+    if not callable(job):
+        raise InvalidArgument(f"the job must be a function, not {type(job).__name__}: pass `job` instead of `job()`")
 
 
 def _first(holders: list[Holder]) -> Holder | None:

@@ -60,6 +60,10 @@ class _Lease:
         self._claim: Claim | None = None
         self._process = process_identity()
 
+    def __repr__(self) -> str:
+        state = f"held with token {self._token}" if self.is_held() else "not held"
+        return f"<{type(self).__name__} {self.name!r}, {state}>"
+
     @property
     def _holder(self) -> str:
         if self._given_holder is not None:

@@ -32,6 +32,9 @@ class Items:
         self._request_s = seconds_of(timeout)
         self._place = f"{self._kind}/{name}"
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     def _store(
         self,
         put: Mapping[Key, Any] | None = None,

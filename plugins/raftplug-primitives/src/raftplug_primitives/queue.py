@@ -40,6 +40,9 @@ class _Calls:
         self._client = client
         self._request_s = seconds_of(timeout)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
     def _put(self, value: Any, priority: int = 100) -> Steps[None]:
         """Put an item into the queue.
 

@@ -88,6 +88,7 @@ class _Job:
     def _settle(self, request: Request) -> Steps[None]:
         self._hold.require_own(f"job {self.id}")
         was_settled = self._is_settled
+        self._hold.label = None  # The next touch finds the reservation ended, which is no loss.
         try:
             asked, self._is_settled = insist(self._client, request, self._timeout), True
             if not (yield from answered(self._client, asked)):
@@ -100,6 +101,7 @@ class _Job:
 
     def _enter(self) -> Self:
         self._hold.require_own(f"job {self.id}")
+        self._hold.label = f"job {self.id} of {self.tube!r}"
         self._lease.touches.add(self._hold, self._since)
         return self
 

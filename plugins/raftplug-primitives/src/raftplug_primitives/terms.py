@@ -1,0 +1,112 @@
+"""One term of `keep_running`: runs the leader's job, and stops it when the leadership ends.
+
+The client's thread reports a loss.  After a pause of the process, however, the job may wake before that thread does.
+So both forms also compare the clock with the lease's deadline, in the job's own thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from raftplug import Client, Future
+from raftplug.kit.closing import StopSignal
+from raftplug.kit.keepalive import clock
+from raftplug_primitives.tickets import Ticket
+
+_logger = logging.getLogger("raftplug.primitives")
+
+
+class Term(threading.Event):
+    """The time for which a candidate leads with one ticket.  As an event, it is set once the job has to stop.
+
+    It waits on a future, so it follows a virtual clock, and a signal handler may set it.
+    """
+
+    def __init__(self, client: Client, name: str, ticket: Ticket) -> None:
+        super().__init__()
+        self.ticket = ticket
+        self._client = client
+        self._name = name
+        self._has_returned = False
+        self._signal = StopSignal()
+        self._ended = self._signal.or_done(ticket.lost)
+        ticket.lost.when_done(lambda _: client.sleep_async(ticket.ttl, then=self._warn_if_running))
+
+    def set(self) -> None:
+        self._signal.set()
+
+    def is_set(self) -> bool:
+        return self._ended.done() or not self.ticket.is_held()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if not self.is_set():
+            with suppress(TimeoutError):
+                self._ended.result(None if timeout is None else max(0.0, timeout))
+        return self.is_set()
+
+    def run(self, job: Callable[[threading.Event], object]) -> None:
+        """Call a job with this event, and log its exception."""
+        try:
+            if not self.is_set():
+                job(self)
+        except Exception:
+            _logger.exception("the job of %r failed", self._name)
+        finally:
+            self._has_returned = True
+
+    async def run_async(self, job: Callable[[], Awaitable[object]]) -> None:
+        """Run a job in a task, which is cancelled when the term ends or the caller is cancelled.  Wait for its end."""
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(self._await(job), name=f"raftplug job {self._name}")
+        is_cancelled = False
+
+        def cancel(*_: object) -> None:
+            nonlocal is_cancelled
+            if not is_cancelled:  # A second cancellation would interrupt the job's cleanup.
+                is_cancelled = task.cancel()
+
+        def check_deadline() -> None:
+            nonlocal timer
+            if self.is_set():
+                cancel()
+            else:
+                timer = loop.call_later(self.ticket.deadline - clock(self._client), check_deadline)
+
+        async def follow() -> None:
+            await self._ended
+            cancel()
+
+        timer: asyncio.Handle = loop.call_soon(check_deadline)
+        follower = loop.create_task(follow())
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            if not follower.cancelling():  # Otherwise all tasks were cancelled, as at the end of `asyncio.run`.
+                cancel()
+            await asyncio.wait([task])  # The next leader must not start during the cleanup.
+            raise
+        finally:
+            self._has_returned = task.done()
+            task.cancel()
+            timer.cancel()
+            follower.cancel()
+
+    async def _await(self, job: Callable[[], Awaitable[object]]) -> None:
+        try:
+            if not self.is_set():
+                await job()
+        except Exception:
+            _logger.exception("the job of %r failed", self._name)
+
+    def _warn_if_running(self, timer: Future[Any]) -> None:
+        if not self._has_returned and timer.exception(0) is None:
+            _logger.error(
+                "the job of %r still runs %g s after the election was lost: it must end when it is told to stop",
+                self._name,
+                self.ticket.ttl,
+            )

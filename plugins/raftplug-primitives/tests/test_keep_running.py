@@ -1,0 +1,198 @@
+"""A job runs on one candidate, and no hold is lost in silence."""
+
+import asyncio
+import time
+
+import pytest
+import raftplug_primitives as primitives
+from raftplug_primitives import AsyncElection, AsyncLock, Election, Group, Lock
+
+from raftplug.errors import InvalidArgument
+
+
+def outage(cluster, seconds):
+    for node in ("n1", "n2"):
+        cluster.kill(node)
+    cluster.sleep(seconds)
+    for node in ("n1", "n2"):
+        cluster.restart(node)
+
+
+def losses(caplog):
+    return [line for line in caplog.messages if "has lost" in line]
+
+
+@pytest.fixture(params=[Election, AsyncElection])
+def candidate(request, virtual):
+    """Starts a candidate, whose job is in `running` until it has cleaned up.  No two jobs may overlap."""
+    running, counts, started = [], [], []
+
+    def job(stop, election):
+        running.append(election)
+        counts.append(len(running))
+        while not stop.wait(0.7):
+            pass
+        running.remove(election)
+
+    async def async_job(election):
+        running.append(election)
+        counts.append(len(running))
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.remove(election)
+
+    def start(client=virtual.client):
+        election = request.param(client, "poller", ttl=2)
+        if request.param is Election:
+            call = virtual.spawn(election.keep_running, job, election)
+        else:
+            call = virtual.spawn(virtual.run, election.keep_running(async_job, election))
+        started.append((election, call))
+        return election, call
+
+    start.running = running
+    yield start
+    for election, call in started:
+        election.cancel()
+        call.result(60)
+    assert set(counts) == {1} and not running
+
+
+def test_one_job_runs_after_each_outage(virtual, candidate, caplog):
+    candidate()
+    candidate()
+    for _ in range(2):
+        virtual.wait_until(lambda: candidate.running)
+        outage(virtual, 3)
+        assert not candidate.running
+    virtual.wait_until(lambda: candidate.running)
+    virtual.sleep(3)
+    assert len(candidate.running) == 1
+    assert ["election 'poller'" in line for line in losses(caplog)] == [True, True]
+
+
+def test_a_resignation_stops_the_job_and_the_candidate_returns(virtual, candidate, caplog):
+    election, _ = candidate()
+    virtual.wait_until(lambda: candidate.running)
+    assert Election.resign(election)
+    virtual.sleep(0.1)
+    assert not candidate.running
+    virtual.wait_until(lambda: candidate.running)
+    assert not losses(caplog)
+
+
+def test_closing_the_client_ends_the_leader_and_the_standby_quietly(virtual, candidate, caplog):
+    with virtual.client._another() as client:
+        calls = [candidate(client)[1] for _ in range(2)]
+        virtual.wait_until(lambda: candidate.running)
+    assert [call.result(5) for call in calls] == [None, None]
+    assert "poller" not in caplog.text
+
+
+def test_a_job_that_fails_is_logged_and_restarted_after_a_pause(virtual, caplog):
+    election, starts = Election(virtual.client, "poller"), []
+
+    def job(stop):
+        starts.append(virtual.now())
+        if len(starts) == 1:
+            raise ValueError("a bug")
+        election.cancel()
+
+    election.keep_running(job)
+    assert starts[1] - starts[0] >= 1 and "ValueError: a bug" in caplog.text
+
+
+def test_a_job_that_ignores_a_loss_is_reported(virtual, caplog):
+    election = Election(virtual.client, "poller", ttl=1, renew=False)
+    election.keep_running(lambda stop: virtual.sleep(3) or election.cancel())
+    assert "still runs" in caplog.text
+
+
+def test_a_cancelled_call_leads_until_its_job_has_cleaned_up(virtual):
+    election, started, led = AsyncElection(virtual.client, "poller", ttl=600), asyncio.Event(), []
+
+    async def job():
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(1)
+            led.append(election.is_leader())
+
+    async def main():
+        task = asyncio.create_task(election.keep_running(job))
+        await started.wait()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    virtual.run(main())
+    assert led == [True] and Election(virtual.client, "poller").campaign(1)
+
+
+@pytest.mark.slow
+def test_a_job_takes_no_step_after_its_event_loop_was_paused(client):
+    election, steps = AsyncElection(client, "paused", ttl=1, renew=False), []
+
+    async def job():
+        asyncio.get_running_loop().call_soon(time.sleep, 1)
+        try:
+            await asyncio.sleep(0.5)
+            steps.append("late")
+        finally:
+            election.cancel()
+
+    asyncio.run(election.keep_running(job))
+    assert not steps
+
+
+@pytest.mark.parametrize("job", [asyncio.sleep, None])
+def test_a_job_that_cannot_run_is_refused(client, job):
+    with pytest.raises(InvalidArgument, match="the job"):
+        Election(client, "refused").keep_running(job)
+
+
+def test_run_finishes_its_function_after_a_loss(virtual, caplog):
+    election, steps = Election(virtual.client, "once", ttl=1, renew=False), []
+    with pytest.raises(primitives.LockLost):
+        election.run(lambda: steps.append(virtual.sleep(2)))
+    assert steps and len(losses(caplog)) == 1
+
+
+@pytest.mark.parametrize("wait", [0, 1])
+@pytest.mark.parametrize("kind", [Lock, Group])
+def test_a_broken_hold_is_logged_once(virtual, caplog, kind, wait):
+    hold = kind(virtual.client, "report", ttl=2)
+    assert hold.acquire() and hold.release() and hold.acquire() and hold.break_lock()
+    virtual.sleep(wait)
+    assert not hold.release()
+    assert ["'report'" in line for line in losses(caplog)] == [True]
+
+
+@pytest.mark.parametrize("kind", [Lock, AsyncLock])
+def test_a_periodic_job_whose_ticks_share_a_lock_goes_on_after_a_loss(virtual, kind):
+    lock = kind(virtual.client, "reports", ttl=1)
+
+    async def async_tick():
+        return lock.is_held() or await lock.acquire(0)
+
+    def tick():
+        if kind is AsyncLock:
+            return virtual.run(async_tick())
+        return virtual.spawn(lambda: lock.is_held() or lock.acquire(0)).result()
+
+    assert tick() and Lock(virtual.client, "reports").break_lock()
+    virtual.sleep(1)
+    assert tick() and tick() and tick()
+
+
+def test_a_repr_has_the_name_and_the_state(virtual):
+    for kind in ("Map", "AsyncSet", "Value", "Counter", "Queue", "Barrier"):
+        assert repr(getattr(primitives, kind)(virtual.client, "a")) == f"<{kind} 'a'>"
+    for kind in ("Lock", "Lease", "AsyncElection", "LockingQueue"):
+        assert repr(getattr(primitives, kind)(virtual.client, "a")) == f"<{kind} 'a', not held>"
+    lock = Lock(virtual.client, "a", ttl=1, renew=False)
+    assert lock.acquire() and repr(lock) == f"<Lock 'a', held with token {lock.token}>"
+    virtual.sleep(1)
+    assert repr(lock) == "<Lock 'a', lost>"
