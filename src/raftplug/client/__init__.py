@@ -8,6 +8,8 @@ answers, `status_groups` their summaries of all groups.  `admin` changes members
 `assembly` makes the loop and its parts.  `repairs` has the background work that a closing client waits for.
 `groups` lists the groups of a cluster.  `export` reads the objects of a `Replicated` class as JSON data.
 `erasure` has all members remove deleted data from their files.  `new_file` writes the file of a backup or an export.
+`config` reads options from the file and the variables, `config_paths` anchors their paths, and `environment` gives them
+to a client without a URL.
 """
 
 from raftplug._compat.aliases import moved

@@ -10,17 +10,20 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from raftplug import urls
 from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._base.ids import Id, check_group, check_id, is_client
 from raftplug._base.settings import Settings, settings_of
 from raftplug._util import forks, threads
 from raftplug._util.foreign import short
 from raftplug.arguments import check_consistency, seconds
+from raftplug.client import environment
 from raftplug.client.admin import Admin
 from raftplug.client.backup import Archive, File
 from raftplug.client.connection import Connection, Parameters, Runner
+from raftplug.client.environment import DEFAULT_GROUP, DEFAULT_PREFIX
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
@@ -33,7 +36,7 @@ from raftplug.transport.cluster import Cluster
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of
 from raftplug.transport.message_size import room_in_messages
-from raftplug.transport.servers import Servers, transport_url
+from raftplug.transport.servers import Servers, addresses_in, transport_url
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.description import cluster_name
 
@@ -41,6 +44,8 @@ if TYPE_CHECKING:
     from raftplug.plugins import Plugins
 
 _T = TypeVar("_T")
+_FIRST_LOOK_S: Final = 0.5  # By then a new transport has connected, or reports a problem.
+_POLL_S: Final = 0.005
 
 
 class _Cached(Generic[_T]):
@@ -78,12 +83,15 @@ class Client(forks.OfOneProcess):
 
     A client that is not closed works until the last `atexit` handler has returned, and refuses calls after that.
 
-    In a forked child the client opens its own connection and session at its first use.  A client with a `Cluster`,
-    `session` or a transport inside the process raises InvalidArgument there instead.
+    It connects to Redis at its first use, so a module can create it at import.  A forked child opens a connection and
+    a session of its own.  A client with a `Cluster`, `session` or a transport inside the process raises InvalidArgument
+    there instead.
 
     Args:
         url: the transport's URL: redis://, rediss://, unix://, or a plugin's scheme.  A redis-py client or pool, or a
-            list of independent servers, is also accepted.
+            list of independent servers, is also accepted.  Without it, the client connects where the commands do: the
+            URL, and the defaults of `group`, `prefix`, `cluster`, `key` and `settings`, come from variables such as
+            RAFTPLUG_REDIS, and from the file that RAFTPLUG_CONFIG names.
         group: the group's name.
         redis: an alias of `url`.
         prefix: the prefix of every Redis key; it must equal the nodes' prefix.
@@ -110,10 +118,10 @@ class Client(forks.OfOneProcess):
     def __init__(
         self,
         url: Servers | None = None,
-        group: str = "default",
+        group: str = DEFAULT_GROUP,
         *,
         redis: Servers | None = None,
-        prefix: str = "raftplug",
+        prefix: str = DEFAULT_PREFIX,
         cluster: str | Cluster | None = None,
         id: str | None = None,
         settings: Settings | None = None,
@@ -122,9 +130,15 @@ class Client(forks.OfOneProcess):
         plugins: Plugins | None = None,
     ) -> None:
         threads.refuse_while_finalizing()
+        if url is None and redis is None and (cluster is None or isinstance(cluster, str)):
+            url, group, prefix, cluster, key, settings = environment.complete(group, prefix, cluster, key, settings)
+        group = environment.as_plain(group)
         check_group(group)
         name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
         url = transport_url(url, redis, cluster)
+        if prefix is DEFAULT_PREFIX and url is not None and urls.scheme_of(url) != "memory":
+            environment.warn_of_ignored_prefix()
+        prefix = environment.as_plain(prefix)
         if not isinstance(prefix, str):
             raise InvalidArgument(f"invalid prefix {short(prefix)}: it must be a str")
         settings = settings_of(settings)
@@ -154,6 +168,7 @@ class Client(forks.OfOneProcess):
         self._is_upgraded = False
         self._clock = parameters.clock
         self._now_us = self._clock.now_us or now_us
+        self._created_at = self._clock.monotonic()
         self._connection = Connection(parameters, cluster, id)
         try:
             # Ends the thread when the client is garbage: the thread refers to the runner, not to the client.
@@ -162,10 +177,26 @@ class Client(forks.OfOneProcess):
         except BaseException:
             self._connection.stop()
             raise
-        self._runner = self._connection.runner()
+        if self._connection.is_open():
+            self._runner = self._connection.runner()
         forks.follow(self)
 
-    # After a fork it is looked up again; the same lookup in the parent costs no call.
+    def __repr__(self) -> str:
+        if "_finalizer" not in vars(self):  # As in the traceback of a constructor that has raised.
+            return super().__repr__()
+        parameters = self._parameters
+        words = [type(self).__name__, f"group={self._group!r}"]
+        if parameters.url is not None:
+            words.append(f"url={addresses_in(parameters.url)!r}")
+        if parameters.prefix != DEFAULT_PREFIX:
+            words.append(f"prefix={parameters.prefix!r}")
+        if parameters.name:
+            words.append(f"cluster={parameters.name!r}")
+        if self._is_closed():
+            words.append("closed")
+        return f"<{' '.join(words)}>"
+
+    # It is looked up at the first use in each process; later lookups cost no call.
     _runner: _Cached[Runner] = _Cached(lambda self: self._connection.runner())
 
     @property
@@ -181,8 +212,20 @@ class Client(forks.OfOneProcess):
     @property
     def cluster_id(self) -> str | None:
         """The id of the cluster, in hexadecimal; None until this client has found it.  It sends no request."""
-        forks.notice()
+        self._connect_for_report()
         return self._runner.discovery.cluster_id.hex() or None
+
+    def _connect_for_report(self) -> None:
+        """If a report on the connection is the first use, wait a moment, or a health check would see no outage.
+
+        Nobody expects a new client to know anything, so the wait is no longer than the client is old.
+        """
+        if self._connection.is_open() or self._is_closed() or not threads.here.may_wait:
+            return
+        now = self._clock.monotonic()
+        until = now + min(now - self._created_at, _FIRST_LOOK_S)
+        while not self._runner.discovery.cluster_id and self._clock.monotonic() < until:
+            self._clock.sleep(_POLL_S)
 
     def propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Any:
         """Propose a transition, wait, and return its result.
@@ -397,6 +440,7 @@ class Client(forks.OfOneProcess):
     def transport_problems(self) -> list[Problem]:
         """Return what is wrong with this client's own transport, such as `redis_unreachable`.  It sends no request."""
         self._may_wait()
+        self._connect_for_report()
         loop = self._loop
         found = self._submit(lambda future, _: future.set_result(loop.cluster.problems()), None).result()
         return coded("transport", found)
@@ -614,7 +658,7 @@ class Client(forks.OfOneProcess):
     async def __aexit__(self, *_: object) -> None:
         if self._connection.is_open():
             await threads.beside(self.close)
-        else:  # A forked child, whose asyncio loop may be the parent's.
+        else:  # There is no thread to wait for, and a forked child's asyncio loop may be the parent's.
             self.close()
 
     def _is_closed(self) -> bool:
@@ -631,6 +675,7 @@ class Client(forks.OfOneProcess):
             )
         other = Client.__new__(Client)
         other._open(self._parameters._replace(session=None), None, None)
+        other._connection.runner()
         return other
 
     def _admin(self) -> Admin:

@@ -1,4 +1,4 @@
-"""The transport, loop and thread of a client.  Each process has its own: a forked child opens new ones at first use."""
+"""The transport, loop and thread of a client.  Each process opens its own, at the client's first use there."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from raftplug._base.ids import NO_CLUSTER
 from raftplug._base.settings import Settings
 from raftplug._util import exits, forks, threads
 from raftplug._util.foreign import described, log_raised
+from raftplug._util.imports import import_thread_pool
 from raftplug.client.assembly import make_loop
 from raftplug.client.discovery import Discovery
 from raftplug.client.loop import ClientLoop
@@ -70,7 +71,12 @@ class Connection:
         self._is_closed = False
         self._is_inherited = False
         self._of_ancestors: list[Runner] = []  # Never freed here: a transport's destructor might end the connection.
-        self._runner: Runner | None = self._start(cluster, id or _new_id())
+        self._runner: Runner | None = None
+        if _can_open_later(parameters):
+            _check_redis(parameters)
+            exits.at_exit(_end_all)  # Now, so that the functions that are registered later can still use the client.
+        else:
+            self._runner = self._start(cluster, id or _new_id())
 
     def is_open(self) -> bool:
         """Whether this process has opened it."""
@@ -177,6 +183,28 @@ class Connection:
 
 def _new_id() -> str:
     return "~" + os.urandom(8).hex()
+
+
+def _can_open_later(parameters: Parameters) -> bool:
+    """Whether the transport can wait for the first use, so that a process that only forks workers has no threads."""
+    if sys.version_info[:2] == (3, 12):  # The first use may be in an `atexit` handler, where it starts no thread.
+        return False
+    # An invalid URL must raise at once, and a plugin's transport checks its URL only by opening it.
+    if parameters.url is None or parameters.plugins is not None:
+        return False
+    return all(urls.scheme_of(url) in urls.REDIS_SCHEMES for url in urls.each_of(parameters.url))
+
+
+def _check_redis(parameters: Parameters) -> None:
+    """Raise what opening the Redis transport would.  It also loads the modules, so the first use does not block."""
+    import_thread_pool()
+    from raftplug.plugins import default
+    from raftplug.transport.redis import routes, streams, validation  # noqa: F401
+
+    validation.check_prefix(parameters.prefix)
+    for url in urls.each_of(parameters.url or ""):
+        default().transport_factory(urls.scheme_of(url))
+        routes.route(url.strip())
 
 
 def _obstacle(parameters: Parameters) -> str:

@@ -47,6 +47,20 @@ def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster |
     return _url_of_several(url) if isinstance(url, list | tuple) else _url_of(url)
 
 
+def addresses_in(url: str) -> str:
+    """Return a URL for display: without the user, the password and the options, any of which may be a secret."""
+    if isinstance(url, urls.Several):
+        return ", ".join(map(addresses_in, url.urls))
+    scheme = urls.scheme_of(url)
+    try:
+        parts = urls.parse(url, several_hosts=True)
+    except InvalidArgument:  # A plugin's URL may have any form.
+        return f"{scheme}://…"
+    hosts = ",".join(urls.build("", host, port).removeprefix("://") for host, port in parts.hosts)
+    path = parts.path if scheme in urls.REDIS_SCHEMES else ""  # A plugin's may hold a token.
+    return f"{scheme}://{hosts}{path}"
+
+
 def _url_of_several(servers: Sequence[Server]) -> str:
     """Return one URL for a list of independent servers, each of which carries every message."""
     found = [each.strip() for server in servers for each in urls.each_of(_url_of(server))]

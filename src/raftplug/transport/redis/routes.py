@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import redis
 
+from raftplug._util import fork_gate
 from raftplug.transport.redis.errors import (
     OTHER_MACHINE,
     REFUSED,
@@ -403,7 +404,8 @@ def _open(connection_class: Any, options: dict[str, Any]) -> Any:
     """Return a connection of redis-py after its handshake, or raise `Lost`."""
     connection = connection_class(**options)
     try:
-        connection.connect()
+        with fork_gate.postponed() if isinstance(connection, redis.SSLConnection) else contextlib.nullcontext():
+            connection.connect()
         if is_fake(connection_class):
             return Bridge(connection)
         sock = connection._sock

@@ -1,0 +1,288 @@
+"""The options of commands and clients, from the environment or the table [raftplug] of the configuration file.
+
+A value is expanded only when it is asked for, so a client needs none of the variables and secrets that only
+nodes use.  Errors quote no value that may be a secret.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+import re
+import shlex
+import socket
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from difflib import get_close_matches
+from typing import Any, Final
+from urllib.parse import quote
+
+from raftplug import reading, urls
+from raftplug._base.ids import check_group, parse_id
+from raftplug._base.settings import OPTIONS, Refuse, read_table, throw
+from raftplug._util.foreign import short
+from raftplug.client.config_paths import Anchor, Kind
+from raftplug.errors import InvalidArgument
+from raftplug.wire import cluster_key
+
+VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}
+_SECRET_BYTES: Final = 64 << 10
+_REFERENCE: Final = re.compile(r"\$\$\{|\$\{([^{}]*)(\}?)")
+_BARE: Final = re.compile(r"(?<!\$)\$([A-Za-z_]\w*)")
+_BETWEEN_URLS: Final = re.compile(r"(?<![\s,])[\s,]+(?=[A-Za-z][A-Za-z0-9+.-]*://)")  # A URL may contain commas.
+_TRANSPORT: Final = ("redis", "url", "redis_file")  # Alternatives.
+
+
+class Config:
+    """The options in the environment and, with lower precedence, in a file.  An empty variable counts as unset.
+
+    Args:
+        refuse: gets the errors that leave the rest of the file readable.
+
+    Raises:
+        InvalidArgument: the file is invalid; from the methods, a value is.
+    """
+
+    def __init__(self, file: str | None, environ: Mapping[str, str] = os.environ, refuse: Refuse = throw) -> None:
+        self._file = file
+        self._environ = environ
+        self._is_rereading = False
+        self._secret_files: dict[str, None] = {}
+        self._logged: deque[str] = deque(maxlen=4)
+        self.table = {} if file is None else read_table(file, warn=refuse is not throw, refuse=refuse)
+        """The file's table [raftplug]."""
+        self._warnings: dict[str, None] = {}
+        self._anchor = Anchor(file or "", self._warnings.setdefault)
+        self._variables = {name: text for name, each in VARIABLES.items() if (text := environ.get(each, "").strip())}
+        self.id: object = None
+        """The value of --id, which takes precedence in `${id}`."""
+        self._choose_transport(refuse)
+        if cluster_key.VARIABLE in environ:
+            self.table.pop("key_file", None)
+            if "key_file" in self._variables:
+                refuse(InvalidArgument(f"set {cluster_key.VARIABLE} or {VARIABLES['key_file']}, not both"))
+        if "groups" in self._variables:
+            self.table.pop("group", None)
+
+    def has(self, name: str) -> bool:
+        """Whether an option has a value, of its own or derived from another."""
+        names = _TRANSPORT if name == "redis" else ("group", "groups") if name in ("group", "groups") else (name,)
+        return any(map(self._is_set, names))
+
+    def get(self, name: str) -> Any:
+        """The value of an option that it `has`, in the form of the command line; a list for a repeatable option."""
+        if name not in ("redis", "url") or self._spelt(name) in self._variables:
+            return self._get(name)
+        self._secret_files = {}
+        return list(map(self._rereadable, self._get(name)))
+
+    def _rereadable(self, text: str) -> str:
+        if urls.scheme_of(text) not in urls.REDIS_SCHEMES:
+            return text
+        url = urls.FromFiles(text)
+        url.reread, url.accepted = self._reread, {}
+        url.files = " or ".join(self._secret_files) or str(self._file)
+        return url
+
+    def _reread(self) -> Iterator[str]:
+        """The transport's URLs by the present configuration file, then by that of the start, since it may be broken."""
+        configs = [copy.copy(self)]
+        if self._file is not None and os.path.isfile(self._file):
+            with self._tolerating():
+                configs.insert(0, Config(self._file, self._environ))
+        for config in configs:
+            config.id, config._is_rereading, config._secret_files = self.id, True, {}
+            with self._tolerating():
+                yield from config._get("redis") if config.has("redis") else ()
+
+    @contextmanager
+    def _tolerating(self) -> Iterator[None]:
+        try:
+            yield
+        except InvalidArgument as error:
+            if str(error) not in self._logged:
+                self._logged.append(str(error))
+                logging.getLogger("raftplug").warning("cannot read the Redis credentials again: %s", error)
+
+    def _secret(self, path: str, what: str) -> str:
+        self._secret_files[path] = None
+        if self._is_rereading and os.path.exists(path) and not os.path.isfile(path):  # A pipe would block.
+            raise InvalidArgument(f"{what} {path} is not a regular file")
+        return reading.read_text(path, what, max_bytes=_SECRET_BYTES)
+
+    def _get(self, name: str) -> Any:
+        name = self._spelt(name)
+        if self._is_set(name):
+            with self._naming(name):
+                return self._read(name)
+        if name == "redis":
+            file = self.get("redis_file")
+            text = re.sub(r"(?m)^[ \t]*#.*", "", self._secret(file, "redis_file"))
+            anchor = Anchor(file, self._warnings.setdefault, always=False)
+            return [anchor.url(url, "transport") for url in _urls(text)]
+        if name == "groups":
+            return [self.get("group")]
+        groups = self.group_names()
+        return "default" if "default" in groups else groups[0]
+
+    def group_names(self) -> list[str]:
+        """The configured groups, without their machines."""
+        return [each.partition("=")[0] for each in self.get("groups")] if self.has("groups") else []
+
+    def options_of(self, group: str, machine: str) -> dict[str, Any]:
+        """The options that the file gives to the state machine of a group, with their TOML types."""
+        groups = self.table.get("groups")
+        entry = groups.get(group) if isinstance(groups, dict) else None
+        with self._naming(f"groups.{group}.options"):
+            options = {} if entry is None else self._expand_all(_group(group, entry)[1])
+            return {name: self._anchor.machine_option(machine, name, value) for name, value in options.items()}
+
+    def anchored_options(self, machine: str, options: Mapping[str, str]) -> dict[str, str]:
+        """One machine's part of `machine_options`; with absolute paths if that comes from the file."""
+        if "machine_options" in self._variables:
+            return dict(options)
+        with self._naming("machine_options"):
+            return {name: self._anchor.machine_option(machine, name, value) for name, value in options.items()}
+
+    def warnings(self) -> Iterator[str]:
+        """The warnings about the values that were read since the last call."""
+        yield from list(self._warnings)
+        self._warnings.clear()
+
+    def origin(self, name: str) -> str:
+        """The variable, or the file and key, that an option comes from."""
+        name = self._spelt(name)
+        return VARIABLES[name] if name in self._variables else f"{self._file}: {name}"
+
+    def misspelt(self) -> Iterator[str]:
+        """A warning for each variable that resembles a known one.  It may belong to another program."""
+        known = [*OPTIONS, "config", "cluster_key"]
+        for variable in self._environ:
+            name = variable.removeprefix("RAFTPLUG_").lower()
+            if variable.startswith("RAFTPLUG_") and name not in known:
+                for near in get_close_matches(name, known, 1, 0.85):
+                    yield f"unknown variable {variable} is ignored; did you mean RAFTPLUG_{near.upper()}?"
+
+    def _is_set(self, name: str) -> bool:
+        return name in self._variables or name in self.table
+
+    def _spelt(self, name: str) -> str:
+        return "url" if name == "redis" and self._is_set("url") else name
+
+    def _choose_transport(self, refuse: Refuse) -> None:
+        """One of the alternatives in the environment overrides all in the file."""
+        given = [name for name in _TRANSPORT if name in self._variables]
+        if given:
+            self.table = {name: value for name, value in self.table.items() if name not in _TRANSPORT}
+        if "url" in given and len(given) > 1:  # Release 0.2.0 ignored the variable, so it may be an application's.
+            given.remove("url")
+            if self._variables.pop("url") != self._variables[given[0]]:
+                self._warnings[f"{VARIABLES['url']} is ignored, since {VARIABLES[given[0]]} is set"] = None
+        if len(names := list(filter(self._is_set, _TRANSPORT))) > 1:
+            refuse(InvalidArgument(f"{self.origin(names[1])}: set {names[0]} or {names[1]}, not both"))
+
+    @contextmanager
+    def _naming(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{self.origin(name)}: {error}") from None
+
+    def _read(self, name: str) -> Any:
+        kind, is_file = OPTIONS[name], name not in self._variables
+        value = self.table[name] if is_file else self._variables[name]
+        if name == "groups" and isinstance(value, dict):
+            value = [f"{group}={_group(group, entry)[0]}".removesuffix("=") for group, entry in value.items()]
+        is_list = isinstance(value, list) and kind in ("names", "urls", "words")
+        texts = [_text(each, kind) for each in (value if is_list else [value])]
+        if is_file:
+            texts = [self._expand(text, name) for text in texts]
+        if kind == "urls":
+            plugin: Kind = "service" if name == "serve" else "transport"
+            return [self._anchor.url(url, plugin) if is_file else url for text in texts for url in _urls(text)]
+        if kind == "words":
+            try:
+                return texts if is_list else shlex.split(texts[0])
+            except ValueError as error:
+                raise InvalidArgument(str(error).lower()) from None
+        if kind == "names":
+            texts = re.findall(r"[^\s,]+", " ".join(texts))
+        if name in ("id", "peers"):
+            ids = tuple(map(parse_id, texts))
+            return ids if name == "peers" else ids[0]
+        if not (texts and texts[0]):
+            raise InvalidArgument("the value is empty")
+        if kind == "path":
+            return self._anchor.path(texts[0]) if is_file else os.path.expanduser(texts[0])
+        return reading.boolean(texts[0]) if kind == "flag" else texts if kind == "names" else texts[0]
+
+    def _expand_all(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: self._expand_all(each) for name, each in value.items()}
+        if isinstance(value, list):
+            return [self._expand_all(each) for each in value]
+        return self._expand(value, "groups") if isinstance(value, str) else value
+
+    def _expand(self, text: str, option: str) -> str:
+        """Replace each `${...}`.  The result is not expanded again."""
+
+        def replace(found: re.Match[str]) -> str:
+            if found[1] is None:
+                return "${"
+            if not found[2]:
+                raise InvalidArgument("${ is not closed; write $${ for these two characters")
+            value = self._referred(found[1], option)
+            is_data = "?" in text[: found.start()] or re.match(r"[^/]*@", _REFERENCE.sub("", text[found.end() :]))
+            return quote(os.fsencode(value), "") if OPTIONS[option] == "urls" and is_data else value
+
+        for name in _BARE.findall(text) if OPTIONS[option] != "urls" else ():  # A password may contain anything.
+            if name in ("id", "hostname") or name in self._environ:
+                self._warnings[f"{self.origin(option)}: ${name} is taken literally; did you mean ${{{name}}}?"] = None
+        return _REFERENCE.sub(replace, text)
+
+    def _referred(self, reference: str, option: str) -> str:
+        if reference.startswith("file:"):
+            path = self._anchor.path(reference.removeprefix("file:"))
+            return self._secret(path, "secret file").strip()
+        if reference == "hostname":
+            return socket.gethostname().partition(".")[0]
+        if reference == "id":
+            if option == "id" or (self.id is None and not self.has("id")):
+                raise InvalidArgument(f"${{id}} has no value: give --id or {VARIABLES['id']}")
+            return str(self.get("id") if self.id is None else self.id)
+        name, has_default, default = reference.partition(":-")
+        if not (self._environ.get(name) or has_default):
+            hint = f"; did you mean ${{{name.lower()}}}?" if name in ("HOSTNAME", "ID") else ""
+            raise InvalidArgument(f"the variable {short(name)} is not set{hint}")
+        return self._environ.get(name) or default
+
+
+def _text(value: object, kind: str) -> str:
+    if type(value) not in (str, int) and not (kind == "flag" and isinstance(value, bool)):
+        expected = {"flag": "true or false", "text": "a string", "path": "a string"}.get(kind, "a list of strings")
+        raise InvalidArgument(f"expected {expected}, found {type(value).__name__}")
+    return str(value).strip()
+
+
+def _urls(text: str) -> list[str]:
+    return [url for url in _BETWEEN_URLS.split(text.strip()) if url]
+
+
+def _group(name: str, entry: object) -> tuple[str, dict[str, Any]]:
+    """The machine and the options in an entry of [raftplug.groups]."""
+    check_group(name)
+    if isinstance(entry, str):
+        return entry, {}
+    if not isinstance(entry, dict):
+        raise InvalidArgument(f"{name} must be a machine's name or a table; other keys belong above [raftplug.groups]")
+    for key in entry:
+        if key not in ("machine", "options"):
+            raise InvalidArgument(
+                f"unknown key {short(key)} in {name}; {reading.suggestion(key, ('machine', 'options'))}"
+            )
+    machine, options = entry.get("machine", ""), entry.get("options", {})
+    if not (isinstance(machine, str) and isinstance(options, dict)):
+        raise InvalidArgument(f"in {name}, machine must be a string and options a table")
+    return machine, options

@@ -1,0 +1,91 @@
+"""Finds the cluster of a client without a URL, by the variables and the configuration file that commands read."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from raftplug._base.settings import CONFIG_VARIABLE, Settings
+from raftplug.client.config import VARIABLES, Config
+from raftplug.errors import InvalidArgument
+from raftplug.wire.cluster_key import KeyInput, read_key_file
+
+
+class _Default(str):
+    """The default of an argument.  It is an object of its own, so `is` tells it from the same text given explicitly."""
+
+
+DEFAULT_GROUP: Final[str] = _Default("default")
+DEFAULT_PREFIX: Final[str] = _Default("raftplug")
+
+
+class Arguments(NamedTuple):
+    """The arguments of `Client` that the environment can supply."""
+
+    url: list[str]
+    group: str
+    prefix: str
+    cluster: str | None
+    key: KeyInput | None
+    settings: Settings
+
+
+def complete(
+    group: str, prefix: str, cluster: str | None, key: KeyInput | None, settings: Settings | None
+) -> Arguments:
+    """Fill in the arguments that a caller has left out.
+
+    Raises:
+        InvalidArgument: the environment names no transport, or a variable or the file is invalid.
+    """
+    config = Config(_file())
+    if not config.has("redis"):
+        raise InvalidArgument(
+            "give either url=, such as redis://localhost:6379, or cluster=, an open transport; "
+            f"or set {VARIABLES['redis']}, or `redis` in the file that {CONFIG_VARIABLE} names"
+        )
+    distinct_urls = list(dict.fromkeys(config.get("redis")))
+    if group is DEFAULT_GROUP and config.has("group"):
+        group = config.get("group")
+    if prefix is DEFAULT_PREFIX and config.has("prefix"):
+        prefix = config.get("prefix")
+    if cluster is None and config.has("cluster"):
+        cluster = config.get("cluster")
+    if key is None and config.has("key_file"):
+        key = read_key_file(config.get("key_file"))
+    for warning in config.warnings():
+        _warn(warning)
+    return Arguments(distinct_urls, group, prefix, cluster, key, Settings.load() if settings is None else settings)
+
+
+def as_plain(value: str) -> str:
+    """Return a default as an ordinary `str`, and any other value as it is."""
+    return str(value) if isinstance(value, _Default) else value
+
+
+def warn_of_ignored_prefix() -> None:
+    """For a client with a URL and no prefix: warn if commands would use another prefix, and so another cluster."""
+    # Such a client does not depend on the configuration, so an error in that must not stop it.
+    with suppress(InvalidArgument, OSError):
+        config = Config(None, refuse=lambda error: None)
+        if not config.has("prefix") and (file := _file()) and os.path.isfile(file):  # A pipe would block.
+            config = Config(file)
+        if config.has("prefix") and (prefix := config.get("prefix")) != DEFAULT_PREFIX:
+            _warn(
+                f"{config.origin('prefix')} is {prefix!r}, but a client with a URL ignores that and uses "
+                f"{DEFAULT_PREFIX!r}: give it prefix=, or leave out the URL to connect where the commands do"
+            )
+
+
+def _file() -> str | None:
+    """Return the configuration file.  The path is absolute, since credentials are read again for each connection."""
+    file = os.environ.get(CONFIG_VARIABLE)
+    return os.path.abspath(file) if file else None
+
+
+@lru_cache(64)  # A program may make a client for each request, but each warning is logged once.
+def _warn(text: str) -> None:
+    logging.getLogger("raftplug").warning("%s", text)
