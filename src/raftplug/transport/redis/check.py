@@ -18,7 +18,6 @@ from raftplug._base.settings import Settings
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import server_version
 from raftplug.transport.redis.errors import (
-    ANSWER_S,
     TOO_OLD,
     Lost,
     as_text,
@@ -128,7 +127,7 @@ def _on_any_server(route: Route, work: Callable[[_Examination], Any]) -> Any:
         try:
             connection = route.connect(address)
             try:
-                connection._sock.settimeout(ANSWER_S)
+                connection._sock.settimeout(route.answer_s)
                 return work(_Examination(route, address, connection._sock))
             finally:
                 connection.disconnect()

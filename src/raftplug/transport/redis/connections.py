@@ -21,7 +21,7 @@ from raftplug._base.constants import TEND_S
 from raftplug._util import threads
 from raftplug.errors import Unavailable
 from raftplug.transport.redis.directory import Directory
-from raftplug.transport.redis.errors import ANSWER_S, at_server
+from raftplug.transport.redis.errors import at_server
 from raftplug.transport.redis.inbox import Inbox, State
 from raftplug.transport.redis.link import Link
 from raftplug.transport.redis.problem_list import Fault, ProblemList
@@ -261,12 +261,12 @@ class Connections:
         """Return for how long a connection that owes a reply may be silent."""
         reader = self.reader
         if link is reader:
-            return ANSWER_S + self._block_s
+            return self._route.answer_s + self._block_s
         if link.large_frames and reader.wire is not None and reader.opened_at <= link.silent_since:
             # Once the socket has taken a frame, its progress is invisible.  Meanwhile the reader notices a dead server.
             _, _, size = link.expected[0]
-            return ANSWER_S + size / _SLOWEST_BYTES_PER_S
-        return ANSWER_S
+            return self._route.answer_s + size / _SLOWEST_BYTES_PER_S
+        return self._route.answer_s
 
     def _drop_if_silent(self, link: Link, now: float) -> None:
         """Drop a connection whose reply is overdue, unless it shows a sign of life now."""
@@ -275,6 +275,6 @@ class Connections:
             return
         self.lose(link, _NO_ANSWER, now)
         # The reader's timeout is longer, since its read blocks.  Do not wait for that if it is probably dead as well.
-        is_reader_suspect = self._is_client or now - self.reader.silent_since > ANSWER_S - TEND_S
+        is_reader_suspect = self._is_client or now - self.reader.silent_since > self._route.answer_s - TEND_S
         if is_reader_suspect and link.address == self.reader.address:
             self.lose(self.reader, _NO_ANSWER, now)

@@ -34,7 +34,7 @@ from raftplug import system
 from raftplug._base.ids import Id
 from raftplug._util import forks, threads
 from raftplug.errors import Unavailable
-from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost, reply_text
+from raftplug.transport.redis.errors import NO_REDIS, Lost, reply_text
 from raftplug.transport.redis.fake import Bridge
 from raftplug.transport.redis.link import Link
 from raftplug.transport.redis.routes import Route
@@ -375,7 +375,7 @@ class Presence:
     def _call(self, wire: Wire, *words: bytes) -> Any:
         """Send a command, and return its reply."""
         wire.out += pack(*words)
-        until = time.monotonic() + ANSWER_S
+        until = time.monotonic() + self._route.answer_s
         while not self._closed and time.monotonic() < until:
             for reply in self._wait(wire, until):
                 if isinstance(reply, hiredis.ReplyError):

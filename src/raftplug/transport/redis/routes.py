@@ -20,6 +20,7 @@ from typing import Any, Final
 import redis
 
 from raftplug._util import fork_gate
+from raftplug.transport.redis import timeouts
 from raftplug.transport.redis.errors import (
     OTHER_MACHINE,
     REFUSED,
@@ -55,6 +56,7 @@ class Route:
         is_local: whether only processes of this machine can reach the server: by a unix socket or a loopback address.
         has_password: whether the URL has one.
         is_resp3: False if the URL asks for RESP2.
+        answer_s: a connection that owes a reply for longer is closed.
         survey_s: seconds between two calls of `survey`; 0 if the server cannot change.
         migrating_keys: those whose slot is migrating in a Redis Cluster: ASKING precedes each command about them.
         supports_asking: False after a server has refused ASKING.
@@ -73,6 +75,7 @@ class Route:
         self._address = str(options.get("path") or _address_of(*self._endpoint))
         self._surveys: list[set[Endpoint]] = [set(), set()]  # The last results; empty where one is missing.
         self.is_resp3 = str(options.get("protocol")) != "2"
+        self.answer_s = timeouts.answer_s(options)
         self.has_password = _has_password(options)
         self.is_local = bool(options.get("path")) or _is_loopback(host) or is_fake(url.connection)
         self.migrating_keys: set[bytes] = set()
@@ -402,7 +405,7 @@ def _has_password(options: dict[str, Any]) -> bool:
 
 def _open(connection_class: Any, options: dict[str, Any]) -> Any:
     """Return a connection of redis-py after its handshake, or raise `Lost`."""
-    connection = connection_class(**options)
+    connection = connection_class(**options | timeouts.for_handshake(options))
     try:
         with fork_gate.postponed() if isinstance(connection, redis.SSLConnection) else contextlib.nullcontext():
             connection.connect()
