@@ -31,6 +31,7 @@ nav:
   - Overview: index.md
   - install.md
   - tutorial.md
+  - recipes.md
   - Your own plugin: plugins/index.md
   - operations.md
   - troubleshooting.md

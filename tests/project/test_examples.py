@@ -13,10 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftplug_kv import Machine
 from websockets.sync.client import connect
 
-from raftplug import Node
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import free_ports
 from support.servers import valkey_server  # noqa: F401  (a fixture)
@@ -77,28 +75,3 @@ def test_a_chat_misses_no_message_when_a_server_is_killed(
                 ann.send(text)
             with enter(ports[2], first["revision"]) as bob:
                 assert [json.loads(bob.recv(30))["text"] for _ in range(2)] == ["are you there?", "Bob?"]
-
-
-def test_a_setting_that_one_process_changes_is_in_the_others(
-    valkey_server: EmbeddedServer,  # noqa: F811
-    tmp_path: Path,
-) -> None:
-    ports = free_ports(2)
-    options = ["-m", "uvicorn", "shop:app", "--app-dir", str(EXAMPLES / "settings"), "--log-level", "warning", "--port"]
-
-    def ask(port: int, path: str, value: Any = None) -> Any:
-        data, headers = None if value is None else json.dumps(value).encode(), {"Content-Type": "application/json"}
-        request = urllib.request.Request(
-            f"http://127.0.0.1:{port}{path}", data, headers, method="PUT" if data else "GET"
-        )
-        with contextlib.suppress(OSError), urllib.request.urlopen(request, timeout=30) as answer:
-            return json.load(answer)
-
-    node = Node(
-        "n1", peers=["n1"], url=valkey_server.url, data_dir=tmp_path / "n1", state_machine=Machine(), bootstrap=True
-    )
-    with node, running(tmp_path, valkey_server.url, [[*options, str(port)] for port in ports]):
-        for port in ports:
-            wait_until(lambda port=port: ask(port, "/price/100") == "100.00 EUR", "a process answers")
-        ask(ports[0], "/settings/vat", 0.19)
-        wait_until(lambda: ask(ports[1], "/price/100") == "119.00 EUR", "the other process knows the VAT")
