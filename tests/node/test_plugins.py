@@ -694,6 +694,12 @@ def test_a_plugins_command_is_added_and_helped(installed: Any) -> None:
     assert "Make a sound." in text
 
 
+def test_the_help_has_each_command_in_one_section() -> None:
+    sections = [each for each in run("--help").stdout.split("\n\n") if each.startswith("Commands to ")]
+    names = [line.split()[0] for each in sections for line in each.splitlines()[1:] if not line.startswith("   ")]
+    assert len(sections) > 1 and sorted(names) == sorted(cli.built_in_commands())
+
+
 def test_broken_plugins_never_break_the_command_line(installed: Any) -> None:
     for name, (source, _) in BROKEN.items():
         installed(name, source)

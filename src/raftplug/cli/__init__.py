@@ -4,6 +4,7 @@
 `result_stream` keeps the prints of plugins out of standard output.  `demo` is a package, and a program of its own.
 `config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
 command `config`, `repeated` refuses repeated options, `hints` adds advice to errors, `systemd` is sd_notify.
+`group_choice` finds the group of a command without --group.
 The names in `__all__` are for the commands of plugins, and are imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130
@@ -81,6 +82,13 @@ _SHORT_HELP: Final = {
     "key": "Create a cluster key that encrypts all traffic.",
     "config": "Check a configuration file.",
 }
+_SECTIONS: Final = {
+    "Commands to try it out": ("demo", "dev", "bench"),
+    "Commands to read and write": ("propose", "read", "objects"),
+    "Commands to run a cluster": ("node", "status", "members", "groups", "config", "key", "doctor"),
+    "Commands to back up and repair": ("backup", "restore", "verify", "snapshot", "log", "skip"),
+    "Commands to develop and test": ("plugins", "rehearse", "sim"),
+}
 _MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
 # Commands that are newer than release 0.5.0.  A plugin may have had such a name first, and then keeps it.
 _REPLACEABLE: Final = frozenset({"key", "objects"})
@@ -157,8 +165,12 @@ class _Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         given = _given()
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _SHORT_HELP[name]) for name in built_in_commands() if name not in given])
+        shown = set(built_in_commands()).difference(given)
+        width = max(map(len, _SHORT_HELP))  # All sections have the same columns.
+        for heading, names in _SECTIONS.items():
+            if rows := [(name.ljust(width), _SHORT_HELP[name]) for name in names if name in shown]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
         if given:
             with formatter.section("Commands of plugins"):
                 formatter.write_dl([(name, _help_of(command)) for name, command in sorted(given.items())])
