@@ -7,10 +7,12 @@ import signal
 import socket
 import subprocess
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from raftplug import Client
+from raftplug.cli.dev import _Cluster
 from support.dev import COMMAND, dev
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
@@ -88,3 +90,16 @@ def test_a_taken_port_is_named_with_its_option(option):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         assert re.search(f"port {port}: .* {option} 0", refusal(option, port))
+
+
+def test_silent_nodes_are_no_reason_to_stop():
+    with dev("--nodes", 1) as cluster, Client(cluster.redis) as client:
+        client.propose(PUT, timeout=60)
+        supervisor = _Cluster(None, SimpleNamespace(started={}), {}, {})
+        os.kill(cluster.nodes["n1"]["pid"], signal.SIGSTOP)
+        try:
+            assert supervisor.new_problems(client) == []
+            assert client.status(1)["groups"] == []
+        finally:
+            os.kill(cluster.nodes["n1"]["pid"], signal.SIGCONT)
+        assert client.read(GET, timeout=60) == 1

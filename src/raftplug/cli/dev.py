@@ -190,7 +190,7 @@ class _Cluster:
     def new_problems(self, client: Client) -> list[str]:
         """The problems of groups that have appeared since the last call, each once for all nodes."""
         try:
-            groups = client.status(timeout=1.0)["groups"]
+            groups = client.status(timeout=1.0).get("groups")
         except RaftplugError:
             return []
         if not groups or self._exited():  # An exit has its own message.

@@ -225,7 +225,7 @@ def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any], gr
     """The fields that only nodes from release 0.3.0 on report."""
     described = [row for row in (reference, *rows.values()) if "overview" in row]
     if not described:
-        return {}
+        return {} if rows else groups  # A caller must find "groups" also in a moment without answers.
     return {
         "cluster": described[0].get("cluster"),
         "waiting": all(row.get("waiting") for row in rows.values()),
