@@ -22,7 +22,8 @@ class _Caller(Proposer):
         directory = Path(options["data_dir"])
         directory.mkdir()
         super().__init__(directory, stack)
-        self._client = stack.enter_context(Client(options["redis"], options["group"], prefix=options["prefix"]))
+        client = Client(options["redis"], options["group"], prefix=options["prefix"], key=options.get("key"))
+        self._client = stack.enter_context(client)
 
     def until_accepted(self, tries: int, payload_bytes: int, start: int) -> dict[str, Any]:
         """Propose until the machine accepts a transition.  If it accepts none, `refusal` is its first reason."""

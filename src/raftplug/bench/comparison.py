@@ -59,7 +59,7 @@ def measure(
     with ExitStack() as stack:  # First: a wrong URL or machine is an error at once.
         if url is None:
             try:
-                server = stack.enter_context(EmbeddedServer(real=True))
+                server = stack.enter_context(EmbeddedServer())
                 url, report.machine["server"] = server.url, server.version
             except TransportError as error:
                 report.skipped.append(f"durable writes: {error}")

@@ -17,6 +17,7 @@ from raftplug import codec
 from raftplug._util.launcher import Launcher, Stop
 from raftplug.bench.floor import server_cpu_s
 from raftplug.bench.member import OPTIONS_VARIABLE
+from raftplug.bench.servers import temporary_key
 from raftplug.bench.workload import GROUP, Workload
 from raftplug.errors import Unavailable
 from raftplug.urls import each_of
@@ -148,7 +149,8 @@ class Members(Processes):
             }
             module = "raftplug.bench.caller" if id == CLIENT else "raftplug.bench.member"
             commands[id] = [sys.executable, "-m", module, json.dumps(options)]
-        private: dict[str, Any] = {"redis": list(each_of(url))}  # Other users can read a command line.
+        # Other users can read a command line.
+        private: dict[str, Any] = {"redis": list(each_of(url)), "key": temporary_key(url)}
         if workload:
             private["machine"] = workload.machine
             private["machine_options"] = {GROUP: workload.options} if workload.options else None

@@ -30,6 +30,10 @@ _SUITES: Final = ("comparison", "core", "parts", "e2e", "transports", "peers")
 _SPREAD: Final = ("median", "from", "to")
 _NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
 _TWO_KINDS_OF_RATIOS: Final = "These are medians over the pairs of runs; the speed-ups below divide medians."
+_ON_FAKEREDIS: Final = (
+    "the durable writes ran over fakeredis, a slow stand-in for Redis: for the speed of production, "
+    "use redis-server or valkey-server"
+)
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
 
@@ -100,7 +104,7 @@ def command(
 
     Measures log replication, vote counting and durable writes, in a minute or two. Each --url is checked first. The
     nodes use keys that begin with `bench-` on that server, and "all levels" then means this comparison and
-    `transports`, even with --quick.
+    `transports`, even with --quick. If the server requires a cluster key and none is set, they get a temporary one.
 
     --full adds five levels. `core` runs three voters in one process, on both cores. `parts` times the
     cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
@@ -189,6 +193,8 @@ def command(
             except RaftplugError as error:  # The figures of other levels are still valid.
                 place = f" at {servers.name_of(urls[0])}" if more.get("url") else ""
                 report.failed.append(f"{name} was not measured{place}: {error}")
+    if str(report.machine.get("server")).startswith("fakeredis"):
+        report.warnings.append(_ON_FAKEREDIS)
     text = json.dumps(report.plain(), indent=1)
     try:
         if json_file == Path("-"):
