@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftplug._base.ids import Id, listed
@@ -28,9 +28,9 @@ _SURVEY_S: Final = 3.0
 class ManyGroups:
     """A cluster, by the options of a command.  `timeout` applies to each step in each group."""
 
-    url: str | list[str]
+    url: str | list[str] = field(repr=False)
     prefix: str
-    key: options.KeyOption
+    key: options.KeyOption = field(repr=False)
     timeout: float
 
     def connect(self, group: str) -> Client:

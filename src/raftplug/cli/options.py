@@ -8,7 +8,7 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -316,10 +316,10 @@ def timeout(default: float) -> Callable[[_Command], _Command]:
 class Target:
     """The group that a command sends its requests to."""
 
-    url: str | list[str]
+    url: str | list[str] = field(repr=False)
     group: str
     prefix: str
-    key: KeyOption
+    key: KeyOption = field(repr=False)
 
     def connect(self, session: str | None = None) -> Client:
         """Open a client of the group, with the settings from the configuration file and the environment.

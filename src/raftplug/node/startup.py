@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from raftplug import codec
@@ -64,7 +64,7 @@ class StartPlan:
         problems: returns the problems of the services and of the program, for the node's status.
     """
 
-    url: str | None
+    url: str | None = field(repr=False)
     data_dir: str | None
     keys: list[Key]
     unsigned_warning: str | None
