@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import re
 import time
 from collections.abc import Callable
 from email.utils import formatdate
@@ -33,6 +34,8 @@ _UNSENT_BYTES: Final = 4 << 10  # Beyond the socket's buffer, before a stream wa
 _READ_BYTES: Final = 64 << 10
 """The size of one read.  For the 256 KB that asyncio would ask for, malloc gets new pages each time: 20 µs."""
 _LAST_CHUNK: Final = b"0\r\n\r\n"
+_UPGRADE: Final = b"\nupgrade"
+_UPGRADE_FIELD: Final = re.compile(_UPGRADE + b"(?=:)", re.IGNORECASE)
 
 
 class _Phase(enum.Enum):
@@ -108,6 +111,7 @@ class Protocol(asyncio.Protocol):
         self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
         self._phase = _Phase.BETWEEN_REQUESTS
         self._has_request_ended = False  # In the bytes that were parsed last.
+        self._tail = b""  # The last bytes that were forwarded: a field's name may be split between two reads.
         self._header_bytes = 0  # Of a header that is not complete.
         self._unanswered = 0  # Requests whose header is complete.  A client that pipelines has several.
 
@@ -175,7 +179,7 @@ class Protocol(asyncio.Protocol):
         """Give bytes to uvicorn, and bound the header that they leave incomplete."""
         self._used_at = self._loop.time()
         self._has_request_ended = False
-        is_valid = self._parse(data)
+        data, is_valid = self._parse_without_upgrades(data)
         self._uvicorn.data_received(data)
         if not is_valid:
             self._transport.close()  # uvicorn has answered with 400.  No later header could be bounded.
@@ -188,12 +192,33 @@ class Protocol(asyncio.Protocol):
             else:
                 self._start_request_timer()
 
+    def _parse_without_upgrades(self, data: bytes) -> tuple[bytes, bool]:
+        """Parse the bytes, and rename each header field `Upgrade`.  Return them, and whether they are valid HTTP.
+
+        Java and `curl --http2` offer HTTP/2 in that field.  A server may ignore the offer, as etcd does, but uvicorn's
+        parser would take the body for bytes of the new protocol, and drop it.  A suffix to the name hides the field;
+        to remove it, bytes would have to be held back.
+        """
+        window = self._tail + data
+        start = len(self._tail)
+        self._tail = window[-len(_UPGRADE) :]
+        pieces = []
+        suffix = b""
+        ends_of_names = [found.end() for found in _UPGRADE_FIELD.finditer(window)]
+        for end in (*ends_of_names, len(window)):
+            pieces.append(suffix + window[start:end])
+            if not self._parse(pieces[-1]):
+                return b"".join(pieces), False
+            suffix = b"-Ignored" if self._phase is _Phase.HEADER else b""  # A body may hold the same text.
+            start = end
+        return b"".join(pieces), True
+
     def _parse(self, data: bytes) -> bool:
         """Run the parser, which calls the `on_` methods.  Return whether the bytes are valid HTTP."""
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            pass  # uvicorn answers such a request as an ordinary one.
+            pass  # The method is CONNECT, which uvicorn answers like any other.
         except httptools.HttpParserError:
             return False
         return True
