@@ -25,7 +25,7 @@ from typing import Any, BinaryIO, Final
 
 from raftplug import codec, core
 from raftplug._util.foreign import short
-from raftplug.client.new_file import NewFile
+from raftplug.client.new_file import NewFile, is_special_file
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.storage import snapshot_format
 from raftplug.storage.filesystem import os_errors, path_of, room
@@ -94,7 +94,7 @@ class Archive:
         self.name = name_of(file, "write")
         self._size_modulo = size_modulo
         if isinstance(file, str | os.PathLike) and os.path.lexists(file):
-            if os.path.exists(file) and not os.path.isfile(file):  # Renaming would replace a device or a pipe.
+            if is_special_file(file):
                 raise InvalidArgument(f"{self.name} is not a regular file: give another name, or stream the backup")
             if not overwrite:
                 raise InvalidArgument(f"{self.name} already exists: give another name, or overwrite=True")

@@ -12,6 +12,19 @@ from raftplug.storage.filesystem import create, sync
 from raftplug.system import sync_all
 
 
+def is_special_file(path: str | os.PathLike[str]) -> bool:
+    """Whether a path names a pipe, a device or anything else that a renamed file must not replace."""
+    if not os.path.isfile(path):
+        return os.path.exists(path)
+    # A link to a descriptor, such as /dev/stdout, passes for a regular file while it is redirected to one.
+    while os.path.islink(path):
+        directory = os.path.realpath(os.path.dirname(path))
+        if directory == os.path.realpath("/dev/fd"):
+            return True
+        path = os.path.join(directory, os.readlink(path))
+    return False
+
+
 class NewFile:
     """A file that is written under a temporary name, and then replaces whatever has its own.
 

@@ -4,6 +4,7 @@ listener/       a service's URL options, socket, TLS, tokens and connection budg
 batching/       batches of concurrent requests; shared waiting queries
 mirror/         local copies of a part of the state, with a proven age
 closing.py      work that must be done before a client closes or its process exits
+files.py        recognizes the pipes and devices that a new file must not replace
 forks.py        hooks for forked children
 groups.py       names the state machine of a wrong group
 guards.py       repairs an acquisition or release that a signal interrupts
