@@ -42,6 +42,9 @@ class _Jobs:
         self._retry_delay_us = microseconds(retry_delay, "retry_delay")
         self._timeout = microseconds(timeout, "timeout") / SECOND
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} in tube {self.tube!r} of {self._client!r}>"
+
     def _propose(self, op: str, **fields: Any) -> Steps[Any]:
         return proposed(self._client, {"op": op, **fields}, self._timeout)
 

@@ -125,6 +125,11 @@ class _Calls(Pages):
         self._enforced: set[bool] = set()  # The values that its statements had.
         self.last: Sequence[int] = ()
 
+    def __repr__(self) -> str:
+        group = self._target.group if isinstance(self._target, Client) else self._group
+        state = ", in a transaction" if self.in_transaction else ""
+        return f"<{type(self).__name__} of group {group!r}{state}>"
+
     @property
     def in_transaction(self) -> bool:
         return bool(self._ticket)

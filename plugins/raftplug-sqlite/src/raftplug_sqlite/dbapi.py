@@ -225,6 +225,10 @@ class Connection:
         self._autocommit |= bool(autocommit)
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
 
+    def __repr__(self) -> str:
+        state = ", closed" if self._closed else ""
+        return f"<{type(self).__name__} to group {self._client.group!r}{state}>"
+
     @property
     def autocommit(self) -> bool:
         """Setting it to True commits the open transaction."""
