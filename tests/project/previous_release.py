@@ -52,7 +52,7 @@ EXCLUDED = {
 # By file of the release: private names, version numbers and wording that it relies on, and what they are now.
 RENAMED = {
     "docs/inspecting.md": {'"version": 1, "state"': '"version": 1, "revision": "…", "state"'},
-    "plugins/raftplug-grpc/tests/test_etcd_tools.py": {'["machine_version"] == 3': '["machine_version"] == 4'},
+    "plugins/raftplug-grpc/tests/test_etcd_tools.py": {'["machine_version"] == 3': '["machine_version"] == 5'},
     "plugins/raftplug-primitives/tests/test_interrupted_primitives.py": {
         "import os\n": "from raftplug_primitives.callers import process_identity\n",
         "_pid = cluster.client, os.getpid()": "_process = cluster.client, process_identity()",

@@ -149,7 +149,7 @@ def test_a_new_cluster_has_its_own_ids_and_keeps_them_and_its_absent_members(etc
         return answer.header.cluster_id, [(each.ID, *each.clientURLs) for each in answer.members]
 
     with nodes(3) as other:
-        wait_until(lambda: other.client.status()["machine_version"] == 4, "the group's version")
+        wait_until(lambda: other.client.status()["machine_version"] == 5, "the group's version")
         stubs = Stubs(other.address)
         wait_until(lambda: all(len(each) == 2 for each in members(stubs)[1]), "the addresses")
         before = members(stubs)

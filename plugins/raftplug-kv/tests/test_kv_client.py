@@ -329,3 +329,36 @@ def test_what_exceeds_an_answer_is_read_in_parts(client: Client, monkeypatch: py
 
 def test_an_asynchronous_watch_shows_its_own_annotations():
     assert AsyncKV.watch.__annotations__["key"] == "bytes"
+
+
+def test_text_in_place_of_bytes_is_told_what_to_write(client):
+    kv = KV(client)
+    calls = [kv.get, kv.delete, kv.prefix, kv.watch, kv.mirror, prefix_end]
+    calls += [
+        lambda text: kv.put(text, text),
+        lambda text: kv.put(b"a", text),
+        lambda text: kv.count(b"a", text),
+        lambda text: list(kv.scan(text)),
+        lambda text: kv.txn([], [put(text, text)]),
+        lambda text: kv.txn([compare(b"a", "VALUE", "EQUAL", text)], []),
+        lambda text: asyncio.run(AsyncKV(client).get(text)),
+    ]
+    for call in calls:
+        with pytest.raises(InvalidArgument, match='write b"'):
+            call("a")
+
+
+def test_a_lease_stands_for_its_id(client):
+    kv = KV(client)
+    lease = kv.grant(60)
+    kv.put(b"held/1", b"", lease=lease)
+    kv.txn([compare(b"held/1", "LEASE", "EQUAL", lease)], [put(b"held/2", b"", lease)])
+    assert [each.lease for each in kv.prefix(b"held/")] == [lease.id] * 2
+    assert repr(lease) == f"<Lease {lease.id}, ttl 60 s, renewed>"
+    kv.revoke(lease)
+    assert "not renewed" in repr(lease)
+
+
+def test_a_repr_names_the_group(client):
+    assert repr(KV(client)) == "<KV of group 'default'>"
+    assert repr(DistributedDict(client, "a/")) == "<DistributedDict 'a/' of group 'default'>"

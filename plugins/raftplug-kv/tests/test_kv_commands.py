@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftplug_kv import KV, DistributedDict, Machine, dumps, encoding
+from raftplug_kv import KV, DistributedDict, Machine, commands, dumps, encoding
 
 from raftplug.cli import main
 from raftplug.testing import ThreeNodes
@@ -238,3 +239,45 @@ def test_a_text_that_outgrew_a_transition_is_loaded(shell):
     assert shell.run("load", "-", stdin=dump).exit_code == 0
     assert shell.run("load", "-", stdin=dump.replace(part, part * 3)).exit_code == 2
     assert client.read({"op": "get", "key": "grown"}).split(part) == [""] * 4
+
+
+@pytest.mark.parametrize("text", ["False", "TRUE\n", "None", "{'a': 1}", "[1,]", "'a'", "(1, 2)", ".5", "1_000", "off"])
+def test_text_that_looks_like_another_value_is_recognized(text):
+    assert encoding.is_misleading(text, in_dict=True)
+
+
+@pytest.mark.parametrize("text", ["false", '"False"', "green", "10.0.0.7", "2026-01-01", "[1]", "50", ""])
+def test_json_and_ordinary_text_are_not_misleading(text):
+    assert not encoding.is_misleading(text, in_dict=True)
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("prefix", ["unused/", "used/"])
+def test_flags_are_read_as_entered_and_text_is_pointed_out(shell, prefix, monkeypatch):
+    DistributedDict(shell.three.client, "used/").copy()
+    meant = {"50": 50, "false": False, "False": "False", "dark": "dark", "Ωabc": "Ωabc"}
+    for text in meant:
+        assert ("taken as text" in shell.run("put", prefix + text, text).stderr) is (text == "False")
+    flags = DistributedDict(shell.three.client, prefix)
+    with flags.mirror() as mirror:
+        assert flags.copy() == mirror.copy() == meant
+    assert shell.run("load", "-", stdin=shell.run("dump", "-", prefix).stdout).exit_code == 0
+    assert flags.copy() == meant
+    assert shell.run("get", prefix + "False").stdout == "False\n"
+    monkeypatch.setattr(commands, "_is_for_people", lambda as_json: True)
+    assert [shell.run("get", prefix + key).stdout for key in ("False", "false")] == ['"False"\n', "false\n"]
+    assert '"dark"' in shell.run("range", prefix).stdout
+
+
+@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs Linux's links to descriptors")
+@pytest.mark.parametrize("command", [["kv", "dump"], ["backup", "--force"]], ids=" ".join)
+def test_no_pipe_or_link_to_a_descriptor_is_replaced(shell, tmp_path, command):
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "link").symlink_to("pipe")
+    with (tmp_path / "redirected").open("w") as file:
+        (tmp_path / "stdout").symlink_to(f"/proc/self/fd/{file.fileno()}")
+        for name in ("pipe", "link", "stdout"):
+            before = (tmp_path / name).lstat().st_ino
+            done = CliRunner().invoke(main, [*command, str(tmp_path / name), "--redis", shell.three.url])
+            assert done.exit_code == 2 and "not a regular file" in done.stderr
+            assert (tmp_path / name).lstat().st_ino == before

@@ -123,3 +123,38 @@ def test_closing_a_watch_ends_the_task_that_waits_for_it(virtual, make, by_threa
         assert await seen == "ended"
 
     virtual.run(run())
+
+
+def test_new_dicts_displace_only_empty_ones_that_nobody_declared():
+    machine, restarted, at = Machine(), Machine(), ApplyContext()
+    at.version, at.max_state_bytes = 5, 64 << 10
+    machine.upgraded(at)
+    for op, prefix in [("dict", b"a/"), ("use_dict", b"a/"), ("use_dict", b"b/"), ("dict", b"b/"), ("use_dict", b"c/")]:
+        machine.apply_at({"op": op, "prefix": prefix}, at)
+    machine.apply_at({"op": "put", "key": b"c/key", "value": b""}, at)
+    for number in range(1_000):
+        if number % 400 == 0:
+            restarted.load_snapshot(1, 1, iter(machine.stream_snapshot(1, 1)))
+        for each in (machine, restarted):
+            each.apply_at({"op": "use_dict", "prefix": b"visitor/%d/" % number}, at)
+    assert machine.query({"op": "dicts"})["items"][:3] == [b"a/", b"b/", b"c/"]
+    assert machine.size() < 5_000 and machine.digest() == restarted.digest()
+
+
+@pytest.mark.slow
+def test_dicts_that_are_read_or_emptied_leave_few_records(virtual):
+    for number in range(140):
+        visitor = DistributedDict(virtual.client, f"{number:01000}/")
+        if number % 2:
+            visitor["user"] = "ann"
+        visitor.pop("user", None)
+    assert len(list(Catalog(KV(virtual.client)).dicts())) < 65
+
+
+@pytest.mark.slow
+def test_a_group_at_an_earlier_version_still_records_dicts(monkeypatch):
+    monkeypatch.setattr(Machine, "version", 4)
+    with VirtualCluster(Machine) as cluster:
+        cluster.sleep(2)
+        DistributedDict(cluster.client, "flags/").get("beta")
+        assert list(Catalog(KV(cluster.client)).dicts()) == [b"flags/"]

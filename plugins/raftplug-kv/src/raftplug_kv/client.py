@@ -15,7 +15,7 @@ from raftplug.kit.keepalive import clock
 from raftplug.kit.ops import short
 from raftplug.outcomes import may_take_effect
 from raftplug_kv._compat import FormerMachine
-from raftplug_kv.errors import NotInRange
+from raftplug_kv.errors import USE_BYTES, NotInRange, require_bytes
 from raftplug_kv.lease import Lease as Lease
 from raftplug_kv.lease import stop_renewing
 from raftplug_kv.machine import IN_SEVERAL
@@ -92,7 +92,7 @@ class TxnResult(NamedTuple):
     revision: int
 
 
-def compare(key: bytes, target: str, result: str, value: int | bytes) -> Request:
+def compare(key: bytes, target: str, result: str, value: int | bytes | Lease) -> Request:
     """Build a comparison for a transaction.
 
     Args:
@@ -101,12 +101,12 @@ def compare(key: bytes, target: str, result: str, value: int | bytes) -> Request
         result: "EQUAL", "NOT_EQUAL", "GREATER" or "LESS".
         value: the value to compare with.
     """
-    return {"key": key, "target": target, "result": result, "value": value}
+    return {"key": key, "target": target, "result": result, "value": value.id if isinstance(value, Lease) else value}
 
 
-def put(key: bytes, value: bytes, lease: int = 0) -> Request:
+def put(key: bytes, value: bytes, lease: Lease | int = 0) -> Request:
     """Build a transaction's operation that stores a value."""
-    return {"op": "put", "key": key, "value": value, "lease": lease}
+    return {"op": "put", "key": key, "value": value, "lease": lease.id if isinstance(lease, Lease) else lease}
 
 
 def get(key: bytes, range_end: bytes = b"") -> Request:
@@ -137,6 +137,11 @@ class _Calls:
         self._propose = partial(client.propose_async, timeout=timeout)
         self._reads = batched(client, self._read, QueryFailed)
         self._changes = batched(client, self._propose, TransitionFailed)
+
+    def __repr__(self) -> str:
+        if not hasattr(self, "_client"):  # `KV()` as a state machine.
+            return super().__repr__()
+        return f"<{type(self).__name__} of group {self._client.group!r}>"
 
     def _get(self, key: bytes, revision: int = 0) -> Steps[bytes | None]:
         """Return the value of a key, or None if it does not exist.
@@ -179,12 +184,12 @@ class _Calls:
         request = {"op": "range", "key": key, "range_end": range_end, "count_only": True, "revision": revision}
         return (yield from self._ask(request))["count"]  # type: ignore[no-any-return]
 
-    def _put(self, key: bytes, value: bytes, lease: int = 0) -> Steps[int]:
+    def _put(self, key: bytes, value: bytes, lease: Lease | int = 0) -> Steps[int]:
         """Store a value.
 
         Args:
             key, value: the key and its value, as bytes.
-            lease: the id of a lease whose end deletes the key; 0 means none.
+            lease: a lease, or its id, whose end deletes the key; 0 means none.
 
         Returns:
             The revision of the change.
@@ -195,8 +200,7 @@ class _Calls:
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
             OutcomeUnknown: the value may or may not have been stored.
         """
-        if not isinstance(key, (bytes, bytearray, memoryview)):  # The machine would take it for a plain value's put.
-            raise InvalidArgument(f"put: key must be bytes, not {type(key).__name__}")
+        require_bytes(key, "put: key")  # The machine would take it for a plain value's put.
         return (yield from self._change(put(key, value, lease)))["revision"]  # type: ignore[no-any-return]
 
     def _delete(self, key: bytes, range_end: bytes = b"") -> Steps[int]:
@@ -327,7 +331,7 @@ class _Calls:
         self, prefix: bytes, max_age: float | None, max_bytes: int, defaults: Mapping[bytes, bytes] | None
     ) -> MirroredPrefix[bytes, bytes]:
         if type(prefix) is not bytes:
-            raise InvalidArgument(f"the prefix must be bytes, not {type(prefix).__name__}")
+            raise InvalidArgument(f"the prefix must be bytes, not {type(prefix).__name__}: {USE_BYTES}")
         for key, value in () if defaults is None else default_items(defaults):
             if type(key) is not bytes or type(value) is not bytes or not key.startswith(prefix):
                 raise InvalidArgument(
@@ -336,6 +340,8 @@ class _Calls:
         return MirroredPrefix(self._client, prefix, max_age, max_bytes, defaults=defaults)
 
     def _watch(self, key: bytes, end: bytes, revision: int, timeout: float | None, require_leader: bool) -> Watching:
+        require_bytes(key, "watch: key")
+        require_bytes(end, "watch: range_end")
         query = {"op": "watch", "key": key, "range_end": end, "cursor": revision}
         return Watching(self._client, query, timeout, self._timeout, require_leader)
 

@@ -16,6 +16,7 @@ import click
 from raftplug import Client, Settings, reading
 from raftplug.cli import Target, binary_stdout, emit, parse_json, request_options
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
+from raftplug.kit.ops import short
 from raftplug_kv import client as calls
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, Event, KeyValue, TxnResult
@@ -81,8 +82,8 @@ def kv() -> None:
 def get(name: bytes, revision: int, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
     """Print the value of a key.
 
-    A pipe gets the exact bytes and a newline. A terminal gets escapes in place of control characters. The exit code
-    is 1 if the key does not exist.
+    A pipe gets the exact bytes and a newline. A terminal gets escapes in place of control characters, and a dict's text
+    in quotes. The exit code is 1 if the key does not exist.
 
     \b
     Example:
@@ -90,7 +91,7 @@ def get(name: bytes, revision: int, raw: bool, target: Target, timeout: float, a
     """
     with target.connect() as client:
         store = KV(client, timeout)
-        found = Catalog(store, raw).shown(store.range(name, b"", revision=revision))
+        found = Catalog(store, raw).shown(store.range(name, b"", revision=revision), _is_for_people(as_json))
         if not found:
             raise click.ClickException(f"there is no key {plain(name)!r}{_text_key_hint(client, store, name, timeout)}")
     if as_json:
@@ -118,8 +119,12 @@ def put(name: bytes, value: bytes, lease: int, raw: bool, target: Target, timeou
     with target.connect() as client:
         store, request = KV(client, timeout), calls.put(name, value, lease)
         catalog = Catalog(store, raw)
-        typed = catalog.encode([request])
-        done = catalog.txn({"op": "txn", "success": [request]}, typed) if typed else store.change(request)
+        typed = catalog.encode([request], _warn_of_text)
+        done = None
+        if typed:
+            with suppress(TooLarge):  # A value at the size limit leaves no room for a txn.
+                done = catalog.txn({"op": "txn", "success": [request]}, typed)
+        done = done or store.change(request)
     emit({"revision": done["revision"]}, as_json)
 
 
@@ -169,7 +174,7 @@ def range_(
             emit({"count": store.count(name or ALL, range_end, revision)}, as_json)
         else:
             found = store.range(name or ALL, range_end, limit, revision)
-            emit(list(map(_row, Catalog(store, raw).shown(found))), as_json)
+            emit(list(map(_row, Catalog(store, raw).shown(found, _is_for_people(as_json)))), as_json)
 
 
 @kv.command("txn")
@@ -196,7 +201,7 @@ def txn(transaction: str, raw: bool, target: Target, timeout: float, as_json: bo
         raise InvalidArgument('"compare", "success" and "failure" must be lists')
     with target.connect() as client:
         catalog = Catalog(KV(client, timeout), raw)
-        typed = catalog.encode(list(_with_values(request)))
+        typed = catalog.encode(list(_with_values(request)), _warn_of_text)
         result = calls.txn_result(catalog.txn({**request, "op": "txn"}, typed))
         emit(_result(result, catalog), True)
     if not result.succeeded:
@@ -234,8 +239,9 @@ def watch(
         store = KV(client, timeout)
         now, catalog = store.revision(), Catalog(store if require_leader else KV(client, None), raw)
         revisions = store.watch_revisions(name, range_end, revision or now + 1, require_leader=require_leader)
+        shown = (each for _, events in revisions for each in _decoded(events, catalog, _is_for_people(as_json)))
         try:
-            for number, event in enumerate((each for _, events in revisions for each in _decoded(events, catalog)), 1):
+            for number, event in enumerate(shown, 1):
                 if as_json:
                     emit(_event(event), True)
                 else:
@@ -337,7 +343,7 @@ def list_leases(target: Target, timeout: float, as_json: bool) -> None:
 
 
 @kv.command("dicts")
-@click.option("--add", type=KEY, metavar="PREFIX", help="Record a prefix before its dict is first used.")
+@click.option("--add", type=KEY, metavar="PREFIX", help="Record a prefix until it is removed.")
 @click.option("--remove", type=KEY, metavar="PREFIX", help="Drop the record of a prefix; its keys stay.")
 @request_options()
 def dicts(add: bytes | None, remove: bytes | None, target: Target, timeout: float, as_json: bool) -> None:
@@ -361,6 +367,18 @@ kv.add_command(dump)
 kv.add_command(load)
 
 
+def _is_for_people(as_json: bool) -> bool:
+    return not as_json and sys.stdout is not None and sys.stdout.isatty()
+
+
+def _warn_of_text(key: bytes) -> None:
+    click.echo(
+        f"warning: the value for {short(plain(key))} is taken as text. For a DistributedDict, write JSON such as "
+        """false, null, 0.5 or '["a"]', or '"…"' if you mean text; for other keys, --raw omits this warning""",
+        err=True,
+    )
+
+
 def _stdin(limit: int) -> bytes:
     data = sys.stdin.buffer.read(limit + 1)
     if len(data) > limit:
@@ -379,8 +397,8 @@ def _text_key_hint(client: Client, store: KV, name: bytes, timeout: float) -> st
     return f" among the byte keys, but `raftplug propose` stored a text key of that name: use {command}" * exists
 
 
-def _decoded(events: list[Event], catalog: Catalog) -> list[Event]:
-    shown = iter(catalog.shown([each for event in events for each in event if each]))
+def _decoded(events: list[Event], catalog: Catalog, quoted: bool) -> list[Event]:
+    shown = iter(catalog.shown([each for event in events for each in event if each], quoted))
     return [Event(next(shown), next(shown) if event.prev_kv else None) for event in events]
 
 

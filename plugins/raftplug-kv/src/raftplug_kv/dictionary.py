@@ -56,6 +56,9 @@ class DistributedDict(MutableMapping[str, Any]):
         self._prefix = utf8(prefix, "the prefix")
         self._range = self._prefix or ALL, prefix_end(self._prefix)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._prefix.decode()!r} of group {self._client.group!r}>"
+
     def __getitem__(self, key: str) -> Any:
         found = self._find(key)
         if found is None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import copy
 import json
-from typing import Any
+import re
+from typing import Any, Final
 
 import msgpack
 
@@ -13,6 +14,16 @@ from raftplug.errors import InvalidArgument
 from raftplug.kit.ops import short
 from raftplug_kv.errors import InvalidValue
 from raftplug_kv.values import same
+
+_LITERAL: Final = re.compile(
+    r"""
+    true | false | none | null | nan | [+-]?inf(inity)?
+    | [+-]? (\d[\d_]* (\.\d*)? | \.\d+) (e[+-]?\d+)? | 0[xob][\da-f_]+
+    | [\[{"'].* | b["'].* | \(.*\)
+    """,
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
+_SWITCHES: Final = ("on", "off", "yes", "no")
 
 
 def encoded(value: Any) -> bytes:
@@ -47,6 +58,22 @@ def is_ambiguous(data: bytes) -> bool:
         return data.decode().isprintable()
     except (InvalidValue, UnicodeDecodeError):
         return False
+
+
+def may_be_text(data: bytes) -> bool:
+    """Whether a person may have entered a value.  Little msgpack is UTF-8, except the single bytes of small numbers."""
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return False
+    return len(data) != 1 or text.isprintable()
+
+
+def is_misleading(text: str, in_dict: bool) -> bool:
+    """Whether `from_text` keeps as text what looks like another value, such as `False` or `{'a': 1}`."""
+    word = text.strip()
+    looks_like_value = bool(_LITERAL.fullmatch(word)) or (in_dict and word.lower() in _SWITCHES)
+    return looks_like_value and from_text(text) == text
 
 
 def from_text(text: str) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from raftplug.errors import InvalidArgument
 
@@ -16,6 +16,8 @@ __all__ = [
     "ResponseTooLarge",
     "Unsupported",
 ]
+
+USE_BYTES: Final = 'write b"…" or text.encode(), or use a DistributedDict for text and other values'
 
 
 class InvalidValue(InvalidArgument, ValueError):
@@ -75,6 +77,12 @@ class ResponseTooLarge(KVError):
 
     def __init__(self, message: str = "the response would exceed 8 MiB: use a limit, or a smaller range") -> None:
         super().__init__(message)
+
+
+def require_bytes(value: object, what: str) -> None:
+    """Raise InvalidArgument, with the remedy, unless a caller's argument is bytes."""
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise InvalidArgument(f"{what} must be bytes, not {type(value).__name__}: {USE_BYTES}")
 
 
 def compacted() -> OutOfRange:

@@ -13,7 +13,7 @@ class Lease:
     """A lease.  Its client renews it until it is stopped, revoked or lost, also if this object is discarded.
 
     Attributes:
-        id: the lease id, to pass to `put`.
+        id: the lease id.
         ttl: the time to live, in seconds.
         lost: a future that completes if a renewed lease was revoked by another client, could not be renewed for 90 %
             of its TTL, or its client was closed.  Renewal then stops; grant a new lease.
@@ -26,6 +26,10 @@ class Lease:
         self._keepalive: Keepalive | None = None
         self._clients: WeakSet[Client] = WeakSet()
         self.lost: Future[None] = self._hold.lost
+
+    def __repr__(self) -> str:
+        state = "lost" if self.lost.done() else "not renewed" if self._keepalive is None else "renewed"
+        return f"<Lease {self.id}, ttl {self.ttl} s, {state}>"
 
     def used_with(self, client: Client) -> None:
         """Check that a client may act on this lease.

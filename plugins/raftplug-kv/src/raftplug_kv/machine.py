@@ -62,8 +62,15 @@ _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "leas
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
 _TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
 _TRANSITIONS_3: Final = _TRANSITIONS_2 | {"lease_keepalive_all"}
-_TRANSITIONS_BY_VERSION: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_3, 4: _TRANSITIONS_3}
-_METHODS: Final = {op: sys.intern(f"_{op}") for op in _TRANSITIONS_3}  # Only interned names hit the method cache.
+_TRANSITIONS_5: Final = _TRANSITIONS_3 | {"use_dict"}
+_TRANSITIONS_BY_VERSION: Final = {
+    1: _TRANSITIONS,
+    2: _TRANSITIONS_2,
+    3: _TRANSITIONS_3,
+    4: _TRANSITIONS_3,
+    5: _TRANSITIONS_5,
+}
+_METHODS: Final = {op: sys.intern(f"_{op}") for op in _TRANSITIONS_5}  # Only interned names hit the method cache.
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
@@ -80,7 +87,7 @@ class Machine(StateMachine):
     """
 
     stable_transitions = True
-    version = 4
+    version = 5
 
     def __init__(self) -> None:
         self._values = Values()
@@ -310,6 +317,17 @@ class Machine(StateMachine):
             if self._version < 4:
                 self._formats.drop_empty(self._store)
             self._formats.add(prefix)
+        else:
+            self._formats.make_explicit(prefix)
+        return {"revision": self._store.revision}
+
+    def _use_dict(self, request: Request, at: ApplyContext) -> Request:
+        """Record the prefix of a DistributedDict implicitly: while it has no keys, newer records may displace it."""
+        prefix = request["prefix"][:MOST_PREFIX_BYTES]
+        if prefix not in self._formats.prefixes:
+            self._admit(at, len(prefix) + quota.KEY_BYTES)
+            self._formats.make_room(self._store, at.max_state_bytes)
+            self._formats.add(prefix, is_implicit=True)
         return {"revision": self._store.revision}
 
     def _put_all(self, request: Request, at: ApplyContext) -> Request:
@@ -693,6 +711,8 @@ class Machine(StateMachine):
             }
             if self.salt:
                 header["salt"] = self.salt
+            if self._formats.implicit:
+                header["implicit_dicts"] = list(self._formats.implicit)
         leases = [self._time_us, self._leases.snapshot()]
         parts = store.raw_snapshot() if self._version > 2 else store.snapshot(split=bool(header))
         return snapshots.State(header, self._values.snapshot(), leases, parts)
@@ -709,7 +729,7 @@ class Machine(StateMachine):
         self._grace_ends = header.get("grace_ends")
         self._set_version(header.get("version", 1))
         self.salt = header.get("salt", "")
-        self._formats = Formats(*header.get("formats", ()))
+        self._formats = Formats(*header.get("formats", ()), implicit=header.get("implicit_dicts", ()))
         if header:
             self._store.traces = Traces(*header["traces"])
 

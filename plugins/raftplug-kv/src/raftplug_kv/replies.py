@@ -11,9 +11,11 @@ from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
 from raftplug.outcomes import executed_as
 from raftplug_kv._compat import lacks_request
-from raftplug_kv.errors import KVError, NotInRange, Unsupported
+from raftplug_kv.errors import USE_BYTES, KVError, NotInRange, Unsupported
 
 OWN_ERRORS: Final = frozenset(each.__name__ for each in KVError.__subclasses__())
+# The machine's messages are outcomes of logged transitions, and cannot change.  So the client adds the remedy.
+_NOT_BYTES: Final = (" must be bytes, not ", " has the wrong type for VALUE")
 
 
 def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]:
@@ -30,6 +32,8 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
     except (QueryFailed, TransitionFailed) as error:
         if error.kind == "ResponseTooLarge":
             raise TooLarge(error.message) from None
+        if error.kind == "InvalidRequest" and any(each in error.message for each in _NOT_BYTES):
+            raise InvalidArgument(f"{error.message}: {USE_BYTES}") from None
         if error.kind in OWN_ERRORS:
             raise (NotInRange if error.kind == "OutOfRange" else InvalidArgument)(error.message) from None
         if lacks_request(problem := error.message):

@@ -55,6 +55,7 @@ FIELDS: Final[dict[str, Request]] = {
     "watch": {"key": b"", "range_end": b"", "cursor": 0, "no_put": False, "no_delete": False, "fragment": False},
     "status": {},
     "dict": {"prefix": b"", "remove": False},
+    "use_dict": {"prefix": b""},
     "put_all": {"items": []},
     "typed": {"txn": {}, "keys": []},
     "formats": {"versions": []},

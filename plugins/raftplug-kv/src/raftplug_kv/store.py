@@ -37,7 +37,7 @@ from typing import Any, Final
 import msgpack
 
 from raftplug_kv.blocks import Block, Blocks, within
-from raftplug_kv.errors import compacted, future
+from raftplug_kv.errors import compacted, future, require_bytes
 from raftplug_kv.records import HASH, HEAD, OVERHEAD, cost, costs, leases, numbers, pack, row, stamp
 from raftplug_kv.traces import Traces
 
@@ -683,6 +683,7 @@ def limit_of(key: bytes, end: bytes) -> bytes | None:
 
 def prefix_end(prefix: bytes) -> bytes:
     """Return the `range_end` that selects all keys beginning with `prefix`."""
+    require_bytes(prefix, "the prefix")
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else ALL
 

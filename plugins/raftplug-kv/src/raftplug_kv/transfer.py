@@ -20,11 +20,12 @@ from raftplug.codec import encode
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import sync
 from raftplug.kit.batching import batches
+from raftplug.kit.files import is_special_file
 from raftplug_kv import dumps, imports
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV
 from raftplug_kv.dumps import Item
-from raftplug_kv.encoding import decoded, encoded
+from raftplug_kv.encoding import decoded, encoded, is_ambiguous
 from raftplug_kv.errors import Unsupported
 from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
@@ -57,6 +58,10 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
     Example:
       raftplug kv dump shop.jsonl
     """
+    part = Path(f"{file}.part")
+    for path in () if file == "-" else (file, part):
+        if is_special_file(path):
+            raise InvalidArgument(f"{path} is not a regular file: give another name, or - and redirect standard output")
     prefix, omitted = name.encode(errors="surrogateescape"), Counter[str]()
     with target.connect() as client, TemporaryFile() as body:
         store, kinds = KV(client, timeout), set[str]()
@@ -72,7 +77,6 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
                 for line in lines:  # Not `writelines`, which click's test runner does not record.
                     stdout.write(line)
             return
-        part = Path(f"{file}.part")
         try:
             with part.open("wb") as output:
                 output.writelines(lines)
@@ -85,8 +89,11 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
 
 
 def _byte_keys(store: KV, prefix: bytes, revision: int, omitted: Counter[str], advance: Advance) -> Iterator[Item]:
+    catalog = Catalog(store)
     for batch in batches(store.scan(prefix, revision), lambda each: len(each.value), 1_000, _MOST_BYTES):
-        typed = Catalog(store).typed(batch)
+        # Other text stays unmarked, so that a store without dicts has a dump that every release can load.
+        owned = catalog.owned(batch)
+        typed = catalog.typed([each for each in batch if each.key in owned or is_ambiguous(each.value)])
         advance(len(batch))
         for each in batch:
             if each.lease:
@@ -263,7 +270,9 @@ class _Load:
     def _transition(self, batch: list[Item]) -> Request:
         requests = list(map(_request, batch))
         if batch[0].kind == "imported":
-            typed = self._catalog.encode(requests)
+            # Each mark takes memory outside the quota, so a bulk load marks only what a dict would misread.
+            ambiguous = {item.key for item in batch if is_ambiguous(item.value)}
+            typed = [key for key in self._catalog.encode(requests) if key in ambiguous]
         else:
             typed = [item.key for item in batch if item.kind == "typed"]
         txn = {"op": "txn", "success": requests}
