@@ -21,6 +21,7 @@ from typing import Any
 from raftplug._util import forks
 
 _functions: dict[Callable[[], object], None] = {}  # In the order of their registration.
+_last: set[Callable[[], object]] = set()
 
 
 class _LastMoment:
@@ -65,6 +66,12 @@ def at_exit(function: Callable[[], object]) -> None:
             util.register_after_fork(moment, _watch_multiprocessing)
 
 
+def last_at_exit(function: Callable[[], object]) -> None:
+    """As `at_exit`, but call `function()` after all functions that were or will be registered with that."""
+    _last.add(function)
+    at_exit(function)
+
+
 def cancel_at_exit(function: Callable[[], object]) -> None:
     """Undo `at_exit`, if the function is registered."""
     _functions.pop(function, None)
@@ -73,7 +80,7 @@ def cancel_at_exit(function: Callable[[], object]) -> None:
 def _call_functions() -> None:
     forks.notice()
     with contextlib.ExitStack() as calls:  # An error in one, or Ctrl-C, does not keep the others from their turn.
-        for function in list(_functions):
+        for function in sorted(_functions, key=lambda each: each not in _last):  # The stack reverses the order.
             calls.callback(function)
         _functions.clear()
 

@@ -202,6 +202,11 @@ def refuse_while_finalizing() -> None:
         raise Unavailable("the process is exiting")
 
 
+def is_exiting() -> bool:
+    """Return whether the program's main thread has ended.  From 3.12 on, Python may then start no more threads."""
+    return not threading.main_thread().is_alive()
+
+
 def start(name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
     """Start a daemon thread.
 
@@ -219,6 +224,8 @@ def start(name: str, target: Callable[..., object], *arguments: Any) -> threadin
         for each in (error, error.__context__):  # An interrupted `Thread.start` may release a lock twice.
             if each is not None and is_interrupt(each):
                 raise each from None
+        if is_exiting():
+            raise Unavailable(f"no thread could be started ({error}): the process is exiting") from None
         raise Unavailable(
             f"no thread could be started ({error}): end some, or raise the limit of this user's or this container's "
             "threads (ulimit -u, pids.max)"
@@ -357,7 +364,7 @@ class Worker:
                 elif now - since > _ALONE_S and len(self._kept) < _MOST_KEPT:
                     self._clock.start(self._name, self._relieve, claim)
             except Unavailable as error:
-                if not self._retry_at:
+                if not self._retry_at and not is_exiting():
                     _logger.error("%s: %s; its work is delayed", self._name, error)
                 self._retry_at = self._clock.monotonic() + RETRY_S
 

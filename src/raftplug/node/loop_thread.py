@@ -239,7 +239,7 @@ class LoopThread:
             self._clock.start(f"{self._name}-watch", self._serve, _Role.WATCHING)
         except Unavailable as error:
             self._unwatched.append(None)
-            if not self._retry_at:
+            if not self._retry_at and not threads.is_exiting():
                 _logger.error("%s: %s; until then a slow job delays heartbeats", self._name, error)
             self._retry_at = self._monotonic() + threads.RETRY_S
         else:

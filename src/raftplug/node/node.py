@@ -8,12 +8,14 @@ in `startup`, and the stop in `teardown`.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from raftplug import core as chosen_core
 from raftplug import system
@@ -23,7 +25,7 @@ from raftplug._base.metering import WEIGHT, nothing
 from raftplug._base.settings import Settings, settings_of
 from raftplug._compat.deprecations import StatusRow
 from raftplug._machine.adapters import view_of
-from raftplug._util import forks, threads
+from raftplug._util import exits, forks, threads
 from raftplug._util.foreign import is_interrupt, short, text_of
 from raftplug._util.reporters import Reporter, collecting
 from raftplug._util.threads import Worker
@@ -67,6 +69,11 @@ if TYPE_CHECKING:
     from raftplug.node.services import Services
 
 _FINISH_S = 5.0  # `stop` waits so long for services, then for state machines, and then for observers and callbacks.
+_EXIT_S = 15.0  # After the snapshots, an exiting process waits so long for a node to close its machines and files.
+
+_logger = logging.getLogger("raftplug")
+_started: WeakValueDictionary[int, Node] = WeakValueDictionary()  # By `id`.  A running node's thread keeps it alive.
+forks.on_fork(_started.clear)
 
 
 class Node(forks.OfOneProcess):
@@ -88,6 +95,8 @@ class Node(forks.OfOneProcess):
     It is a context manager, also for `async with`.  After `start` it belongs to its process: in a forked child every
     method raises InvalidArgument.  State machines and queries must not wait: there `read`, `status`, and `result` of a
     future that is not done, raise InvalidArgument.  Callbacks of futures and observers may call every method.
+
+    A node that still runs when Python exits is stopped as by `stop`, after the last `atexit` handler.
 
     Args:
         id: the node's id: an integer, or up to 64 letters, digits, '.', '_' and '-', but not only digits.
@@ -241,6 +250,25 @@ class Node(forks.OfOneProcess):
         """Set it while the program cannot reload a file, such as that of the key: `status` reports `reload_failed`."""
         forks.follow(self)
 
+    def __repr__(self) -> str:
+        groups = f"group {self.group!r}" if len(self._machines) == 1 else f"{len(self._machines)} groups"
+        return f"<{type(self).__name__} {self.id!r} of {groups}: {self._condition()}>"
+
+    def _condition(self) -> str:
+        """Describe the node's state without waiting for its loop."""
+        if self._refused is not None:
+            return "belongs to the parent process"
+        if self.failure is not None:
+            return f"failed with {type(self.failure).__name__}"
+        if self._runtime.is_stopping:
+            return "stopped"
+        if self._runtime.thread is None:
+            return "not started"
+        if len(self._machines) > 1:
+            return f"running, leads {list(self.leaders().values()).count(self.id)}"
+        leader = self.leader
+        return "running, no leader" if leader is None else f"running, leader {leader!r}"
+
     def forked(self) -> None:
         """In a forked child: refuse all calls, if the node was started or has observers."""
         if self._runtime.thread is not None or self._events.has_threads():  # A child inherits no threads.
@@ -269,6 +297,9 @@ class Node(forks.OfOneProcess):
         storage = runtime.storage or self._plan.startup_checks.open(self._plan.data_dir or "")
         self.id = runtime.id = as_known(self.id, [storage.identity.node])  # Of 1 and "1", the stored form wins.
         Startup(runtime, self._plan, storage, self._teardown).start()
+        if runtime.clock is threads.REAL:  # Virtual time stands still once its test is over.
+            _started[id(self)] = self
+            exits.last_at_exit(_stop_all)  # Clients of this process may need the node to release their locks.
         return self
 
     def stop(self) -> None:
@@ -278,6 +309,10 @@ class Node(forks.OfOneProcess):
         they make progress, until the node has stopped, then at most 5 seconds for observers and callbacks of futures,
         unless one of these calls it.  In a state machine or a query it returns at once.
         """
+        self._stop_within(None)
+
+    def _stop_within(self, closing_s: float | None) -> None:
+        """Stop.  After the snapshots, wait at most `closing_s` seconds for the loop to end (None: no limit)."""
         self._require_own_process()
         runtime = self._runtime
         thread = runtime.thread
@@ -294,7 +329,9 @@ class Node(forks.OfOneProcess):
         self._save(loop, thread)
         runtime.is_stopping = True
         loop.cluster.wake()
-        thread.join()
+        if not thread.join(closing_s):
+            _logger.error("node %s has not stopped after %g s: not waiting for it", self.id, closing_s)
+            return
         self._teardown.wait_for_observers()
 
     def _stop_without_waiting(self, loop: NodeLoop) -> None:
@@ -685,6 +722,16 @@ class Node(forks.OfOneProcess):
 
     def _record_failure(self, error: BaseException) -> None:
         self.failure = error
+
+
+def _stop_all() -> None:
+    """Stop the nodes that still run at the exit.  Without final snapshots, edited code would replay their logs."""
+    for node in list(_started.values()):
+        data_dir = node._plan.data_dir
+        if data_dir is not None and not os.path.isdir(data_dir):
+            continue  # A temporary directory is gone by now, so a snapshot could only fail.
+        if node._thread is not None and not node._thread.join(0):
+            node._stop_within(_EXIT_S)
 
 
 def _checked_renames(renamed: Mapping[str, str] | None) -> dict[str, str]:

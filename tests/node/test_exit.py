@@ -1,0 +1,104 @@
+"""A node that its program has not stopped stops cleanly when Python exits."""
+
+import subprocess
+import sys
+
+import pytest
+
+from support.servers import start_server as start_server
+
+pytestmark = pytest.mark.process
+
+PROGRAM = """
+import asyncio, atexit, multiprocessing, os, signal, sys, tempfile, threading, time
+import raftplug
+from raftplug.kit.closing import at_exit
+
+class Counter(raftplug.Replicated):
+    value = 0
+
+    @raftplug.replicated
+    def add(self, number):
+        self.value += {factor} * number
+        return self.value
+
+def start(id="a", **options):
+    global node
+    options = dict(peers=[id], data_dir=id, state_machine=Counter()) | options
+    node = raftplug.Node(id, url={url!r}, bootstrap=True, **options).start()
+
+def add():
+    print(raftplug.proxy(Counter, node, 30).add(1), flush=True)
+
+{body}
+"""
+ENDINGS = {
+    "end": ("start(); add()", 0),
+    "exit": ("start(); add(); sys.exit(3)", 3),
+    "exception": ("start(); add(); sys.excepthook = lambda *_: None; 1 / 0", 1),
+    "ctrl-c": (
+        "signal.signal(2, signal.default_int_handler); sys.excepthook = lambda *_: None\n"
+        "start(); add(); signal.raise_signal(2)",
+        -2,
+    ),
+    "asyncio": (
+        "async def main(): start(); print(await raftplug.async_proxy(Counter, node, 30).add(1))\nasyncio.run(main())",
+        0,
+    ),
+    "forgotten": ("start(); add(); del node; import gc; gc.collect()", 0),
+    "handler uses it": ("atexit.register(add); start()", 0),
+    "handler stops it": ("atexit.register(lambda: node.stop()); start(); add()", 0),
+    "cleanup of a client": ("at_exit(add); start()", 0),
+    "thread": ("start(); threading.Thread(target=lambda: (threading.main_thread().join(), add())).start()", 0),
+    "fork": ("start(); os.fork() or sys.exit(); assert os.wait()[1] == 0; add()", 0),
+    "multiprocessing": ("multiprocessing.get_context('fork').Process(target=lambda: (start(), add())).start()", 0),
+}
+
+
+@pytest.fixture
+def run(tmp_path, start_server):
+    url = start_server().url
+
+    def run(body, factor=1):
+        (tmp_path / "counter.py").write_text(PROGRAM.format(factor=factor, body=body, url=url))
+        command = [sys.executable, "-W", "ignore", "counter.py"]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90)
+
+    return run
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_program_can_be_edited_after_it_has_ended(run, ending):
+    body, code = ENDINGS[ending]
+    first = run(body)
+    assert (first.returncode, first.stdout) == (code, "1\n"), first.stderr
+    assert "Traceback" not in first.stderr and "ulimit" not in first.stderr
+    second = run("start(); add()", factor=2)
+    assert second.stdout == "3\n", second.stderr
+
+
+@pytest.mark.slow
+def test_all_nodes_of_a_process_stop(run):
+    body = "for id in 'abc': start(id, peers=list('abc'))\nadd()"
+    assert run(body).stdout == "1\n"
+    assert run(body, factor=2).stdout == "3\n"
+
+
+@pytest.mark.slow
+def test_a_temporary_directory_may_be_gone_by_then(run):
+    ended = run("directory = tempfile.TemporaryDirectory(); start(data_dir=directory.name); add()")
+    assert (ended.returncode, ended.stdout) == (0, "1\n")
+    assert "Error" not in ended.stderr and "stop" not in ended.stderr
+
+
+@pytest.mark.slow
+def test_a_machine_that_never_closes_does_not_keep_the_process(run):
+    ended = run("""
+class Stuck(raftplug.StateMachine):
+    def apply_transition(self, transition): pass
+    def close(self): threading.Event().wait()
+start(state_machine=lambda node_id: Stuck())
+sys.modules[raftplug.Node.__module__]._EXIT_S = 0.1
+""")
+    assert ended.returncode == 0 and "node a has not stopped" in ended.stderr
