@@ -8,6 +8,7 @@ overhead.py    counts the time of upkeep, for which no state machine is blamed
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution
+reloads.py     recognizes classes that a notebook has reloaded
 exits.py       runs functions after the last `atexit` handler
 threads.py     starts threads, and knows which of them may wait
 uwsgi.py       the forks of uWSGI

@@ -8,13 +8,15 @@ object its `ReplicatedMachine`, which runs `__init__` and tracks the attributes.
 from __future__ import annotations
 
 import inspect
+import logging
 from abc import ABCMeta
 from collections.abc import Callable
 from copy import deepcopy
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, ClassVar, TypeVar
 
 from raftplug._machine.adapters import HOOK
+from raftplug._util import reloads
 from raftplug.classes import definition, legacy, local, scratch
 from raftplug.classes.ambient import isolated_read, note_import
 from raftplug.classes.calls import MARK
@@ -57,6 +59,7 @@ class _Meta(ABCMeta):
         _guard_writes(cls, name)
         _isolate_reads(cls, members)
         safety.check(cls, [*definition.marked(cls), definition.MIGRATE])
+        reloads.watch(cls)
 
     def __call__(cls: type[T], *args: Any, **kwargs: Any) -> T:
         """Return a new object with a machine of its own, or one without if it is to be a part of another."""
@@ -67,6 +70,8 @@ class _Meta(ABCMeta):
             vars(inner).update(deepcopy(definition.definition_of(kind).defaults))
             inner.__init__(*args, **kwargs)  # type: ignore[misc]
             return inner
+        if outer is None:
+            kind = reloads.with_patches(kind)
         machine = ReplicatedMachine.around(kind, args, kwargs)
         if outer is not None:
             machine.nesting.follow(legacy.APART)
@@ -84,6 +89,8 @@ class _Meta(ABCMeta):
         is_pythons_own = name.startswith(("__", "_abc_impl"))
         if may_change() and not is_pythons_own and not scratch.is_decorators(name):
             raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
+        if definition.is_late_method(cls, name, value):
+            reloads.note_added(cls, value)
         super().__setattr__(name, value)
 
 
@@ -112,6 +119,12 @@ def _isolate_reads(kind: type, members: dict[str, Any]) -> None:
             type.__setattr__(kind, name, isolated_read(vars(kind)[name]))
 
 
+@cache
+def _warn_of_older_object(kind: type) -> None:
+    text = "this object was made before %s was reloaded, and keeps its earlier replicated methods: make a new one"
+    logging.getLogger("raftplug").warning(text, kind.__name__)
+
+
 def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a replicated method, so that a direct call is a part of a transition, is made one, or is refused."""
     refuse_cache(method)
@@ -134,6 +147,8 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
                 f"{owner}.{name} is replicated, and a node runs this object: call it through raftplug.proxy, or from "
                 "another replicated method"
             )
+        if machine.state.definition is not definition.definition_of(type(self)):
+            _warn_of_older_object(type(self))  # `%autoreload` has given the object another class.
         return local.call(machine, name, args, kwargs)
 
     vars(call).update({"_raftplug_method": method, MARK: True})

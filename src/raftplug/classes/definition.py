@@ -181,6 +181,15 @@ def reserve(kind: type) -> None:
     type.__setattr__(kind, _OWN, None)
 
 
+def is_late_method(kind: type, name: str, member: object) -> bool:
+    """Return whether assigning this member would give a class a method that its guards or its definition miss."""
+    if not (inspect.isfunction(member) or isinstance(member, property)):
+        return False
+    if is_marked(member) and not hasattr(member, "_raftplug_method"):
+        return True
+    return vars(kind).get(_OWN) is not None and not name.startswith("_") and not hasattr(kind, name)
+
+
 def definition_of(kind: type) -> Definition:
     """Return the definition of a class.  It is made at the first use, when the class's module is complete."""
     found: Definition | None = vars(kind).get(_OWN)

@@ -17,6 +17,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._util import reloads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, finite, seconds
@@ -31,7 +32,7 @@ from raftplug.classes.decorators import ORDER
 from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.classes.proxy_methods import ORIGIN, Method, no_method
 from raftplug.classes.proxy_requests import Calls as Calls
-from raftplug.classes.proxy_requests import Route, explain_refusal
+from raftplug.classes.proxy_requests import Route, explain_refusal, in_group
 from raftplug.core.stop_signal import StopSignal
 from raftplug.errors import (
     InvalidArgument,
@@ -77,7 +78,8 @@ def proxy(
         InvalidArgument: the class has no replicated method.
     """
     if isinstance(machine, type) and issubclass(machine, Replicated):
-        return cast("T", proxy_class(Proxy, machine)(Calls(Route(machine, client, timeout, consistency, group))))
+        route = Route(machine, client, timeout, consistency, group)
+        return cast("T", proxy_class(Proxy, route.machine)(Calls(route)))
     if isinstance(machine, Replicated):
         raise InvalidArgument(f"proxy takes the class, not an instance: pass {type(machine).__name__}")
     if not getattr(machine, bare.NAMES, None):
@@ -97,7 +99,7 @@ def async_proxy(
     if not (isinstance(machine, type) and issubclass(machine, Replicated)):
         raise InvalidArgument(f"async_proxy needs a subclass of raftplug.Replicated, not {short(machine)}")
     calls = Calls(Route(machine, client, timeout, consistency, group))
-    return cast("AsyncProxy[T]", proxy_class(AsyncProxy, machine)(calls))
+    return cast("AsyncProxy[T]", proxy_class(AsyncProxy, calls.route.machine)(calls))
 
 
 class _NoAttributes:
@@ -113,7 +115,10 @@ class _NoAttributes:
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not name.startswith("_") and not (callable(value) and self._has_method(name)):
-            raise AttributeError(f"cannot assign to {name!r} through a proxy: call a replicated method that does it")
+            raise AttributeError(
+                f"cannot assign to {name!r} through a proxy: call a replicated method that does it, such as "
+                f"`def set_{name}(self, value): self.{name} = value` below @raftplug.replicated"
+            )
         object.__setattr__(self, name, value)
 
 
@@ -170,8 +175,13 @@ class Proxy(_NoAttributes):
     def _method(self, name: str) -> Callable[..., Any]:
         if name == "_calls":  # A copy that is being made lacks it, and looking for it again would never end.
             raise no_method(type(self), name)
+        if name not in self._calls.definition.arities:  # The class may have gained it by a reload.
+            raise no_method(self._calls.route.machine, name)
         method: Callable[..., Any] = _method_of(self._form, self._calls.route.machine, name).__get__(self)
         return method
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._calls.describe()}>"
 
     def __dir__(self) -> list[str]:
         return [*self._calls.definition.writes, *self._calls.definition.reads]
@@ -204,6 +214,15 @@ class Keyed:
     def __init__(self, group: Calls) -> None:
         self._calls = group
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._calls.describe()}>"
+
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> Any:
+            hint = "" if name.startswith("_") else f": for a member of one object, write objects[key].{name}"
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
 
 class _BareProxy(_NoAttributes):
     """The proxy of a class without the base class.  Its nodes may be of a release that takes no keyword arguments."""
@@ -213,6 +232,9 @@ class _BareProxy(_NoAttributes):
         self._client = client
         self._timeout = seconds(timeout)
         self._options = {} if check_consistency(consistency) == LINEARIZABLE else {"consistency": consistency}
+
+    def __repr__(self) -> str:
+        return f"<Proxy of {self._machine.__name__}{in_group(self._client)}>"
 
     def _has_method(self, name: str) -> bool:
         return inspect.isfunction(getattr(self._machine, name, None))
@@ -330,6 +352,10 @@ def getter(target: Any, member: Any, /) -> Any:
         for name in target._calls.definition.properties:
             if any(vars(owner).get(name) is member for owner in classes):
                 return target._method(name)
+        name = getattr(member.fget, "__name__", "")
+        is_known = name in target._calls.definition.properties
+        if is_known and reloads.are_versions(getattr(classes[0], name).fget, member.fget):
+            return target._method(name)
     raise InvalidArgument("expected a proxy and a public property of its class, as in getter(cart, Cart.total)")
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final, Self
 
+from raftplug._util import reloads
 from raftplug.classes import bare
 from raftplug.classes.decorators import ORDER
 from raftplug.classes.definition import definition_of
@@ -23,8 +24,25 @@ ORIGIN: Final = "_raftplug_origin"
 
 
 def no_method(machine: type, name: str) -> AttributeError:
-    hint = f"; if it is to be replicated, {ORDER}" if name in bare.class_body(machine) else ""
+    """Return the error for a name that a proxy lacks, with what to write instead."""
+    hint = "" if name.startswith("_") else _remedy(machine, name)
     return AttributeError(f"{machine.__name__} has no method {name!r}, and only methods can be called{hint}")
+
+
+def _remedy(machine: type, name: str) -> str:
+    newest = reloads.newest(machine)
+    if newest is not machine and _is_code(getattr(newest, name, None)):
+        return f"; {machine.__name__} was reloaded since: make a new proxy with the new class"
+    member = bare.class_body(machine).get(name)
+    if _is_code(member) and not isinstance(member, property):
+        return f"; if it is to be replicated, {ORDER}"
+    reader = f"`def get_{name}(self): return self.{name}`"
+    alternative = "" if hasattr(machine, bare.NAMES) else ", or add a @property"  # A bare class's proxy has none.
+    return f"; to read an attribute, add {reader} to the class and call that{alternative}"
+
+
+def _is_code(member: object) -> bool:
+    return callable(member) or hasattr(member, "__get__")
 
 
 class Method:

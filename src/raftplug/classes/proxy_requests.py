@@ -10,6 +10,7 @@ yet.  Such a request has changed nothing, so it is sent again once that version 
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,7 +22,8 @@ from weakref import WeakKeyDictionary
 
 from raftplug import codec, core
 from raftplug._base.constants import LINEARIZABLE
-from raftplug._util import threads
+from raftplug._machine.adapters import driven, subject_of
+from raftplug._util import reloads, threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
 from raftplug.classes.calls import (
@@ -67,8 +69,8 @@ class Route:
     """
 
     def __init__(self, machine: type, client: Any, timeout: Any, consistency: Any, group: str | None) -> None:
-        self.machine = machine
-        self.definition = definition_of(machine)
+        self.machine = reloads.with_patches(machine)
+        self.definition = definition_of(self.machine)
         self.target = client
         self.group = group
         self.client = TypedClient(self.definition.types, client, group=group)
@@ -88,6 +90,7 @@ class Route:
 
     def require_related_class(self) -> Steps[None]:
         """Raise InvalidArgument if the group runs a class that has nothing to do with this one."""
+        self._warn_of_older_node()
         answer = None
         with suppress(QueryFailed):  # Earlier releases and other state machines do not know the query.
             answer = yield from self.client.reading({OUTLINE: None}, self.timeout, LINEARIZABLE)
@@ -98,6 +101,19 @@ class Route:
                         f"the group runs the class {names[0]}, not {self.machine.__name__}, so nothing was "
                         f"changed: choose another group; if it is the right one, name your class {names[0]}"
                     )
+
+    def _warn_of_older_node(self) -> None:
+        """Warn if the target is a node of this process that was started before the class was reloaded."""
+        machines = getattr(self.target, "_machines", None)
+        if not isinstance(machines, dict):
+            return
+        subject = subject_of(machines.get(self.group or self.target.group))
+        if reloads.newest(type(subject)) is not self.machine:
+            return
+        # The object's class does not tell, since `%autoreload` may replace that.
+        if driven(subject).state.definition is not self.definition:
+            text = "node %s still runs %s as it was before its reload: call the node's stop(), and start a new Node"
+            logging.getLogger("raftplug").warning(text, self.target.id, self.machine.__name__)
 
     @cached_property
     def tolerant_client(self) -> TypedClient:
@@ -125,6 +141,13 @@ class Calls:
         self.keeps_bugs = keeps_bugs
         self.definition = route.definition
         self.client = route.client if once is None else route.tolerant_client
+
+    def describe(self) -> str:
+        """Return what the calls go to, for a `repr`.  It sends nothing."""
+        route = self.route
+        key = "" if self.key is None else f"[{self.key!r}]"
+        once = "" if self.once is None else f", idempotency key {self.once[0]!r}"
+        return f"{route.machine.__name__}{key}{in_group(route.target, route.group)}{once}"
 
     # Making requests
 
@@ -286,6 +309,12 @@ class Calls:
             if not (yield from legacy.awaiting_transactions(error, self.client.waiting, time_left)):
                 raise
         return (yield from self._proposing(transaction, time_left()))
+
+
+def in_group(client: object, group: str | None = None) -> str:
+    """Return the words of a `repr` that name the group.  An application's stand-in for a client may have none."""
+    name = group or getattr(client, "group", None)
+    return f" in group {name!r}" if isinstance(name, str) else ""
 
 
 def explain_refusal(error: TransitionFailed | QueryFailed) -> None:

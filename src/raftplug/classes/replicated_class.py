@@ -14,6 +14,7 @@ from types import FunctionType, MethodType
 from typing import Any, TypeVar, cast
 
 from raftplug._machine.fingerprint import PROXIED
+from raftplug._util import reloads
 from raftplug.classes import bare, scratch
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import MARK
@@ -57,7 +58,8 @@ class _Mark:
             # No transition is under way.  So that decorator has hidden the mark, and raftplug takes the method for a
             # read or a helper: its changes would bypass the log.
             if bare.is_query.get() or (args and getattr(args[0], MACHINE, None) is not None):
-                raise InvalidArgument(f"{self.__wrapped__.__qualname__} was not called as a replicated method: {ORDER}")
+                text = f"{self.__wrapped__.__qualname__} was not called as a replicated method: {ORDER}"
+                raise InvalidArgument(text + reloads.advice_for_objects())
         return scratch.run_method(partial(self.__wrapped__, *args, **kwargs))
 
     def __set_name__(self, owner: type, name: str) -> None:

@@ -131,6 +131,8 @@ class Directory:
 
     def _holder(self, pid_name: str) -> str:
         pid = read_hint(os.path.join(self.path, pid_name), _PID_BYTES).decode("ascii", "replace").strip()
+        if pid == str(os.getpid()):  # As when a notebook's cell runs again.  Containers can have equal pids.
+            return f"the process with pid {pid}, which seems to be this one (an earlier Node that lacks its `stop()`)"
         return f"the process with pid {pid}" if pid.isdigit() else "another process"
 
     def mark_in_use(self) -> None:

@@ -28,6 +28,7 @@ from functools import cache
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._util import reloads
 from raftplug._util.foreign import SECRET, described, short, short_name, type_name
 from raftplug._util.libraries import is_application
 from raftplug._util.sources import loaded
@@ -203,6 +204,11 @@ class Types:
             return
         if replaces(kind, other):
             self._names.pop(other, None)
+        elif other is not kind and reloads.are_versions(other, kind):
+            raise InvalidArgument(
+                f"two declared classes are named {name}, since {kind.__module__} has defined it twice: rename one, or "
+                f"after a reload, define the classes that use {name} again too"
+            )
         elif other is not kind:
             raise InvalidArgument(
                 f"two declared classes are named {name}, in {other.__module__} and {kind.__module__}: give one another "
@@ -306,6 +312,11 @@ class Types:
         kind: type = type(value)
         if self._refuses_caches(kind):
             advice = f"its cache {caches_of(kind)[0]} would outlast changes; remove the cache, or make the class frozen"
+        elif self._has_other_version(kind):
+            advice = (
+                "the class was defined again, as by a reload; define or import it and the machine's class again, then "
+                "make a new value, a new proxy and, if it runs in this process, a new node"
+            )
         elif has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_application(loaded(kind.__module__))):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
@@ -313,6 +324,11 @@ class Types:
         else:
             advice = "convert it to a str, or declare its form with raftplug.StoredAs"
         return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
+
+    def _has_other_version(self, kind: type) -> bool:
+        """Return whether an earlier or later definition of a class is declared in its place."""
+        declared = self._classes.get(kind.__name__, kind)
+        return not issubclass(kind, declared) and reloads.are_versions(kind, declared)
 
     def encode(self, value: Any, depth: int = codec.DEPTH) -> Any:
         """Return a value as plain data, a copy.

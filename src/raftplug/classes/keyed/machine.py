@@ -23,6 +23,7 @@ from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug._machine.fingerprint import code_of
 from raftplug._machine.state_machine import Snapshot
+from raftplug._util import reloads
 from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
 from raftplug.classes import calls, changes, legacy
@@ -540,7 +541,7 @@ class _Factory:
         self.__doc__ = kind.__doc__
 
     def __call__(self, directory: Path, options: Mapping[str, Any]) -> KeyedMachine:
-        machine = KeyedMachine.around(self.kind, (), {})
+        machine = KeyedMachine.around(reloads.with_patches(self.kind), (), {})
         machine.open(Path(directory), self.check_options(options))
         return machine
 

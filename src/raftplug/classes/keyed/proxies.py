@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._util import reloads
 from raftplug._util.foreign import short
 from raftplug.arguments import whole
 from raftplug.classes import calls
@@ -59,12 +60,19 @@ class Call(Generic[T_contra, R_co]):
         """Return the call as plain data."""
         if self._method is cast("Any", calls.DELETE):
             return {calls.DELETE: self._key}
+        return {"key": self._key, "call": group.request(self._name(group), self._args, self._kwargs)}
+
+    def _name(self, group: Calls) -> str:
+        """Return the name under which the group's class has the method."""
         writes = group.definition.writes
+        own_name = getattr(self._method, "__name__", "")
         # The function's own name is only the first guess: the class may hold it under another one.
-        for name in (getattr(self._method, "__name__", ""), *writes):
+        for name in (own_name, *writes):
             is_member = any(vars(owner).get(name) is self._method for owner in group.route.machine.__mro__)
             if is_member and name in writes:
-                return {"key": self._key, "call": group.request(name, self._args, self._kwargs)}
+                return name
+        if own_name in writes and reloads.are_versions(getattr(group.route.machine, own_name), self._method):
+            return own_name
         raise InvalidArgument(
             f"a Call takes a method of the class {group.route.machine.__name__} that is marked @raftplug.replicated, "
             f"also if it changes nothing, not {short(self._method)}"

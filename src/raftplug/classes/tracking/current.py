@@ -12,6 +12,7 @@ import threading
 from functools import lru_cache
 from typing import Any, Final
 
+from raftplug._util import reloads
 from raftplug.errors import ReadOnlyState
 
 GONE: Final[Any] = object()
@@ -85,7 +86,8 @@ def changing(target: Tracked) -> list[Entry]:
     if log is None:
         if getattr(target, "_tag_", None) == MIRRORED:
             raise ReadOnlyState("a mirror's value is read-only: change a copy.deepcopy of it")
-        raise ReadOnlyState("the state can change only in a replicated method: mark it with @raftplug.replicated")
+        text = "the state can change only in a replicated method: mark it with @raftplug.replicated"
+        raise ReadOnlyState(text + reloads.advice_for_objects())
     # A snapshot that another thread is still writing needs the object as it was when that snapshot began.
     for reference in state.captures:
         if (capture := reference()) is not None:
