@@ -50,6 +50,11 @@ ENDINGS = {
     "handler stops it": ("atexit.register(lambda: node.stop()); start(); add()", 0),
     "cleanup of a client": ("at_exit(add); start()", 0),
     "thread": ("start(); threading.Thread(target=lambda: (threading.main_thread().join(), add())).start()", 0),
+    "no new threads": (  # As in some releases of Python 3.12.
+        "def refuse(_): raise RuntimeError('at interpreter shutdown')\n"
+        "atexit.register(setattr, threading.Thread, 'start', refuse); start(); add()",
+        0,
+    ),
     "fork": ("start(); os.fork() or sys.exit(); assert os.wait()[1] == 0; add()", 0),
     "multiprocessing": ("multiprocessing.get_context('fork').Process(target=lambda: (start(), add())).start()", 0),
 }
