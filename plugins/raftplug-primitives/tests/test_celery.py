@@ -27,6 +27,7 @@ from raftplug import Client, Node
 from raftplug.errors import SessionExpired
 from raftplug.testing import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
+from support import shapes
 from support.servers import PATIENCE_S, valkey_server  # noqa: F401  (a fixture)
 from support.waiting import wait_until
 
@@ -188,3 +189,20 @@ def run(scheduler: Scheduler) -> None:
 def test_the_group_must_be_configured() -> None:
     with pytest.raises(ImproperlyConfigured, match="raftplug_redis is missing"):
         Scheduler(Celery("shop", set_as_current=False), lazy=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_brokers", [True, False])
+def test_broker_use_ssl_applies_only_to_the_brokers_redis(is_brokers, tmp_path):
+    with shapes.Single(tmp_path, "tls" if is_brokers else "plain") as shape:
+        bare = shape.url.partition("?")[0]
+        app = Celery(
+            "shop", broker=bare if is_brokers else f"rediss://127.0.0.1:{shape.free_port()}", set_as_current=False
+        )
+        app.conf.update(raftplug_redis=bare, broker_use_ssl={**shape.tls, "ssl_cert_reqs": "CERT_REQUIRED"})
+        with Node(
+            "n1", peers=["n1"], url=shape.url, data_dir=tmp_path / "n1", state_machine=Primitives(), bootstrap=True
+        ):
+            scheduler = Scheduler(app)
+            with scheduler._client:
+                assert scheduler._election.campaign(PATIENCE_S)

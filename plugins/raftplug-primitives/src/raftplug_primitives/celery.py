@@ -13,13 +13,14 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid5
 
+import redis
 from celery import beat
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import maybe_make_aware
 from kombu.exceptions import OperationalError
 
-from raftplug import Client
-from raftplug.errors import ClusterError, RaftplugError
+from raftplug import Client, urls
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError
 from raftplug.kit.internals import are_unchanged
 from raftplug_primitives.arguments import ttl_of
 from raftplug_primitives.contender import Holder
@@ -48,7 +49,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
 
     Celery's configuration names the group: `raftplug_redis`, `raftplug_group` ("default") and `raftplug_ttl` (10), the
     seconds after which a dead leader is replaced.  Applications that share a group need different names:
-    `raftplug_name`, by default the name of the Celery app.
+    `raftplug_name`, by default the name of the Celery app.  If the Redis is the broker's, and its URL has no options
+    for TLS, `broker_use_ssl` applies.
 
     Raises:
         ImproperlyConfigured: `raftplug_redis` is missing.
@@ -146,7 +148,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
         if self._client is None:
             conf = self.app.conf
             name = f"celery beat {conf.get('raftplug_name') or self.app.main}"
-            client = Client(conf.raftplug_redis, conf.get("raftplug_group", "default"))
+            client = Client(_server(conf), conf.get("raftplug_group", "default"))
             self._election = Election(client, name, self._fingerprint, ttl=self._ttl, release_on_close=True)
             self._runs = Map(client, name)
             self._client = client
@@ -210,6 +212,27 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
             except RaftplugError as error:
                 _logger.warning("the run of %r is not stored yet: %s", name, error)
                 time.sleep(_PAUSE_S)
+
+
+def _server(conf: Any) -> Any:
+    """Return `raftplug_redis`, which may be a copy of `broker_url`: then it needs the broker's settings for TLS too."""
+    if not isinstance(conf.raftplug_redis, str):
+        return conf.raftplug_redis
+    url = conf.raftplug_redis.removeprefix("raftplug+")
+    tls = conf.broker_use_ssl
+    if not (tls and isinstance(tls, dict) and urls.scheme_of(url) in ("redis", "rediss")):
+        return url
+    try:
+        own, brokers = urls.parse(url), urls.parse(conf.broker_write_url)
+    except InvalidArgument:  # The broker has several URLs, or `Client` will name the fault.
+        return url
+    is_same_server = "redis" in brokers.scheme and (own.host, own.port or 6379) == (brokers.host, brokers.port or 6379)
+    if not is_same_server or any(name.startswith("ssl") for name in own.options):
+        return url
+    tls = dict(tls)
+    if isinstance(level := tls.get("ssl_cert_reqs"), str):
+        tls["ssl_cert_reqs"] = level.lower().removeprefix("cert_")
+    return redis.ConnectionPool.from_url(url, connection_class=redis.SSLConnection, protocol=3, **tls)
 
 
 def _microseconds(entry: Any) -> int:

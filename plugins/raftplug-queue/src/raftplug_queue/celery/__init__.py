@@ -1,6 +1,7 @@
 """A broker and a result backend for Celery.  Importing this package teaches kombu the scheme `raftplug+`.
 
-options.py     URLs and transport options
+servers.py     URLs, TLS and logins, as Celery writes them
+options.py     transport options
 worker.py      whether the caller is a worker, and which task it runs
 stalls.py      how long a task has waited for the queue
 sendings.py    tells a workflow that is sent again from a redelivery

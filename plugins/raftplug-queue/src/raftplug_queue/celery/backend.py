@@ -27,7 +27,7 @@ from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
-from raftplug_queue.celery.options import Options, parse
+from raftplug_queue.celery.options import Options, options_of, parse
 from raftplug_queue.celery.transport import Transport
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
 
@@ -80,16 +80,21 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         own = {name: value for name, value in own.items() if name != "retry_policy"}
         with self.app.connection_for_write() as connection:
             if issubclass(connection.get_transport_cls(), Transport):
-                given, servers = dict(connection.transport_options), connection.alt or [connection.hostname]
                 if url == "raftplug://":
-                    return parse(servers, given | own, connection.ssl)
-                own = {name: value for name, value in given.items() if name != "url"} | own
+                    return options_of(connection, own)
+                own = {name: value for name, value in connection.transport_options.items() if name != "url"} | own
         if url.startswith("raftplug://") and "url" not in own:
             raise InvalidArgument(
                 "result_backend can be raftplug:// only with a raftplug broker; "
                 "otherwise give the nodes' URL, such as raftplug+redis://host:6379"
             )
-        return parse(url.split(";"), own, self.app.conf.redis_backend_use_ssl)
+        conf = self.app.conf
+        login = {
+            "username": conf.get("redis_username"),
+            "password": conf.get("redis_password"),
+            "credential_provider": conf.get("redis_backend_credential_provider"),
+        }
+        return parse(url.split(";"), own, conf.redis_backend_use_ssl, login)
 
     @property
     def _broker(self) -> Broker:

@@ -27,6 +27,7 @@ from raftplug.facade import sync
 from raftplug.kit.closing import at_exit, cancel_at_exit
 from raftplug.kit.groups import require_machine
 from raftplug.outcomes import set_executed, unconfirmed
+from raftplug.problems import Problem
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.celery import stalls, worker
@@ -34,6 +35,7 @@ from raftplug_queue.celery.feed import Feed
 from raftplug_queue.celery.options import Place
 from raftplug_queue.celery.outbox import Outbox
 from raftplug_queue.celery.renewal import Renewal
+from raftplug_queue.celery.servers import WithObjects
 from raftplug_queue.errors import LeaseExpired
 from raftplug_queue.lease import Lease, lease_of
 from raftplug_queue.machine.room import WORK
@@ -91,7 +93,8 @@ class Broker:
         self.is_refusing = False
         file = place.key_file
         key = reading.read_text(file, "key file", max_bytes=4096).replace(",", " ").split() if file else None
-        url = place.urls[0] if len(place.urls) == 1 else list(place.urls)
+        servers = [each.pool() if isinstance(each, WithObjects) else each for each in place.urls]
+        url = servers[0] if len(servers) == 1 else servers
         self._new_client = partial(Client, url, place.group, prefix=place.prefix, key=key, settings=Settings.load())
         self.client = self._new_client()
         self.outbox = Outbox(self.client, self._has_receipts)
@@ -182,8 +185,7 @@ class Broker:
             if time.monotonic() >= until:
                 self._silent_until = time.monotonic() + self.timeout
             elif not (is_brief and self.place.fails_fast) or (
-                time.monotonic() >= self._silent_until
-                and (self.place.is_patient or all(each.code != "redis_unreachable" for each in problems))
+                time.monotonic() >= self._silent_until and (self.place.is_patient or not any(map(_is_outage, problems)))
             ):
                 continue
             return "; ".join(problems) or _SILENT.format(self.place.group)
@@ -336,6 +338,11 @@ class Broker:
                 self._last_cast.exception(_EXIT_S)
             if self._lease is not None:
                 self.client.propose({"op": "revoke", "lease": self._lease.id}, _EXIT_S)
+
+
+def _is_outage(problem: Problem) -> bool:
+    """A first handshake that still runs is no outage: it may succeed, or end with a cause such as a bad certificate."""
+    return problem.code == "redis_unreachable" and "no answer yet" not in problem
 
 
 _brokers: dict[tuple[int, Place], Broker] = {}

@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
 from typing import Any, Final, NamedTuple
-from urllib.parse import quote, urlencode
+from urllib.parse import unquote
 
 from raftplug import reading, urls
 from raftplug.errors import InvalidArgument
 from raftplug_queue import calls
+from raftplug_queue.celery.servers import translate
 from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
@@ -22,8 +23,6 @@ _HONOURED: Final = {
     *("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout"),  # By kombu.
     *("errback", "callback", "on_revive", "retry_errors", "confirm_publish"),
 }
-_TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname", "ssl_password")
-_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm|fail_fast)=")
 _SECRET: Final = re.compile(r"://[^:/@]*:([^/]+)@|password=([^&]+)")
 
 
@@ -39,33 +38,46 @@ class Place(NamedTuple):
     is_patient: bool
     fails_fast: bool
 
+    def __repr__(self) -> str:
+        return f"<Place {self.group} at {', '.join(_without_secrets(str(url)) for url in self.urls)}>"
+
 
 class Options(NamedTuple):
-    """`names` precedes the names of all queues and exchanges."""
+    """`names` precedes the names of all queues and exchanges.  `as_written`: the servers before `translate`."""
 
     place: Place
     attempts: int
     confirms_later: bool
     names: str
     order: str
+    as_written: tuple[Any, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"<Options of {self.place!r}>"
 
     def uri(self, include_password: bool = False) -> str:
         """The first server.  Without the password it has no options either, since they may hold one."""
         first = str(self.place.urls[0])
-        where = first.partition("://")[2].partition("?")[0].rpartition("@")[2]
-        return f"raftplug+{first}" if include_password else f"raftplug+{urls.scheme_of(first)}://{where}"
+        return f"raftplug+{first if include_password else _without_secrets(first)}"
 
     def secrets(self) -> list[str]:
-        """The passwords, as they are written in the URLs."""
-        return [one or other for url in self.place.urls for one, other in _SECRET.findall(str(url))]
+        """The passwords, as they are written in the URLs and in the settings beside them."""
+        texts = map(str, (*self.as_written, *self.place.urls))
+        encoded = [one or other for text in texts for one, other in _SECRET.findall(text)]
+        return list(dict.fromkeys([*encoded, *map(unquote, encoded)]))
 
 
-def options_of(connection: Any) -> Options:
-    """The options of a kombu connection."""
-    return parse(connection.alt or [connection.hostname], connection.transport_options, connection.ssl)
+def options_of(connection: Any, overrides: Mapping[str, Any] | None = None) -> Options:
+    """The options of a kombu connection.  `overrides` replace some of its transport options."""
+    provider = getattr(connection, "credential_provider", None)  # Older releases of kombu lack it.
+    login = {"username": connection.userid, "password": connection.password, "credential_provider": provider}
+    given = {**connection.transport_options, **(overrides or {})}
+    return parse(connection.alt or [connection.hostname], given, connection.ssl, login)
 
 
-def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Options:
+def parse(
+    servers: list[Any], given: Mapping[str, Any], tls: Any = None, login: Mapping[str, Any] | None = None
+) -> Options:
     """Validate the options.  Those without a meaning here are named in one warning."""
     ignored = sorted(given.keys() - _HONOURED - set(_OWN))
     for name in ignored:
@@ -76,8 +88,9 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
     timeout = given.get("timeout", given.get("socket_timeout"))
     if not isinstance(fails_fast := given.get("fail_fast", True), bool):
         raise InvalidArgument(f"broker transport option fail_fast must be True or False, not {fails_fast!r}")
+    named = given.get("url") or servers
     place = Place(
-        _urls(given.get("url") or servers, given, tls),
+        translate(named, given, tls, login or {}),
         given.get("group", "queue"),
         given.get("prefix", "raftplug"),
         given.get("key_file"),
@@ -93,6 +106,7 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
         _choice(given, "confirm", "now", "later") == "later",
         str(given.get("global_keyprefix") or ""),
         _choice(given, "queue_order_strategy", "round_robin", "priority", "sorted"),
+        tuple(named) if isinstance(named, list | tuple) else (named,),
     )
 
 
@@ -108,40 +122,8 @@ def _choice(given: Mapping[str, Any], name: str, *choices: str) -> str:
     return str(value)
 
 
-def _urls(servers: Any, given: Mapping[str, Any], tls: Any) -> tuple[Any, ...]:
-    if not isinstance(servers, str | list | tuple):  # A client of redis-py.
-        return (servers,)
-    listed = [servers] if isinstance(servers, str) else servers
-    found = list(dict.fromkeys(each.removeprefix("raftplug+") if isinstance(each, str) else each for each in listed))
-    if any(each is None or (isinstance(each, str) and urls.scheme_of(each) in ("", "raftplug")) for each in found):
-        raise InvalidArgument("set broker_url to raftplug+ and the nodes' URL, such as raftplug+redis://host:6379")
-    if misplaced := next(filter(None, (_MISPLACED.search(each) for each in found if isinstance(each, str))), None):
-        raise InvalidArgument(f"{misplaced[1]} belongs in broker_transport_options, not in the URL")
-    if urls.scheme_of(found[0]) == "sentinel":
-        found = [_sentinel(found, given)]
-    if not tls:
-        return tuple(found)
-    if not all(urls.scheme_of(each).startswith(("redis", "valkey")) for each in found):
-        raise InvalidArgument("broker_use_ssl applies only to a Redis: put the options of TLS into the URL")
-    chosen = {name: value for name, value in (tls.items() if isinstance(tls, dict) else ()) if value is not None}
-    for name in chosen.keys() - set(_TLS):
-        raise InvalidArgument(f"unknown option {name!r} in broker_use_ssl; {reading.suggestion(name, _TLS)}")
-    if isinstance(level := chosen.get("ssl_cert_reqs"), int):
-        chosen["ssl_cert_reqs"] = ("none", "optional", "required")[level]
-    return tuple(_with_options(each, {"ssl": "true", **chosen}) for each in found)
-
-
-def _sentinel(servers: list[str], given: Mapping[str, Any]) -> str:
-    """kombu's `sentinel://a;sentinel://b` with `master_name`, as one URL."""
-    if not given.get("master_name"):
-        raise InvalidArgument("a sentinel:// URL needs the broker transport option master_name")
-    places = [each.partition("://")[2].partition("/") for each in servers]
-    user, at, _ = places[0][0].rpartition("@")
-    hosts = ",".join(place.rpartition("@")[2] for place, _, _ in places)
-    own = {f"sentinel_{name}": (given.get("sentinel_kwargs") or {}).get(name) for name in ("username", "password")}
-    url = f"redis+sentinel://{user}{at}{hosts}/{quote(given['master_name'], '')}/{places[0][2] or 0}"
-    return _with_options(url, {name: value for name, value in own.items() if value})
-
-
-def _with_options(url: str, options: dict[str, Any]) -> str:
-    return f"{url}{'&' if '?' in url else '?'}{urlencode(options, quote_via=quote)}" if options else url
+def _without_secrets(url: str) -> str:
+    rest = url.partition("://")[2]
+    place, _, query = rest.partition("?")
+    # After a raw ? in a password, what looks like the host is a part of that password.
+    return f"{urls.scheme_of(url)}://{'' if '@' in query else place.rpartition('@')[2]}"

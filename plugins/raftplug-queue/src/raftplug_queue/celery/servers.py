@@ -1,0 +1,195 @@
+"""Translates the ways in which Celery names a Redis, its TLS and its login, into what a raftplug client takes.
+
+That is a URL where text can express the settings, and otherwise a pool of redis-py.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+from urllib.parse import parse_qsl, quote, unquote_to_bytes, urlencode
+
+import redis
+from kombu.utils.imports import symbol_by_name
+
+from raftplug import reading, urls
+from raftplug.errors import InvalidArgument
+
+_TLS: Final = [name for name in inspect.signature(redis.SSLConnection).parameters if name.startswith("ssl_")]
+_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm|fail_fast)=")
+_SOCKET: Final = re.compile(r"^(redis\+)?socket://")
+_LOGIN: Final = re.compile(r"^([^:]+://)([^/?#]*)@")
+_ONLY_FOR_KOMBU: Final = ("heartbeat", "connect_timeout", "login_method", "insist")
+_PROVIDER: Final = "credential_provider"
+
+
+@dataclass(frozen=True, repr=False)
+class WithObjects:
+    """A server with settings that no URL can express.  Unlike pools, equal ones are equal, and so share a client.
+
+    Attributes:
+        url: with the other settings.
+        objects: arguments of redis-py's connections.
+        for_sentinels: the arguments in which the sentinels differ from the primary.
+    """
+
+    url: str
+    objects: dict[str, Any] = field(hash=False)
+    for_sentinels: dict[str, Any] = field(hash=False)
+
+    def __str__(self) -> str:
+        return self.url
+
+    def pool(self) -> Any:
+        """Return a pool with all settings.  It does not connect."""
+        url = urls.parse(self.url, what="Redis URL", several_hosts=True)
+        scheme, _, kind = url.scheme.replace("valkey", "redis").partition("+")
+        if kind == "cluster":
+            raise InvalidArgument(f"for {', '.join(self.objects)}, give a RedisCluster as the transport option url")
+        options = _tls_options(dict(reversed(url.pairs)))  # The first of two wins.
+        has_tls = reading.boolean(options.pop("ssl", "false")) or scheme == "rediss"
+        sentinel_login = {name: options.pop(f"sentinel_{name}", None) for name in ("username", "password")}
+        service, _, database = url.path[1:].partition("/")
+        single = urls.build(
+            "rediss" if has_tls else scheme,
+            *(("", None, database) if kind else (url.host, url.port, url.path)),
+            username=url.username,
+            password=url.password,
+            options={"protocol": 3, **options},
+        )
+        arguments = redis.connection.parse_url(single) | self.objects  # type: ignore[no-untyped-call]
+        if _PROVIDER in arguments:
+            arguments |= {_PROVIDER: _provider(arguments[_PROVIDER]), "username": None, "password": None}
+        if not kind:
+            return redis.ConnectionPool(**arguments)
+        arguments.pop("connection_class", None)
+        tls = {name: value for name, value in arguments.items() if name in _TLS}
+        sentinels = redis.Sentinel(  # type: ignore[no-untyped-call]
+            [(host, port or 26379) for host, port in url.hosts],
+            sentinel_kwargs={"ssl": has_tls, **tls, **sentinel_login, **self.for_sentinels},
+        )
+        return redis.SentinelConnectionPool(service, sentinels, ssl=has_tls, **arguments)  # type: ignore[no-untyped-call]
+
+
+def translate(servers: Any, given: Mapping[str, Any], tls: Any, login: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Return each server as a URL or `WithObjects`; a client of redis-py stays as it is.
+
+    Args:
+        servers: one or several.
+        given: the transport options.
+        tls: `broker_use_ssl`, or `redis_backend_use_ssl`.
+        login: `username`, `password` and `credential_provider`, from settings beside the URL.
+    """
+    if not isinstance(servers, str | list | tuple):
+        return (servers,)
+    listed = [servers] if isinstance(servers, str) else servers
+    listed = [each for each in listed if each != ""] or [None]  # A list may end with a semicolon.
+    found = list(dict.fromkeys(_normalized(each) if isinstance(each, str) else each for each in listed))
+    if any(each is None or (isinstance(each, str) and urls.scheme_of(each) in ("", "raftplug")) for each in found):
+        raise InvalidArgument("set broker_url to raftplug+ and the nodes' URL, such as raftplug+redis://host:6379")
+    if misplaced := next(filter(None, (_MISPLACED.search(each) for each in found if isinstance(each, str))), None):
+        raise InvalidArgument(f"{misplaced[1]} belongs in broker_transport_options, not in the URL")
+    for_sentinels = {}
+    if urls.scheme_of(found[0]) == "sentinel":
+        found = [_sentinel(found, given)]
+        own = _tls_options(given.get("sentinel_kwargs") or {})
+        for_sentinels = {name: value for name, value in own.items() if name in ("ssl", _PROVIDER, *_TLS)}
+    if tls and not all(urls.scheme_of(each).startswith(("redis", "valkey")) for each in found):
+        raise InvalidArgument("broker_use_ssl applies only to a Redis: put the options of TLS into the URL")
+    chosen = _tls_options(tls) if isinstance(tls, Mapping) else {}
+    for name in chosen.keys() - set(_TLS):
+        raise InvalidArgument(f"unknown option {name!r} in broker_use_ssl; {reading.suggestion(name, _TLS)}")
+    added = {"ssl": "true", **chosen} if tls else {}
+    return tuple(_completed(each, added, login, for_sentinels) if _is_redis(each) else each for each in found)
+
+
+def _is_redis(server: Any) -> bool:
+    return urls.scheme_of(server).startswith(("redis", "valkey", "unix", "sentinel"))
+
+
+def _normalized(url: str) -> str:
+    """Rewrite what only kombu understands: its scheme for sockets, its options, and a raw @ or : in a password."""
+    url = _SOCKET.sub("unix://", url.removeprefix("raftplug+"))
+    if not _is_redis(url):
+        return url
+    url = _LOGIN.sub(_encoded_login, url)
+    return _without_options(re.sub(r"(?<=[?&])virtual_host=/?", "db=", url), _ONLY_FOR_KOMBU)
+
+
+def _encoded_login(found: re.Match[str]) -> str:
+    parts = [quote(unquote_to_bytes(part), "!$&'()*+,=") for part in found[2].split(":", 1)]
+    return f"{found[1]}{':'.join(parts)}@"
+
+
+def _completed(url: str, tls: dict[str, Any], login: Mapping[str, Any], for_sentinels: dict[str, Any]) -> Any:
+    """Add the settings that Celery has beside the URL.  As in Celery, the URL's own win."""
+    in_url = dict(parse_qsl(url.partition("?")[2]))
+    added = dict(tls)
+    if urls.scheme_of(url) in ("redis", "redis+sentinel") and not in_url.keys().isdisjoint(_TLS):
+        added["ssl"] = "true"  # For kombu, any option of TLS turns it on.
+    has_password = "password" in in_url or re.match(r"[^:]+://[^:/]*:[^/]+@", url)
+    if login.get("password") and not has_password:
+        added |= {name: login[name] for name in ("username", "password") if login.get(name)}
+    added = {name: value for name, value in added.items() if name not in in_url}
+    texts = {name: value for name, value in added.items() if isinstance(value, str | int | os.PathLike)}
+    objects = {name: value for name, value in added.items() if name not in texts}
+    if provider := in_url.get(_PROVIDER) or login.get(_PROVIDER):
+        objects[_PROVIDER] = provider
+    url = _with_options(url, texts)
+    return WithObjects(url, objects, for_sentinels) if objects or for_sentinels else url
+
+
+def _tls_options(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that have an effect, with the constants of the module `ssl` as a URL writes them."""
+    # redis-py would read the text "False" as true in all flags but `ssl_check_hostname`.
+    options = {
+        name: value
+        for name, value in given.items()
+        if value is not None and (value is not False or name in ("ssl", "ssl_check_hostname"))
+    }
+    if "ssl_cert_reqs" in given:
+        level = given["ssl_cert_reqs"]
+        names = {None: "none", ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
+        options["ssl_cert_reqs"] = names.get(level) or str(level).lower().removeprefix("cert_")
+    if isinstance(options.get("ssl_min_version"), ssl.TLSVersion):
+        options["ssl_min_version"] = options["ssl_min_version"].value
+    return options
+
+
+def _provider(given: Any) -> redis.CredentialProvider:
+    """Return a credential provider, which Celery lets one give as the name of its class."""
+    try:
+        provider = symbol_by_name(given)() if isinstance(given, str) else given
+    except (ImportError, AttributeError, ValueError) as error:
+        raise InvalidArgument(f"cannot load the credential_provider: {error}") from error
+    if not isinstance(provider, redis.CredentialProvider):
+        raise InvalidArgument("credential_provider must be a redis.CredentialProvider, or the name of such a class")
+    return provider
+
+
+def _sentinel(servers: list[str], given: Mapping[str, Any]) -> str:
+    """Return kombu's `sentinel://a;sentinel://b` with `master_name`, as one URL."""
+    if not given.get("master_name"):
+        raise InvalidArgument("a sentinel:// URL needs the broker transport option master_name")
+    _, question_mark, query = servers[0].partition("?")
+    places = [each.partition("://")[2].partition("?")[0].partition("/") for each in servers]
+    user, at, _ = places[0][0].rpartition("@")
+    hosts = ",".join(place.rpartition("@")[2] for place, _, _ in places)
+    own = {f"sentinel_{name}": (given.get("sentinel_kwargs") or {}).get(name) for name in ("username", "password")}
+    url = f"redis+sentinel://{user}{at}{hosts}/{quote(given['master_name'], '')}/{places[0][2] or 0}"
+    return _with_options(url + question_mark + query, {name: value for name, value in own.items() if value})
+
+
+def _with_options(url: str, options: dict[str, Any]) -> str:
+    return f"{url}{'&' if '?' in url else '?'}{urlencode(options, quote_via=quote)}" if options else url
+
+
+def _without_options(url: str, names: tuple[str, ...]) -> str:
+    start, _, query = url.partition("?")
+    kept = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] not in names)
+    return f"{start}?{kept}" if kept else start
