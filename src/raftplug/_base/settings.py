@@ -21,6 +21,8 @@ _TABLE: Final = "raftplug"
 _VARIABLE: Final = "RAFTPLUG_"
 MOST: Final = (1 << 40) - 1
 """No setting is larger."""
+DEFAULT_ELECTION_TIMEOUT_MS: Final = 500
+"""Also how long a client waits for an answer, until it knows the nodes' value."""
 _NEAR: Final = 0.85  # A name that is this similar to a known one is a misspelling of it.
 _FILE_BYTES: Final = 16 << 20
 _SHORT_BUDGET_US: Final = 1_000
@@ -79,7 +81,7 @@ class Settings:
         InvalidArgument: from `validate`, which names the field and its valid values.
     """
 
-    election_timeout_ms: int = 500
+    election_timeout_ms: int = DEFAULT_ELECTION_TIMEOUT_MS
     """Followers start an election once the leader's node has been silent for this long; see docs/failover.md.
     Raise it for slow networks or disks; failover takes correspondingly longer."""
     heartbeat_ms: int = 100

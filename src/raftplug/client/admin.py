@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 from raftplug._base.constants import LIMIT
@@ -264,7 +265,8 @@ class Admin:
         index = None if stale else self._submit(self._loop.ask, self._left(soon()), ReadIndex(False)).result()
         node, snapshot = self._snapshot_at(node, index, until, patience_s, follows_leader=id is None and not stale)
         writer = file.begin(self._group, snapshot)
-        download = Download(node, snapshot, self._settings)
+        settings = replace(self._settings, election_timeout_ms=self._loop.patience_us // 1000)
+        download = Download(node, snapshot, settings)
         try:
             self._runner.call(self._loop.begin, download)
             while writer.written < snapshot.size:

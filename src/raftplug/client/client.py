@@ -99,7 +99,7 @@ class Client(forks.OfOneProcess):
             takes RAFTPLUG_CLUSTER, if that is set.  Or an open transport, instead of `url`, that was opened under `id`;
             `close` closes it.
         id: the id under which `cluster` was opened; it begins with "~".
-        settings: this client's limits; `election_timeout_ms` should equal the nodes' value.
+        settings: this client's limits; unless they set `election_timeout_ms`, it learns the nodes' value.
         key: the cluster key, as for `Node`; None reads RAFTPLUG_CLUSTER_KEY.
         session: a name under which this process, or a later one, can repeat writes whose outcome it does not know.
             Every write then has a `sequence`, from 1 on, and is executed once for each name and sequence.  The group

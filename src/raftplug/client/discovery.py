@@ -12,6 +12,7 @@ from itertools import permutations
 from typing import Any, Final
 
 from raftplug._base.ids import NO_CLUSTER, Id, listed
+from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS
 from raftplug.identity.lineage import is_copy, restored_mark, split_ids
 from raftplug.identity.rivalry import REPLACEMENTS, Ground, prevails
 from raftplug.wire.cluster_key import Key, other_key
@@ -153,6 +154,16 @@ class Discovery:
         ancestors = b"".join(node.replaces for node in self.nodes.values())
         is_ancestor = other.cluster_id in ancestors or restored_mark(other.cluster_id)[:10] in ancestors
         return bool(other.cluster_id and (ours == theirs or ours & theirs) and (has_epoch or is_ancestor))
+
+    def patience_ms(self, own_ms: int, leader: Id | None) -> int:
+        """Return when an answer is late: after the nodes' election timeout, unless the client has set its own.
+
+        Only the leader's counts, or else the shortest, so that one follower with a long timeout slows no client.
+        """
+        if own_ms != DEFAULT_ELECTION_TIMEOUT_MS:
+            return own_ms
+        nodes = list(self.nodes.values()) if leader is None else [self.nodes[leader]]
+        return max(own_ms, min(node.election_timeout_ms for node in nodes))
 
     def negotiates(self, id: Id) -> bool:
         """Whether a node's release exchanges protocol versions, as those after 0.1.0 do."""

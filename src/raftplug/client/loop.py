@@ -505,6 +505,9 @@ class ClientLoop:
             self.cluster.set_members(frozenset(nodes))
         hints = [record.leader for record in records.values() if record.leader in records]
         hint = max(hints, key=hints.count, default=None)
+        self.patience_us = 1000 * found.patience_ms(self._settings.election_timeout_ms, hint)
+        self.requester.set_patience(self.patience_us)
+        self.lanes.set_timeout(self.patience_us)
         # Only on a change: an old hint must not replace the leader that an answer named.
         if hint is None or hint == self._hint or self.requester.suggest_leader(hint, now):
             self._hint = hint

@@ -261,6 +261,7 @@ class Requester:
     _name: Any
     _explain: Any
     _patience_us: cython.longlong
+    _least_patience_us: cython.longlong
     _pause_us: cython.longlong
     _target: Any
     _heard_us: cython.longlong
@@ -312,6 +313,7 @@ class Requester:
         self._explain = explain or (lambda: "")
         self.now = self.failed = 0
         self._patience_us = 1000 * settings.election_timeout_ms  # A dead leader's successor is there soon after.
+        self._least_patience_us = self._patience_us
         self._pause_us = 1000 * max(1, settings.election_timeout_ms // 20)
         self.leader = None
         self.nodes = []
@@ -460,6 +462,10 @@ class Requester:
                     continue  # A follower reads, too, while it is there.
                 # Not more often than every pause, should two hints contend.
                 self._set_due(call, min(call.due, max(self.now, call.sent_us + self._pause_us)))
+
+    def set_patience(self, patience_us: int) -> None:
+        """Wait so long for an answer, if that is longer than the election timeout in the settings."""
+        self._patience_us = max(self._least_patience_us, patience_us)
 
     def suggest_leader(self, leader: Id, now: int) -> bool:
         """A directory names the leader.  That may be a second old, and counts only if the known leader does not answer.
@@ -1050,9 +1056,11 @@ class Requester:
         call.target = target
         call.moves, call.barrier = self._moves, 0
         call.sent_us = self.now
-        patience: cython.longlong = self._patience_us
+        patience: cython.longlong = self._least_patience_us
         if call.silences:
             patience = (patience << min(call.silences, 2)) + self._random.randrange(patience // 2)
+        if patience < self._patience_us:  # The nodes are slower, but leave time to repeat a request that was lost.
+            patience = max(patience, min(self._patience_us, (call.deadline - self.now - call.hold_us) // 2))
         self._set_due(call, self.now + call.hold_us + patience)
         args, session = call.body, call.session
         if session is not None:

@@ -215,6 +215,7 @@ class Parts:
             core=core.name,
             keys=self._keys,
             wall_ms=self._wall_ms,
+            election_timeout_ms=self._settings.election_timeout_ms,
         )
         turn: Turn = core.Turn(
             loop,

@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftplug._base.ids import NO_CLUSTER, Id, check_id, is_client
+from raftplug._base.settings import MOST
 from raftplug.errors import InvalidArgument
 from raftplug.wire.cluster_key import Key, is_signed
 from raftplug.wire.description import texts_in
@@ -95,6 +96,7 @@ class NodeRecord(NamedTuple):
         cluster_names: the name of the node's cluster; none if it has no name, two while it is renamed.
         skew_ms: what its reader adds to the node's times, for its own clock; `when_ms` and `run_history` include it.
         is_starting: it is the reader's own, before its logs are read: `claim` lacks what they say.
+        election_timeout_ms: the node's, if that is above the default; otherwise 0, as up to release 0.7.0.
     """
 
     names: bytes
@@ -109,6 +111,7 @@ class NodeRecord(NamedTuple):
     run_history: RunHistory = RunHistory()
     skew_ms: int = 0
     is_starting: bool = False
+    election_timeout_ms: int = 0
 
     def shifted(self, skew_ms: int) -> NodeRecord:
         """The record for a reader whose clock is so much ahead of the node's."""
@@ -138,7 +141,10 @@ def read_record(record: Any, group: str) -> NodeRecord | None:
                 claim = Claim(is_led=leader is not None or not leaders)
         name = tuple(texts_in(record.get("name")))
         run_history = read_run_history(record.get("tenure")) or RunHistory(claim.since_ms, int(when) * claim.is_led)
-        return NodeRecord(names, cluster_id, replaces, id, leader, when, nonce, name, claim, run_history)
+        node = NodeRecord(names, cluster_id, replaces, id, leader, when, nonce, name, claim, run_history)
+        timeout_ms = record.get("election_timeout_ms")
+        has_timeout = type(timeout_ms) is int and 0 < timeout_ms <= MOST
+        return node._replace(election_timeout_ms=timeout_ms) if has_timeout else node
     except (TypeError, KeyError, ValueError, AttributeError, OverflowError, InvalidArgument):
         return None
 

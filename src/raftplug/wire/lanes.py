@@ -104,6 +104,10 @@ class Lanes:
         """How many there are of each thing that must end, by name."""
         return {"bytes in lanes": self._waiting, "bytes of incomplete items": self._received}
 
+    def set_timeout(self, timeout_us: int) -> None:
+        """Use another election timeout, once a client has learned that of the nodes."""
+        self._timeout_us = timeout_us
+
     def tick(self) -> None:
         """About once a heartbeat: ask again for missing receipts, and forget silent peers."""
         now = self._clock()

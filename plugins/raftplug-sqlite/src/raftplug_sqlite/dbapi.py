@@ -105,6 +105,7 @@ STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
 _LEVELS = ("SNAPSHOT", "SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT")
+_DEFAULT_GROUP: str = signature(Client).parameters["group"].default  # Without a URL, the configured group replaces it.
 _OF_CLIENT = set(signature(Client).parameters)
 _CALL_BYTES = 128 << 10
 _CALL_ROWS = 20_000
@@ -170,7 +171,7 @@ class Connection:
     """A connection to a group with the machine `sqlite`, for one thread at a time.
 
     Args:
-        url: the cluster's URL, a `Client` to share, or a running `Node`.
+        url: the cluster's URL, a `Client` to share, or a running `Node`.  None connects where the commands do.
         group: ignored with a `Client`.
         autocommit: each statement outside BEGIN … COMMIT stands alone.
         serializable: if False, a transaction begins at its first write, and earlier reads wait for nobody.
@@ -192,8 +193,8 @@ class Connection:
 
     def __init__(
         self,
-        url: str | list[str] | Client | Node,
-        group: str = "default",
+        url: str | list[str] | Client | Node | None = None,
+        group: str = _DEFAULT_GROUP,
         *,
         autocommit: bool = False,
         serializable: bool = True,

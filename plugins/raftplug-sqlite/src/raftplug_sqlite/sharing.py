@@ -99,14 +99,16 @@ def _forked() -> None:
 forks.on_fork(_forked)
 
 
-def share(user: object, url: str | list[str] | Node, group: str, options: dict[str, Any]) -> Shared:
+def share(user: object, url: str | list[str] | Node | None, group: str, options: dict[str, Any]) -> Shared:
     """The client for these arguments of `connect`."""
     if sys.is_finalizing():  # A frozen thread may hold the mutex.
         raise Unavailable("the process is exiting")
     variables = sorted((name, os.environ[name]) for name in os.environ if name.startswith("RAFTPLUG_"))
     given = {**url.client_options(), **options} if isinstance(url, Node) else {"url": url, **options}
     cluster_key = _frozen(given.get("key"))  # A node's changes with each rotation.
-    key: Hashable = (_frozen(url), group, cluster_key, _frozen([*sorted(options.items()), *variables]))
+    # Without a URL, the default of `group` means the configured group, unlike the same name as a plain `str`.
+    place = type(group) if url is None else _frozen(url)
+    key: Hashable = (place, group, cluster_key, _frozen([*sorted(options.items()), *variables]))
     try:
         hash(key)
     except TypeError:

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from raftplug import Settings
 from raftplug.errors import InvalidArgument, TransportError
+from raftplug.kit import forks
 from raftplug.problems import Problem
 from raftplug.system import POLLIN, open_files
 from raftplug_tcp.addresses import Address, Options, listen, reason_of, require_loopback
@@ -291,7 +292,9 @@ class Tcp(Sockets):
         return link
 
     def _secure(self, link: Link) -> None:
-        if self._certificates is not None:
+        if self._certificates is None:
+            return
+        with forks.postponed():
             if not isinstance(link.socket, ssl.SSLSocket):
                 # A duplicate, since a failed wrap closes its descriptor behind the poll's back.
                 with link.socket.dup() as duplicate:

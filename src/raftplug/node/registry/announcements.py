@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftplug._base.ids import Id
+from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS
 from raftplug._base.version import VERSION
 from raftplug.transport.cluster import Cluster
 from raftplug.wire.cluster_key import Key
@@ -50,6 +51,7 @@ class Announcements:
         core: the name of the core.
         keys: the first signs the records.
         wall_ms: wall-clock time, ms: readers tell a record of today from one of yesterday.
+        election_timeout_ms: tells clients how long an answer may take.
 
     Attributes:
         has_news: whether the last record is out of date.
@@ -64,6 +66,7 @@ class Announcements:
         core: str,
         keys: Sequence[Key],
         wall_ms: Callable[[], int],
+        election_timeout_ms: int,
     ) -> None:
         self.has_news = False
         self._cluster = cluster
@@ -73,6 +76,7 @@ class Announcements:
         self._core = core
         self._keys = keys
         self._wall_ms = wall_ms
+        self._election_timeout_ms = election_timeout_ms
         self.announced_at = _LONG_AGO
         self._recent: deque[_RecordTime] = deque(maxlen=32)  # For `is_listed`.
         self._problems: set[str] = set()  # Those that were logged, and have not ended.
@@ -122,6 +126,8 @@ class Announcements:
         }
         if self._keys:
             record["keys"] = report_keys(self._keys)
+        if self._election_timeout_ms > DEFAULT_ELECTION_TIMEOUT_MS:
+            record["election_timeout_ms"] = self._election_timeout_ms
         if own.cluster_names:
             record["name"] = list(own.cluster_names)
         if (address := self._cluster.own_address()) is not None:

@@ -24,7 +24,7 @@ from typing import Any, Final
 from raftplug._base.constants import FAILED, LEADER, LEASE, NEVER, OK, REFUSED_NOT_LEADER, REFUSED_TOO_LARGE, STALE
 from raftplug._base.ids import Name
 from raftplug._base.operations import ReadIndex
-from raftplug._base.settings import Settings
+from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS, Settings
 from raftplug._base.statuses import Status
 from raftplug.core import _cy as cython
 from raftplug.errors import (
@@ -148,6 +148,7 @@ class Reads:
     _bytes: cython.longlong
     _remote: dict[Any, Any]
     _finished: Any
+    _report_us: cython.longlong
     _progress_due: cython.longlong
     _batch_began_at: cython.longlong
 
@@ -173,6 +174,8 @@ class Reads:
         self._bytes = 0  # and their size.
         self._remote = {}  # By `RemoteCaller.key`: the read, its caller and the time of arrival.
         self._finished = deque()  # Read, value and exception of finished deferred reads.  Any thread appends.
+        # Often enough for a client with the default timeout, which would have the query run again.
+        self._report_us = min(self._election_us, 1000 * DEFAULT_ELECTION_TIMEOUT_MS) // 4
         self._progress_due = NEVER
         self._batch_began_at = -NEVER
 
@@ -427,7 +430,7 @@ class Reads:
     @cython.cfunc
     def _arm_report(self) -> None:
         if self._progress_due == NEVER:
-            self._progress_due = self._raft.now + self._election_us // 4
+            self._progress_due = self._raft.now + self._report_us
             self.expires_at = min(self.expires_at, self._progress_due)
 
     def _report_progress(self, now: int) -> None:
@@ -443,7 +446,7 @@ class Reads:
             advancing.update(self.ready)
             advancing.update([read for read in self.waiting if read.index <= self._raft.commit])
         for read, caller, arrived_at in self._remote.values():
-            if read in advancing and now - arrived_at >= self._election_us // 4:
+            if read in advancing and now - arrived_at >= self._report_us:
                 caller.report_progress()
         self._progress_due = NEVER
         if self._remote or self.deferred:

@@ -17,9 +17,9 @@ import hiredis
 import redis
 
 CONNECT_S: Final = 1.0
-"""Seconds until an attempt to connect ends without an answer."""
+"""Seconds until an attempt to connect ends without an answer, unless the URL allows more."""
 ANSWER_S: Final = 3.0
-"""A connection that owes a reply for longer is closed."""
+"""A connection that owes a reply for longer is closed, unless the URL allows more."""
 _MAX_CAUSES: Final = 8  # A chain of exceptions may be a circle.
 
 TOO_OLD: Final = "the server is too old: raftplug needs Redis 6.2 or later, or Valkey"
@@ -125,9 +125,7 @@ def os_text(error: OSError) -> str:
     if isinstance(error, ConnectionResetError | BrokenPipeError):
         return "the server closed the connection"
     if isinstance(error, TimeoutError):
-        return (
-            f"no answer within {CONNECT_S:g} s: is it a Redis, does it run, and is redis:// or rediss:// (TLS) right?"
-        )
+        return "no answer within the timeout: is it a Redis, does it run, and is redis:// or rediss:// (TLS) right?"
     if error.errno == errno.ENOENT:
         return "there is no such socket: is the server running?"
     return error.strerror or type(error).__name__

@@ -7,6 +7,7 @@ inside a `ParsedURL`: a string that shows the address, and carries the settings 
 
 from __future__ import annotations
 
+import inspect
 import threading
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from redis.sentinel import SentinelConnectionPool, SentinelManagedConnection
 from raftplug import urls
 from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
+from raftplug.transport.redis import timeouts
 from raftplug.transport.redis.fake import is_fake
 from raftplug.transport.redis.url import DEFAULT_PORT, ParsedURL, RedisURL, own_arguments
 
@@ -84,6 +86,10 @@ def _settings(pool: Any) -> tuple[Any, dict[str, Any]]:
     if issubclass(connection, SentinelManagedConnection):  # That class asks its pool for the address.
         connection = redis.SSLConnection if issubclass(connection, redis.SSLConnection) else redis.Connection
     arguments = {name: value for name, value in pool.connection_kwargs.items() if not name.startswith(_POOL_ARGUMENTS)}
+    defaults = inspect.signature(redis.Redis.__init__).parameters
+    for name in timeouts.NAMES:
+        if name in defaults and arguments.get(name) == defaults[name].default:
+            arguments.pop(name, None)  # The program did not choose it, and it would slow down a failover.
     arguments = own_arguments(arguments)
     if is_fake(connection):
         # fakeredis creates its server with the first connection object; two at once would get one server each.

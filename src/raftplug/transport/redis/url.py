@@ -1,8 +1,8 @@
 """Checks a Redis URL, and turns it into the class and the arguments of a redis-py connection.
 
 An application should be able to share its URL with raftplug.  So a URL means what it means to redis-py, and oddities
-that redis-py ignores get only a warning.  The options for timeouts, retries and pools are accepted and ignored, because
-the transport has its own timeouts and retries, and no pool.  No message quotes a value, which may be a password.
+that redis-py ignores get only a warning.  The options for retries and pools are accepted and ignored, because the
+transport has its own retries, and no pool.  No message quotes a value, which may be a password.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from redis.connection import Connection, SSLConnection, UnixDomainSocketConnecti
 from raftplug import reading, urls
 from raftplug._util.foreign import is_interrupt, short
 from raftplug.errors import InvalidArgument
-from raftplug.transport.redis.errors import CONNECT_S
+from raftplug.transport.redis import timeouts
 
 DEFAULT_PORT: Final = 6379
 _DEFAULT_SENTINEL_PORT: Final = 26379
@@ -30,7 +30,7 @@ _FORMS: Final = (
     "expected redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "
     "redis+sentinel://HOST:26379/SERVICE or redis+cluster://HOST:6379"
 )
-_OVERRIDDEN: Final = {"socket_timeout": CONNECT_S, "socket_connect_timeout": CONNECT_S, "retry_on_timeout": False}
+_OVERRIDDEN: Final = {"retry_on_timeout": False}
 _IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval", *_OVERRIDDEN)
 _SENTINEL_OPTIONS: Final = ("sentinel_username", "sentinel_password")
 _HINTS: Final = {"db": ": the database must be a number", "ssl_cert_reqs": ": write required, optional or none"}
@@ -75,11 +75,11 @@ class ParsedURL(str):
 
 
 def own_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a connection with raftplug's timeouts, and without retries or CLIENT SETINFO."""
+    """Return the arguments of a connection with at least raftplug's timeouts, and without retries or CLIENT SETINFO."""
     # None in these suppresses CLIENT SETINFO.  Their names depend on the release of redis-py.
     setinfo = ("driver_info",) if "driver_info" in _parameters(Connection) else ("lib_name", "lib_version")
     kept = {name: value for name, value in arguments.items() if name not in _IGNORED}
-    return {**kept, **_OVERRIDDEN, **dict.fromkeys(setinfo)}
+    return {**kept, **timeouts.lengthened(kept), **_OVERRIDDEN, **dict.fromkeys(setinfo)}
 
 
 def parse(text: str) -> RedisURL:
@@ -212,6 +212,8 @@ def _tcp_connection(ssl: str | None, *, needs_tls: bool) -> type:
 
 def _convert_option(connection: Any, name: str, text: str) -> Any:
     """Return the value of one option, converted and checked by redis-py."""
+    if name in timeouts.NAMES:
+        return _timeout_s(name, text)
     if name not in _parameters(connection):
         raise _invalid(f"option {name!r} requires TLS: use rediss:// or ssl=true")
     if name == "ssl_cert_reqs":
@@ -230,6 +232,15 @@ def _convert_option(connection: Any, name: str, text: str) -> Any:
         hint = _HINTS.get(name, "")
         raise _invalid(f"invalid value of option {name!r}{hint}") from None
     return value
+
+
+def _timeout_s(name: str, text: str) -> float | None:
+    """Return the value of a timeout.  An invalid one is no error, since releases up to 0.7.0 accepted any."""
+    try:
+        return reading.duration(text)
+    except InvalidArgument:
+        _warn(f"the option {name!r} is not a number of seconds, and is ignored")
+        return None
 
 
 @cache

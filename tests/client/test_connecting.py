@@ -1,0 +1,235 @@
+"""When and where a client connects, and how long it waits."""
+
+import os
+import socket
+import sys
+import threading
+import time
+
+import pytest
+import redis
+
+from raftplug import Client, Node, Settings, codec
+from raftplug._base.constants import NEVER
+from raftplug.client import environment
+from raftplug.core import Future
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.transport.redis.objects import url_of
+from raftplug.transport.redis.routes import route
+from support.children import in_child
+from support.processes import story
+from support.servers import Sum
+from support.servers import start_server as start_server
+from support.servers import valkey_server as valkey_server
+from support.shapes import Single
+from support.waiting import PATIENCE_S
+from support.world import World
+
+KEY = "k" * 32
+
+
+@pytest.fixture
+def nowhere():
+    """The address of a port that refuses connections."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{bound.getsockname()[1]}"
+
+
+@pytest.fixture
+def configure(tmp_path, monkeypatch):
+    def configure(text):
+        (tmp_path / "raftplug.toml").write_text(f"[raftplug]\n{text}")
+        monkeypatch.setenv("RAFTPLUG_CONFIG", str(tmp_path / "raftplug.toml"))
+
+    for name in ("REDIS", "URL", "PREFIX", "CONFIG", "CLUSTER_KEY"):
+        monkeypatch.delenv(f"RAFTPLUG_{name}", raising=False)
+    environment._warn.cache_clear()
+    return configure
+
+
+def node_of(url, directory, machine, **options):
+    return Node("n1", peers=["n1"], url=url, data_dir=directory, groups={"g": machine}, bootstrap=True, **options)
+
+
+@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it connects at once")
+def test_an_unused_client_starts_no_thread(nowhere):
+    before = set(threading.enumerate())
+    with Client(f"rediss://{nowhere}") as client:
+        repr(client)
+        assert set(threading.enumerate()) <= before
+    with pytest.raises(Unavailable, match="closed"):
+        client.info()
+
+
+@pytest.mark.parametrize(("query", "prefix"), [("?nonsense=1", "p"), ("", "a b")])
+def test_an_invalid_argument_does_not_wait_for_the_first_use(nowhere, query, prefix):
+    with pytest.raises(InvalidArgument):
+        Client(f"redis://{nowhere}{query}", prefix=prefix, key=KEY)
+
+
+@pytest.mark.slow
+def test_a_health_check_that_is_the_first_use_sees_an_outage(nowhere):
+    with Client(f"redis://{nowhere}") as client:
+        time.sleep(0.5)
+        assert client.transport_problems()
+
+
+def fork_while_connecting(url, data_dir):
+    began, is_connecting = threading.Event(), set()
+
+    class Slow(redis.SSLConnection):
+        def connect(self):
+            is_connecting.add(self)
+            began.set()
+            time.sleep(0.2)
+            super().connect()
+            is_connecting.discard(self)
+
+    def child():
+        assert not is_connecting
+        assert client.read(None, PATIENCE_S) == 0
+
+    pool = redis.ConnectionPool.from_url(url)
+    pool.connection_class = Slow
+    with node_of(url, data_dir, Sum()), Client(pool, "g") as client:
+        answer = client.read_async(None, PATIENCE_S)
+        assert began.wait(PATIENCE_S)
+        assert not (said := in_child(child)), said
+        assert answer.result() == 0
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
+def test_a_fork_does_not_fall_into_a_tls_handshake(core, tmp_path):
+    with Single(tmp_path / "redis", "tls") as server:
+        story(core, fork_while_connecting, server.url, tmp_path / "n1")
+
+
+def test_a_client_without_a_url_reaches_the_cluster_of_the_file(valkey_server, configure, tmp_path):
+    (tmp_path / "key").write_text(KEY)
+    configure(
+        f'redis = "{valkey_server.url}"\nprefix = "staging"\nkey_file = "key"\ngroups = ["g"]\n'
+        'max_pending = 7\ndata_dir = "${ONLY_NODES_HAVE_IT}"'
+    )
+    with node_of(valkey_server.url, tmp_path / "n1", Sum(), prefix="staging", key=KEY), Client() as client:
+        assert client.read(None, PATIENCE_S) == 0
+        assert client.settings.max_pending == 7
+
+
+def test_arguments_override_variables_which_override_the_file(configure, monkeypatch, nowhere):
+    with pytest.raises(InvalidArgument, match="RAFTPLUG_REDIS"):
+        Client()
+    url = f"redis://{nowhere}"
+    configure(f'redis = "{url}"\nprefix = "file"\ngroup = "g"\ncluster = "prod"')
+    monkeypatch.setenv("RAFTPLUG_PREFIX", "variable")
+    with Client() as plain, Client(group="default", prefix="raftplug", cluster="test") as explicit:
+        assert repr(plain) == f"<Client group='g' url='{url}' prefix='variable' cluster='prod'>"
+        assert repr(explicit) == f"<Client group='default' url='{url}' cluster='test'>"
+
+
+def test_a_client_with_a_url_ignores_the_configuration_and_warns_once(configure, monkeypatch, caplog, nowhere):
+    url = f"redis://{nowhere}"
+    configure("not TOML")
+    Client(url).close()
+    configure('prefix = "staging"\ngroup = "g"')
+    Client(url, prefix="raftplug").close()
+    assert not caplog.messages
+    for _ in range(2):
+        with Client(url) as client:
+            assert repr(client) == f"<Client group='default' url='{url}'>"
+            assert type(client.group) is str
+    monkeypatch.setenv("RAFTPLUG_PREFIX", "other")
+    Client(url).close()
+    of_file, of_variable = caplog.messages
+    assert "raftplug.toml: prefix is 'staging'" in of_file and "RAFTPLUG_PREFIX is 'other'" in of_variable
+
+
+def test_the_repr_shows_no_secret(nowhere):
+    servers = [f"redis://user:secret@{nowhere}/1", f"rediss://{nowhere}?password=secret"]
+    client = Client([*servers, redis.Redis.from_url(servers[0])], key=KEY)
+    client.close()
+    shown = f"redis://{nowhere}/1, rediss://{nowhere}, redis://{nowhere}"
+    assert repr(client) == f"<Client group='default' url='{shown}' closed>"
+
+
+def client_of_slow_nodes(core, settings):
+    world = World(core, settings=Settings(election_timeout_ms=3000))
+    world.elect()
+    world.settings = settings
+    client = world.client(core=core)
+    read(client, NEVER)
+    world.until(lambda: not client.requester.pending())
+    return world, client
+
+
+def read(client, deadline_us):
+    future = Future()
+    client.read(codec.encode(None), future, deadline_us)
+    return future
+
+
+@pytest.mark.parametrize(
+    ("own_ms", "timeout_ms", "repeats_ms"), [(500, 60_000, 3000), (500, 2000, 1000), (700, 60_000, 700)]
+)
+def test_a_client_waits_as_long_as_the_nodes_but_repeats_a_lost_request_in_time(core, own_ms, timeout_ms, repeats_ms):
+    world, client = client_of_slow_nodes(core, Settings(election_timeout_ms=own_ms))
+    world.cut.add("~client")
+    answer = read(client, world.now + 1000 * timeout_ms)
+    world.run(50)
+    world.cut.clear()
+    world.run(repeats_ms - 100)
+    assert not answer.done()
+    world.run(200)
+    assert answer.result(0) == 0
+
+
+@pytest.mark.slow
+def test_a_slow_query_runs_once_whatever_the_nodes_timeout(valkey_server, tmp_path):
+    class Reports(Sum):
+        def query(self, seconds):
+            runs.append(seconds)
+            time.sleep(seconds)
+
+    runs, url = [], valkey_server.url
+    with node_of(url, tmp_path, Reports(), settings=Settings(election_timeout_ms=30_000)), Client(url, "g") as client:
+        client.read(0, PATIENCE_S)
+        client.read(3, 5)
+        client.read(0, PATIENCE_S)
+    assert runs.count(3) == 1
+
+
+@pytest.mark.parametrize(
+    ("query", "handshake_s", "answer_s"),
+    [
+        ("", 1, 3),
+        ("socket_timeout=8", 8, 8),
+        ("socket_connect_timeout=8", 8, 3),
+        ("socket_timeout=0.01&socket_connect_timeout=0", 1, 3),
+        ("socket_timeout=None&socket_connect_timeout=nan", 1, 3),
+    ],
+)
+def test_a_url_lengthens_the_timeouts(valkey_server, query, handshake_s, answer_s):
+    found = route(f"{valkey_server.url}?{query}")
+    connection = found.connect(found.address(b""))
+    connection.disconnect()
+    assert connection.socket_timeout == connection.socket_connect_timeout == handshake_s
+    assert found.answer_s == answer_s
+
+
+def test_only_the_chosen_timeouts_of_a_redis_object_count():
+    assert route(url_of(redis.Redis())).answer_s == 3
+    assert route(url_of(redis.Redis(socket_timeout=8))).answer_s == 8
+
+
+@pytest.mark.slow
+def test_a_connection_outlasts_a_pause_within_its_timeout(start_server):
+    url = start_server().url
+    with Client(f"{url}?socket_timeout=60") as client, redis.Redis.from_url(url, socket_timeout=60) as server:
+        with pytest.raises(Unavailable):
+            client.info(1)
+        client.info_async(60)
+        before = server.info()["total_connections_received"]
+        server.client_pause(6000)
+        assert server.info()["total_connections_received"] == before
