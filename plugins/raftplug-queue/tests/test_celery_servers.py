@@ -70,7 +70,6 @@ def test_each_form_of_tls_and_login_means_what_it_means_to_the_redis_broker(secu
     compare_brokers(f"redis://{unverified}&heartbeat=10")
     compare_brokers(f"rediss://app:{PASSWORD}@{unverified}")
     compare_brokers(f"rediss://app:{PASSWORD}@{unverified}", broker_user="guest", broker_password="guest")
-    compare_brokers(f"rediss://{unverified}", broker_user="app", broker_password=PASSWORD)
     for tls in (
         {"ssl_cert_reqs": None},
         {"ssl_cert_reqs": ssl.CERT_NONE, "ssl_ca_certs": None, "ssl_validate_ocsp": False},
@@ -87,11 +86,16 @@ def test_a_credential_provider_is_loaded_by_its_name(secure):
     assert login_of(Connection(f"{url}&credential_provider={__name__}.Provider").transport.options) == ("app", 2)
 
 
-@pytest.mark.parametrize(
-    "login", [{"redis_username": "app", "redis_password": PASSWORD}, {"redis_backend_credential_provider": Provider()}]
-)
+@pytest.mark.parametrize("user", ["guest", None])
+def test_a_login_that_is_left_over_from_another_broker_does_no_harm(secure, user):
+    url = f"raftplug+rediss://127.0.0.1:{secure.primary.port}/2?ssl_cert_reqs=CERT_NONE"
+    made = app(broker_url=url, broker_user=user, broker_password="guest")
+    assert login_of(made.connection_for_write().transport.options) == ("default", 2)
+
+
+@pytest.mark.parametrize("login", [{"redis_password": PASSWORD}, {"redis_backend_credential_provider": Provider()}])
 def test_the_backend_takes_the_settings_of_the_redis_backend(secure, login):
-    url = f"raftplug+rediss://127.0.0.1:{secure.primary.port}/1"
+    url = f"raftplug+rediss://app@127.0.0.1:{secure.primary.port}/1"
     made = app(
         broker_url="memory://", result_backend=url, redis_backend_use_ssl={"ssl_cert_reqs": "CERT_NONE"}, **login
     )

@@ -133,8 +133,10 @@ def _completed(url: str, tls: dict[str, Any], login: Mapping[str, Any], for_sent
     if urls.scheme_of(url) in ("redis", "redis+sentinel") and not in_url.keys().isdisjoint(_TLS):
         added["ssl"] = "true"  # For kombu, any option of TLS turns it on.
     has_password = "password" in in_url or re.match(r"[^:]+://[^:/]*:[^/]+@", url)
-    if login.get("password") and not has_password:
-        added |= {name: login[name] for name in ("username", "password") if login.get(name)}
+    # A server without passwords accepts any for its default user, but would refuse a user that is left over from
+    # another broker.  Earlier releases ignored both, so a user counts only in the URL.
+    if login.get("password") and not has_password and login.get("username") in (None, "", "default"):
+        added["password"] = login["password"]
     added = {name: value for name, value in added.items() if name not in in_url}
     texts = {name: value for name, value in added.items() if isinstance(value, str | int | os.PathLike)}
     objects = {name: value for name, value in added.items() if name not in texts}
