@@ -1,5 +1,7 @@
 """Which named session is trimmed, and when: early enough that no retry loses its protection, and no earlier."""
 
+import sys
+
 import pytest
 
 from raftplug._base.constants import OK
@@ -8,10 +10,10 @@ from raftplug.core.trimmed import Trim
 BOUNDS = (2, 40_000)  # Sessions of each kind, and bytes.  One session may have a quarter of those.
 
 
-def table_with(core, sizes, **options):
-    """Return a table whose session 1 has a name, and results of these sizes."""
+def table_with(core, sizes, bounds=BOUNDS, name="job", **options):
+    """Return a table whose session 1 has results of these sizes."""
     table = core.Sessions(**options)
-    table.open(1, 0, "job", BOUNDS)
+    table.open(1, 0, name, bounds)
     for sequence, size in enumerate(sizes, 1):
         assert table.admit(1, sequence, 1, 0) is None
         table.record(1, sequence, OK, bytes(size))
@@ -42,3 +44,32 @@ def test_an_evicted_name_is_reported_once(core):
         table.open(index, 0, name)
         reported += table.evicted_names
     assert reported == ["job"]
+
+
+@pytest.mark.parametrize(
+    ("most_bytes", "max_results", "sizes", "trim"),
+    [
+        pytest.param(40_000, 200, [9900], None, id="exactly its share"),
+        pytest.param(40_000, 200, [9901], Trim(1, 0, 100), id="the ranges fit its share"),
+        pytest.param(40_000, 20, [9901], Trim(1, 0, 20), id="no more ranges than results"),
+        pytest.param(400, 20, [1], None, id="too small to shrink"),
+        pytest.param(400, 20, [1, 1], Trim(1, 1, 1), id="large enough to shrink"),
+    ],
+)
+def test_a_session_makes_room_for_another_only_beyond_its_share(core, most_bytes, max_results, sizes, trim):
+    assert table_with(core, sizes, (2, most_bytes), max_results=max_results).plan_trim(2) == trim
+
+
+def test_an_empty_table_needs_no_trim(core):
+    assert core.Sessions().plan_trim(1) is None
+
+
+@pytest.mark.parametrize(("name", "results", "is_crowded"), [("job", 100, False), ("job", 101, True), ("", 101, False)])
+def test_a_table_is_crowded_if_it_is_over_half_full_and_has_a_named_session(core, name, results, is_crowded):
+    assert table_with(core, [100] * results, name=name).is_crowded(2) == is_crowded
+
+
+@pytest.mark.parametrize(("size", "trim"), [(300, None), (301, Trim(1, 0, 20))])
+def test_a_large_table_does_not_raise_the_bound_on_the_bytes_of_one_session(core, monkeypatch, size, trim):
+    monkeypatch.setattr(sys.modules[core.Sessions.__module__], "MAX_RESULT_BYTES", 400)
+    assert table_with(core, [size], max_results=20).plan_trim(1) == trim

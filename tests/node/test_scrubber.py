@@ -148,3 +148,23 @@ def test_damage_to_the_files_of_a_machine_is_repaired_without_a_request(tmp_path
         site.until(lambda: site.nodes["n1"].status()["damage"]["repairs"] == 1)
         await_scrub(site)
         assert site.client().read(None, at="n1") == [1]
+
+
+def test_a_scrub_runs_the_check_of_a_machine_to_its_end(tmp_path, monkeypatch):
+    steps = iter([1, 1, 1])
+    monkeypatch.setattr(WithFiles, "verify_state_files", lambda self: steps)
+    with deployment(tmp_path, WithFiles, interval_s=1) as site:
+        site.start("n1", peers=["n1"]).sleep(2)
+        assert scrub_of(site)["last_ms"] is not None and not list(steps)
+
+
+def test_the_scrubber_learns_of_each_way_in_which_a_node_ends(tmp_path, monkeypatch):
+    with deployment(tmp_path) as site:
+        runtime = site.start("n1", peers=["n1"]).nodes["n1"]._runtime
+        loop = runtime.loop
+        flags = [(runtime, "is_stopping"), (runtime, "has_failed"), (loop, "is_stopping"), (loop.calls, "closed")]
+        for owner, flag in flags:
+            assert not loop.scrubber._is_stopping()
+            with monkeypatch.context() as patch:
+                patch.setattr(owner, flag, True)
+                assert loop.scrubber._is_stopping()

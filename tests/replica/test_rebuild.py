@@ -6,8 +6,8 @@ import pytest
 
 from raftplug._base.constants import FOLLOWER, LEADER, NEVER
 from raftplug._base.statuses import Status
-from raftplug.errors import Corrupt, StateDamaged
-from raftplug.replica.apply.results import ask_again
+from raftplug.errors import Corrupt, NotLeader, OutOfSpace, StateDamaged
+from raftplug.replica.apply.results import Results, ask_again
 from raftplug.replica.failure import Failure
 from support.lone_replica import START, Replica, answering
 
@@ -124,3 +124,25 @@ def test_the_pause_before_a_rebuild_doubles_up_to_a_bound_until_a_repair_has_las
         a.raft.now += lasted_us
         a.failure.watch_rebuild()
         assert a.pause_ms() == pause_ms
+
+
+@cases(("kind", "refusals", "retracted"), [(StateDamaged, 0, 3), (OutOfSpace, 1, 0)])
+def test_a_rebuild_after_a_full_disk_refuses_the_waiting_reads_and_retracts_nothing(kind, refusals, retracted):
+    a = Failing()
+    a.replay.expose = Mock()
+    a.failure.stop(kind("why", lambda: True))
+    a.reads.reset_mock()
+    a.failure.retry()
+    assert (a.failure.problem, a.reads.refuse.call_count, a.verifier.retracted) == (None, refusals, retracted)
+
+
+@cases(
+    ("error", "has_handler", "is_repeated"),
+    [(StateDamaged("a bad page"), True, True), (StateDamaged("a bad page"), False, False), (KeyError(1), True, False)],
+)
+def test_a_failed_read_is_repeated_only_if_it_has_reported_damage(error, has_handler, is_repeated):
+    reported = []
+    results = Results()
+    results.on_damage = reported.append if has_handler else None
+    assert isinstance(results.query_failure(error), NotLeader) == is_repeated
+    assert reported == ([error] if is_repeated else [])

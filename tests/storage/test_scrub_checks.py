@@ -4,6 +4,7 @@ import errno
 import os
 import random
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -113,3 +114,24 @@ def test_a_time_that_is_cut_off_is_unknown(tmp_path):
     scrub.write_scrub_time(str(tmp_path), 1_800_000_000_000)
     os.truncate(tmp_path / "scrubbed", 9)
     assert scrub.read_scrub_time(str(tmp_path)) is None
+
+
+def test_a_check_counts_every_byte_of_the_journal_and_can_pause_after_each_record(storage, tmp_path):
+    durable = storage.durable_records()
+    names = [FILE_NAME, *(name_of(header.number, header.lane) for header in durable)]
+    steps = list(scrub.check_journal(storage, lambda name, text: pytest.fail(text)))
+    assert sum(steps) == sum((tmp_path / "n1" / name).stat().st_size for name in names)
+    assert steps.count(0) >= sum(map(len, durable.values())) >= 30
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "a bad sector"), OSError("a bad sector")])
+def test_a_failed_read_is_reported_with_its_reason(storage, monkeypatch, error):
+    monkeypatch.setattr(scrub, "read_uncached", Mock(side_effect=error))
+    reports = {}
+    list(scrub.check_journal(storage, reports.__setitem__))
+    assert reports[FILE_NAME].endswith(f"{FILE_NAME} could not be read (a bad sector)")
+
+
+def test_a_check_counts_the_bytes_of_a_snapshot_piece_by_piece(monkeypatch):
+    monkeypatch.setattr(scrub.snapshot_format, "verify", lambda snapshot, pieces: pieces)
+    assert list(scrub.check_snapshot(Mock(), "a", Mock(size=300, count=3))) == [100] * 3

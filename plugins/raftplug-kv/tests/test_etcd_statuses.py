@@ -1,8 +1,13 @@
 """The status of a refusal is given only to a call that has changed nothing."""
 
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from raftplug_kv.etcd import status_of
+from raftplug_kv.etcd.backend import Backend
 
+from raftplug import Settings, was_executed
 from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge, Unavailable
 from raftplug.outcomes import set_executed
 
@@ -14,3 +19,16 @@ def test_a_call_that_may_have_run_is_not_reported_as_refused(kind, code):
     assert refused[1] == code
     assert unknown[1] == 14
     assert unknown != refused
+
+
+def test_a_call_whose_header_cannot_be_made_may_have_run():
+    error = Unavailable("the node stops")
+    assert was_executed(error) is False
+    node = Mock(settings=Settings(), status=Mock(side_effect=error), read_async=AsyncMock())
+
+    async def respond():
+        await Backend(node, "kv", form=Mock(), budget=Mock()).response(revision=2)
+
+    with pytest.raises(Unavailable) as raised:
+        asyncio.run(respond())
+    assert was_executed(raised.value) is None

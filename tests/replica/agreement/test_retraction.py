@@ -8,12 +8,12 @@ import pytest
 from raftplug import codec
 from raftplug._base.statuses import Status
 from raftplug.core import Configuration
-from raftplug.errors import Corrupt, LocalFailure
+from raftplug.errors import Corrupt, LocalFailure, MachineFailed
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.damage import STATE
 from raftplug.replica.snapshots.install import Unreadable
 from raftplug.storage.snapshot_transfer import from_fields
-from support.lone_replica import OTHER, OWN, REPORT, Replica, snapshot
+from support.lone_replica import OTHER, OWN, REPORT, START, Replica, snapshot
 
 cases = pytest.mark.parametrize
 HAS_FILES, SUSPECTED = {"applier.abilities.verifies_files": True}, {"context.damage.is_suspected": True}
@@ -170,3 +170,16 @@ def test_a_replica_whose_snapshot_is_lost_asks_for_the_same_state_and_blames_no_
 def test_an_unreadable_snapshot_is_an_error_unless_the_replica_can_wait_for_a_copy(error, facts, options):
     with pytest.raises(error):
         Replica(**options).given(facts).resync.load(Unreadable(from_fields(snapshot(1)), error("a bad piece")))
+
+
+def test_an_intact_snapshot_of_other_code_that_does_not_load_is_no_damage_and_ends_no_distrust():
+    a = Replica("grant t seal:2").given(LOADING | {"verifier.distrust_until": START + 1})
+    error = MachineFailed("set_snapshot raised")
+    error.__cause__ = KeyError("a new field")
+    a.applier.load.side_effect = error
+    a.installer.report_damage = Mock()
+    a.resync.load(SimpleNamespace(snapshot=from_fields(snapshot(2)), agreement=[[], OTHER.id, OTHER.label]))
+    a.resync.loaded(2)
+    a.resync.check_loaded()
+    assert (a.verifier.needed_code, a.verifier.distrust_until) == (OTHER, START + 1)
+    assert not a.installer.report_damage.called

@@ -17,6 +17,7 @@ from raftplug._base.constants import (
     FAILED,
     NOOP,
     OK,
+    SESSION_CLOSE,
     SESSION_EXPIRED,
     SESSION_OPEN,
     SESSION_TIMEOUT_US,
@@ -29,6 +30,7 @@ from raftplug._base.settings import Settings
 from raftplug._compat.vote import KEPT, Digests
 from raftplug._util.threads import run_here
 from raftplug.core import Future, Sessions, encode_open, encode_transition
+from raftplug.core.trimmed import Trim
 from raftplug.errors import Diverged, MachineFailed, Overloaded, Unavailable
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.apply.machine_snapshots import MachineSnapshots
@@ -757,3 +759,21 @@ def test_an_entry_that_cannot_be_decoded_stops_no_replica_also_not_at_a_restart(
     world.until(lambda: all(world.machines[id].value == 2 for id in IDS))
     sessions = [world.nodes[id].drivers[GROUP].sessions.snapshot() for id in IDS]
     assert sessions[0] == sessions[1] == sessions[2]
+
+
+@pytest.mark.parametrize("machine", [Adder, Batcher])
+def test_a_trim_covers_the_transitions_before_it_in_the_same_batch(machine: type[Adder]) -> None:
+    trim = (SESSION_CLOSE, 1, Trim(session=1, results=1, ranges=1).encode())
+    entries = [(SESSION_OPEN, 1, encode_open(0, "job")), once(1, 1, 7), once(1, 2, 7), trim]
+    outcomes = apply_all(machine(), [*entries, once(1, 1, 7), once(1, 2, 7)])[0]
+    assert [code for _, code, _ in outcomes[-2:]] == [ALREADY, OK]
+
+
+@pytest.mark.parametrize("payload", [Trim(session=1, results=0, ranges=1).encode(), (2).to_bytes(8, "little")])
+def test_a_batch_ends_before_a_session_is_trimmed_or_closed(payload: bytes) -> None:
+    """`Sessions.trim` and `Sessions.close` require that no transition is under way."""
+    opens = [(SESSION_OPEN, 1, encode_open(0, name)) for name in ("job", "")]
+    entries = [*opens, once(1, 1, 7), once(2, 1, 7), (SESSION_CLOSE, 1, payload), plainly(1)]
+    machine = Batcher()
+    assert apply_all(machine, entries) == apply_all(Adder(), entries)
+    assert machine.batches == [2, 1]

@@ -115,3 +115,14 @@ def test_an_idle_group_logs_only_for_a_timer_and_rarely(has_timer):
         for _ in range(10):
             cluster.sleep(60)
         assert node.status()["metrics"]["ticks"] - before in ((3, 4) if has_timer else (0,))
+
+
+def test_the_successor_of_a_crashed_leader_logs_the_time_of_their_rest():
+    with VirtualCluster(Trial) as cluster:
+        trial = raftplug.proxy(Trial, cluster.client)
+        trial.time()
+        before = trial.time()
+        began = cluster.now()
+        cluster.sleep(15)
+        cluster.kill(cluster.leader())
+        assert 10 <= trial.time() - before <= cluster.now() - began
