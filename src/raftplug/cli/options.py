@@ -20,7 +20,6 @@ from raftplug._base.settings import CONFIG_VARIABLE, Settings
 from raftplug._util.foreign import short
 from raftplug.cli import output
 from raftplug.cli.config import VARIABLES, Config
-from raftplug.cli.group_choice import GroupChoice, Need, need_of
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.wire.cluster_key import read_key_file
 
@@ -32,6 +31,7 @@ DISCOVERY_S = 10.0
 KeyOption = tuple[str, ...] | None
 """The value of --key-file: the keys in the file, or None without the option."""
 if TYPE_CHECKING:
+    from raftplug.cli.group_choice import Need
     from raftplug.client.client import Client
 
     _ParamType = click.ParamType[Any]
@@ -328,7 +328,11 @@ class Target:
         """
         from raftplug.client.client import Client
 
+        self._settle_group()
         return Client(self.url, self.group, prefix=self.prefix, settings=Settings.load(), key=self.key, session=session)
+
+    def _settle_group(self) -> None:
+        """Nothing is to be chosen if the group was named."""
 
 
 class _DefaultTarget(Target):
@@ -340,14 +344,14 @@ class _DefaultTarget(Target):
     need: Callable[[], Need] | None = None  # None once the group is settled, and in a copy by `dataclasses.replace`.
     lookup_s: float = _LOOKUP_S
 
-    def connect(self, session: str | None = None) -> Client:
+    def _settle_group(self) -> None:
         need, self.need = self.need, None
         if need is not None:
             with contextlib.suppress(RaftplugError):  # The command's own request reports what is wrong.
                 self._choose(need)
-        return super().connect(session)
 
     def _choose(self, need: Callable[[], Need]) -> None:
+        from raftplug.cli.group_choice import GroupChoice
         from raftplug.client.groups import served_groups
 
         place: dict[str, Any] = {"prefix": self.prefix, "key": self.key, "settings": Settings.load()}
@@ -374,6 +378,8 @@ def is_group_named() -> bool:
 
 def fitting(target: Target, need: Need | None = None) -> Target:
     """Return a target that takes the only group that fits, unless one was named.  `need` defaults to the command's."""
+    from raftplug.cli.group_choice import need_of
+
     ctx = click.get_current_context(silent=True)
     if ctx is None or is_group_named():
         return target
