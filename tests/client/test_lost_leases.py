@@ -1,0 +1,36 @@
+"""A lease that is lost is logged, and one that its owner has ended is not."""
+
+from raftplug_kv import KV
+from raftplug_queue import Jobs
+
+from raftplug.testing import VirtualCluster
+
+
+def losses(caplog):
+    return [line for line in caplog.messages if "has lost" in line]
+
+
+def test_only_a_lease_that_another_client_has_revoked_is_logged(caplog):
+    with VirtualCluster("kv") as cluster, cluster.client._another() as other:
+        kv = KV(cluster.client)
+        lost, revoked, _held_at_the_close = (kv.grant(2) for _ in range(3))
+        kv.revoke(revoked)
+        KV(other).revoke(lost.id)
+        cluster.sleep(1)
+    assert losses(caplog) == [f"this process has lost lease {lost.id}: its lease has ended"]
+
+
+def test_only_a_job_whose_reservation_ran_out_is_logged(caplog):
+    with VirtualCluster("queue") as cluster:
+        jobs = Jobs(cluster.client, "mail")
+        for body in "ab":
+            jobs.put(body, ttr=1)
+        with jobs.reserve() as done:
+            done.delete()
+            cluster.sleep(1)
+        assert not losses(caplog)
+        late = jobs.reserve()
+        cluster.sleep(2)
+        late.__enter__()
+        cluster.sleep(1)
+    assert [f"job {late.id} of 'mail'" in line for line in losses(caplog)] == [True]
