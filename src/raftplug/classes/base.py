@@ -148,7 +148,8 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
                 "another replicated method"
             )
         if machine.state.definition is not definition.definition_of(type(self)):
-            _warn_of_older_object(type(self))  # `%autoreload` has given the object another class.
+            reloaded: type = type(self)  # `%autoreload` has given the object another class.
+            _warn_of_older_object(reloaded)
         return local.call(machine, name, args, kwargs)
 
     vars(call).update({"_raftplug_method": method, MARK: True})

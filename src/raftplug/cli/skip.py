@@ -57,9 +57,9 @@ def command(data_dirs: tuple[Path, ...], group: str, entries: tuple[int, ...], f
 
     with contextlib.ExitStack() as stack:
         marked = []
-        for data_dir in data_dirs:
+        for number, data_dir in enumerate(data_dirs):
             storage = stack.enter_context(contextlib.closing(DirectoryStorage(data_dir, None, begin=False)))
-            if not marked:  # An index means an entry of one group, in all directories.
+            if number == 0:  # An index means an entry of one group, in all directories.
                 group = options.stored_group(group, storage.groups())
             stored = storage.load(group, repair=True)
             if stored is None:

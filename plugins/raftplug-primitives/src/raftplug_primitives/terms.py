@@ -64,6 +64,7 @@ class Term(threading.Event):
         loop = asyncio.get_running_loop()
         task = loop.create_task(self._await(job), name=f"raftplug job {self._name}")
         is_cancelled = False
+        timer: asyncio.Handle
 
         def cancel(*_: object) -> None:
             nonlocal is_cancelled
@@ -81,7 +82,7 @@ class Term(threading.Event):
             await self._ended
             cancel()
 
-        timer: asyncio.Handle = loop.call_soon(check_deadline)
+        timer = loop.call_soon(check_deadline)
         follower = loop.create_task(follow())
         try:
             await asyncio.wait([task])

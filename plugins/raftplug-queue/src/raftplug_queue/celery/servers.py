@@ -69,7 +69,7 @@ class WithObjects:
             return redis.ConnectionPool(**arguments)
         arguments.pop("connection_class", None)
         tls = {name: value for name, value in arguments.items() if name in _TLS}
-        sentinels = redis.Sentinel(  # type: ignore[no-untyped-call]
+        sentinels = redis.Sentinel(
             [(host, port or 26379) for host, port in url.hosts],
             sentinel_kwargs={"ssl": has_tls, **tls, **sentinel_login, **self.for_sentinels},
         )
