@@ -167,7 +167,7 @@ def test_a_node_or_client_that_cannot_start_its_threads_says_so_and_can_be_start
         assert not (tmp_path / "n1").exists()
     for most in range(3):  # Two connect, one has the loop.
         with no_threads(most), pytest.raises(errors.Unavailable, match="no thread could be started"):
-            raftplug.Client(url)
+            raftplug.Client(url).info()
         wait_until(lambda: own_threads() <= before, "no thread is left")
     with node:
         assert node.propose(1, timeout=PATIENCE_S).result() == 1
@@ -278,7 +278,7 @@ def meet_a_real_limit(url: str, base: str) -> None:
     try:
         with pytest.raises(RuntimeError, match="can't start new thread"):
             threading.Thread(target=print).start()
-        for call in (lambda: raftplug.Client(url), lambda: node.subscribe(callback=print)):
+        for call in (lambda: raftplug.Client(url).info(), lambda: node.subscribe(callback=print)):
             with pytest.raises(errors.Unavailable, match="no thread could be started"):
                 call()
         with pytest.raises(errors.Unavailable, match="no thread could be started"):

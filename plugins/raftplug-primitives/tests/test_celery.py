@@ -186,6 +186,16 @@ def run(scheduler: Scheduler) -> None:
         time.sleep(scheduler.tick())
 
 
+def test_without_a_url_the_scheduler_takes_the_cluster_of_the_environment(monkeypatch) -> None:
+    monkeypatch.setenv("RAFTPLUG_REDIS", "memory://beat-environment")
+    monkeypatch.setenv("RAFTPLUG_GROUP", "jobs")
+    scheduler = Scheduler(Celery("app", broker="memory://", set_as_current=False), lazy=True)
+    scheduler.setup_schedule()
+    scheduler._connect()
+    with scheduler._client as client:
+        assert client.group == "jobs"
+
+
 def test_the_group_must_be_configured() -> None:
     with pytest.raises(ImproperlyConfigured, match="raftplug_redis is missing"):
         Scheduler(Celery("shop", set_as_current=False), lazy=True)

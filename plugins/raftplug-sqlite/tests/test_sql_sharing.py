@@ -33,6 +33,15 @@ def test_a_process_that_connects_repeatedly_keeps_its_client_until_an_idle_perio
         assert failed.client._is_closed()
 
 
+def test_a_connection_without_a_url_takes_the_cluster_and_the_group_of_the_environment(monkeypatch):
+    with ThreeNodes("sqlite") as three:
+        monkeypatch.setenv("RAFTPLUG_REDIS", three.url)
+        monkeypatch.setenv("RAFTPLUG_GROUP", "other")
+        with closing(connect()) as configured, closing(connect(group="default")) as db:
+            assert configured._shared.client.group == "other"
+            assert db.execute("select 1").fetchall() == [(1,)]
+
+
 @pytest.mark.slow
 def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(tmp_path):
     sqlalchemy = pytest.importorskip("sqlalchemy")

@@ -2,7 +2,7 @@
 
 `options` holds the common options, and opens clients; `output` prints, and `terminal` lays out what it prints.
 `result_stream` keeps the prints of plugins out of standard output.  `demo` is a package, and a program of its own.
-`config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
+`config` reads options from the file and the environment, `config_check` is the
 command `config`, `repeated` refuses repeated options, `hints` adds advice to errors, `systemd` is sd_notify.
 `group_choice` finds the group of a command without --group.
 The names in `__all__` are for the commands of plugins, and are imported lazily.

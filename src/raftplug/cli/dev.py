@@ -122,7 +122,7 @@ def command(
         except RaftplugError:
             _warn(skipped)
             raise
-        client = stack.enter_context(Client(server.url, next(iter(groups))))
+        client = stack.enter_context(Client(server.url, next(iter(groups)), prefix="raftplug"))
         warnings = [*skipped, *cluster.omissions(client), *cluster.new_problems(client)]
         if as_json:
             _warn(warnings)
@@ -240,7 +240,7 @@ class _Cluster:
     def _leader(self, group: str) -> Any:
         """Wait until a group has a leader and all its nodes answer, also over HTTP."""
         deadline, problems = time.monotonic() + _START_S, ""
-        with Client(self._server.url, group) as client:
+        with Client(self._server.url, group, prefix="raftplug") as client:
             while time.monotonic() < deadline:
                 self._pause()
                 if exited := self._exited():

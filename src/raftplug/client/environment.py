@@ -69,9 +69,10 @@ def as_plain(value: str) -> str:
 def warn_of_ignored_prefix() -> None:
     """For a client with a URL and no prefix: warn if commands would use another prefix, and so another cluster."""
     # Such a client does not depend on the configuration, so an error in that must not stop it.
-    with suppress(InvalidArgument, OSError):
+    with suppress(InvalidArgument):
         config = Config(None, refuse=lambda error: None)
-        if not config.has("prefix") and (file := _file()) and os.path.isfile(file):  # A pipe would block.
+        file = os.environ.get(CONFIG_VARIABLE)
+        if not config.has("prefix") and file and os.path.isfile(file):  # A pipe would block.
             config = Config(file)
         if config.has("prefix") and (prefix := config.get("prefix")) != DEFAULT_PREFIX:
             _warn(

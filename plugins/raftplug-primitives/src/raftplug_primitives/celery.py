@@ -50,10 +50,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
     Celery's configuration names the group: `raftplug_redis`, `raftplug_group` ("default") and `raftplug_ttl` (10), the
     seconds after which a dead leader is replaced.  Applications that share a group need different names:
     `raftplug_name`, by default the name of the Celery app.  If the Redis is the broker's, and its URL has no options
-    for TLS, `broker_use_ssl` applies.
+    for TLS, `broker_use_ssl` applies.  Without `raftplug_redis` it connects where the commands do.
 
     Raises:
-        ImproperlyConfigured: `raftplug_redis` is missing.
+        ImproperlyConfigured: `raftplug_redis` is missing, and the environment names no cluster.
     """
 
     _election: Election
@@ -62,10 +62,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
 
     def __init__(self, app: Any, *arguments: Any, **options: Any) -> None:
         if not app.conf.get("raftplug_redis"):
-            raise ImproperlyConfigured(
-                "raftplug_redis is missing in Celery's configuration: set it to the URL of the Redis that the raftplug "
-                'group uses, such as app.conf.raftplug_redis = "redis://localhost:6379"'
-            )
+            _require_environment()
         are_unchanged(
             "celery.beat:Scheduler",
             *("_heap", "_ensure_connected(self)", "populate_heap(self)", "producer", "connection"),
@@ -148,7 +145,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
         if self._client is None:
             conf = self.app.conf
             name = f"celery beat {conf.get('raftplug_name') or self.app.main}"
-            client = Client(_server(conf), conf.get("raftplug_group", "default"))
+            server = _server(conf) if conf.get("raftplug_redis") else None
+            group = conf.get("raftplug_group")
+            client = Client(server) if group is None else Client(server, group)
             self._election = Election(client, name, self._fingerprint, ttl=self._ttl, release_on_close=True)
             self._runs = Map(client, name)
             self._client = client
@@ -212,6 +211,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
             except RaftplugError as error:
                 _logger.warning("the run of %r is not stored yet: %s", name, error)
                 time.sleep(_PAUSE_S)
+
+
+def _require_environment() -> None:
+    """Raise ImproperlyConfigured unless the variables or the file of raftplug's commands name a cluster."""
+    try:
+        Client().close()
+    except InvalidArgument as error:
+        raise ImproperlyConfigured(
+            "raftplug_redis is missing in Celery's configuration: set it to the URL of the Redis that the raftplug "
+            'group uses, such as app.conf.raftplug_redis = "redis://localhost:6379"'
+        ) from error
 
 
 def _server(conf: Any) -> Any:

@@ -7,16 +7,18 @@ import re
 from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
+from inspect import signature
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from raftplug import reading, urls
+from raftplug import Client, reading, urls
 from raftplug.errors import InvalidArgument
 from raftplug_queue import calls
 from raftplug_queue.celery.servers import translate
 from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
+_DEFAULT_PREFIX: Final = signature(Client).parameters["prefix"].default  # With it, a client warns of RAFTPLUG_PREFIX.
 _OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm", "fail_fast")
 _HONOURED: Final = {
     *("global_keyprefix", "queue_order_strategy", "socket_timeout", "master_name", "sentinel_kwargs"),
@@ -92,7 +94,7 @@ def parse(
     place = Place(
         translate(named, given, tls, login or {}),
         given.get("group", "queue"),
-        given.get("prefix", "raftplug"),
+        given.get("prefix", _DEFAULT_PREFIX),
         given.get("key_file"),
         calls.microseconds(given.get("ttl", 10), "broker transport option ttl", 1, MAX_TTL_S),
         calls.microseconds(10 if timeout is None else timeout, "broker transport option timeout", 0, MAX_TTL_S) / SECOND
