@@ -5,6 +5,7 @@ import socket
 import sys
 import threading
 import time
+from contextlib import closing
 
 import pytest
 import redis
@@ -55,7 +56,7 @@ def node_of(url, directory, machine, **options):
 @pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it connects at once")
 def test_an_unused_client_starts_no_thread(nowhere):
     before = set(threading.enumerate())
-    with Client(f"rediss://{nowhere}") as client:
+    with closing(Client(f"rediss://{nowhere}")) as client:
         repr(client)
         assert set(threading.enumerate()) <= before
     with pytest.raises(Unavailable, match="closed"):
@@ -70,7 +71,7 @@ def test_an_invalid_argument_does_not_wait_for_the_first_use(nowhere, query, pre
 
 @pytest.mark.slow
 def test_a_health_check_that_is_the_first_use_sees_an_outage(nowhere):
-    with Client(f"redis://{nowhere}") as client:
+    with closing(Client(f"redis://{nowhere}")) as client:
         time.sleep(0.5)
         assert client.transport_problems()
 

@@ -646,7 +646,7 @@ class Client(forks.OfOneProcess):
         self._connection.close()
 
     def __enter__(self) -> Client:
-        self._connection.require_usable()
+        self._connection.enter()
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -89,6 +89,12 @@ class Connection:
         if self._is_inherited and (obstacle := _obstacle(self._parameters)):
             raise forks.refusal("this Client", f"{obstacle}; open a new one after the fork")
 
+    def enter(self) -> None:
+        """A `with` block begins.  That is a use, except in a forked child, which may only want to close the client."""
+        self.require_usable()
+        if self._runner is None and not self._is_inherited:
+            self.runner()
+
     def runner(self) -> Runner:
         """Return the runner of this process, and open it if necessary.  After an error the next call tries again."""
         self.require_usable()
