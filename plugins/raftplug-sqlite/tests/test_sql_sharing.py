@@ -67,14 +67,15 @@ def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(t
 
 
 def test_a_new_connection_to_a_node_has_its_rotated_key(tmp_path):
-    groups = {"default": "sqlite"}
+    groups, old, new = {"default": "sqlite"}, "a" * 16, "b" * 16
     with (
         Node(
-            "n1", peers=["n1"], url="memory://rotated", data_dir=tmp_path, bootstrap=True, groups=groups, key="a" * 16
+            "n1", peers=["n1"], url="memory://rotated", data_dir=tmp_path, bootstrap=True, groups=groups, key=[old, new]
         ) as node,
         closing(connect(node)) as before,
     ):
+        node.rotate_key([new, old])  # The loop announces the new key before it answers the next request.
         assert before.execute("SELECT 1").fetchall() == [(1,)]
-        node.rotate_key("b" * 16)
+        node.rotate_key(new)
         with closing(connect(node)) as after:
             assert after.execute("SELECT 2").fetchall() == [(2,)]
