@@ -312,7 +312,7 @@ def timeout(default: float) -> Callable[[_Command], _Command]:
     )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Target:
     """The group that a command sends its requests to."""
 
@@ -343,6 +343,11 @@ class _DefaultTarget(Target):
 
     need: Callable[[], Need] | None = None  # None once the group is settled, and in a copy by `dataclasses.replace`.
     lookup_s: float = _LOOKUP_S
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """Keep only the fields of `Target` frozen."""
+        base = Target if name in Target.__slots__ else object
+        base.__setattr__(self, name, value)
 
     def _settle_group(self) -> None:
         need, self.need = self.need, None
