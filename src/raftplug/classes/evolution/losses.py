@@ -186,8 +186,8 @@ class LossCheck:
                 doubt = inner.doubt_about(name, had)
                 if doubt is not None:
                     self.obstacles[place_of(owner, name)] = (
-                        f"stored objects lack {owner}.{name}, and {doubt}: give it a default in the class body, or "
-                        "raise the version and assign it in migrate"
+                        f"stored objects lack {owner}.{name}, and {doubt}: raise the version and assign it in "
+                        "migrate, and do not rely on a default in the class body"
                     )
         # For the objects of a plain class, only a default of attrs or a value in the class body can stand in.
         for place in self._added:
@@ -212,7 +212,7 @@ class LossCheck:
         remedy = "raise the version and assign it in migrate"
         # Slots leave no room for a value in the class body, and attrs moves it into the constructor.
         if not hasattr(kind, name_of(place)) and not hasattr(kind, "__attrs_attrs__"):
-            remedy = f"give it a default in the class body, or {remedy}"
+            remedy += ", since a default in the class body stores nothing"
         return f"stored objects lack {place}, which only a new object gets from __init__: {remedy}"
 
     def _check_model(self, owner: str, key: str, values: Mapping[str, Any]) -> None:
