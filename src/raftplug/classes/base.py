@@ -163,7 +163,7 @@ class Replicated(Tracked, metaclass=_Meta):
 
         class Stock(raftplug.Replicated):
             def __init__(self):
-                self.items = {}
+                self.items: dict[str, int] = {}
 
             @raftplug.replicated
             def add(self, name, count=1):

@@ -59,7 +59,7 @@ class CLASS(raftplug.Replicated):
     """Counts by name.  Call it through raftplug.proxy(CLASS, client), or: raftplug propose '["add", "a", 1]'."""
 
     def __init__(self):
-        self.counts = {}
+        self.counts: dict[str, int] = {}
 
     @raftplug.replicated
     def add(self, name: str, number: int = 1) -> int:

@@ -434,9 +434,9 @@ def test_the_rename_in_the_manual_keeps_every_balance(group):
     second = "import raftplug\n" + second.replace("name, amount", "amount, name='a'")
     second += "    def read(self): return self.balance('a')"
     first = re.sub(
-        r"    version = 2\n|        self.accounts = \{\}\n|    def migrate.*\n.*\n.*\n| if logged.*", "", second
+        r"    version = 2\n|        self.accounts: .*\n|    def migrate.*\n.*\n.*\n| if logged.*", "", second
     )
-    third = re.sub(r"        self.balances = .*\n|self.balances if .* else ", "", second).replace("= 2", "= 3")
+    third = re.sub(r"        self.balances: .*\n|self.balances if .* else ", "", second).replace("= 2", "= 3")
     group.start(first)
     for number, (source, upgrades) in enumerate([(second, False), (second, True), (third, False), (third, True)]):
         group.deploy(source, upgrades)
