@@ -7,9 +7,11 @@ import logging
 import os
 import sys
 import traceback
-from contextlib import redirect_stdout
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import asdict
 from itertools import islice
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -21,12 +23,16 @@ from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
 
 if TYPE_CHECKING:
-    from raftplug.client.backup import Backup
+    from raftplug.client.backup import Backup, Progress
+    from raftplug.rehearsal.fields import Field
     from raftplug.rehearsal.plan import Change
     from raftplug.rehearsal.steps import Report
+    from raftplug.rehearsal.timers import MethodTimers
 
 _MOST_SHOWN: Final = 20
 _MOST_OBSTACLES: Final = 100
+_MOST_FIELDS: Final = 1_000
+_PROGRESS_INTERVAL_S: Final = 5
 
 
 class _UserTraceback(logging.Handler):
@@ -66,7 +72,13 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
 
     Loads each group, migrates it, takes a snapshot and loads that again. Of keyed objects it tries every one, and names
     those that fail. For a Replicated class it lists the values that are added, dropped or changed, without secrets.
-    It needs no Redis, writes only to TMPDIR, and never changes FILE; - reads standard input.
+    A dict in which up to 50 text keys differ also gets a line for each key.
+
+    It lists the timers too, the attributes without an annotation, and those that objects read from the class body. It
+    warns of missing fields, and of values and timers' arguments that do not fit their annotations.
+
+    It needs no Redis, and never changes FILE; - reads standard input. It writes only to TMPDIR: allow three times the
+    backup's size there. Progress goes to standard error.
 
     \b
     Exit codes: 0 passed; 1 the code failed; 2 usage error, or an unreadable backup.
@@ -95,7 +107,7 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
             if any(":" in name for name in names.values()):
                 sys.path.append(os.getcwd())
             for each in backups:
-                with output.progress(f"rehearsal of {each.group}") as progress:
+                with _progress(each) as progress:
                     reports.append(rehearse(each, names[each.group], given.get(each.group, {}), progress))
     except (MalformedMessage, StorageError) as error:
         raise InvalidArgument(str(error)) from None
@@ -108,6 +120,27 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
         _show(reports)
     if not is_ok:
         raise click.exceptions.Exit(1)
+
+
+@contextmanager
+def _progress(backup: Backup) -> Iterator[Progress]:
+    """Show a bar in a terminal.  Elsewhere, as in the log of a deployment, print a line every few seconds."""
+    from raftplug.rehearsal.replica import has_keyed_objects
+    from raftplug.storage.interface import PLAIN
+
+    reader = backup.reader()
+    title = f"rehearsal of {backup.group}"
+    unit = "objects" if reader.kind != PLAIN and has_keyed_objects(reader) else "steps"
+    shown_at = monotonic()
+
+    def print_line(done: int, total: int) -> None:
+        nonlocal shown_at
+        if monotonic() - shown_at >= _PROGRESS_INTERVAL_S:
+            shown_at = monotonic()
+            output.note(f"{title}: {done:,} of {total:,} {unit}")
+
+    with output.progress(title, unit) as draw_bar:
+        yield draw_bar if sys.stderr.isatty() else print_line
 
 
 def _plugin_of(backup: Backup) -> str:
@@ -157,28 +190,77 @@ def _show_other_obstacles(report: Report) -> None:
 
 
 def _show_plan(report: Report) -> None:
-    if report.plan is None or ((report.error or report.misfits) and not report.plan):
+    if report.plan is None:
+        return
+    lines = [*_change_lines(report.plan, is_keyed=report.objects is not None), *_unchecked_lines(report)]
+    is_unchanged = not report.plan and not any(each.added or each.cancelled for each in report.timers)
+    verdict = " no differences in the stored values" if is_unchanged and not (report.error or report.misfits) else ""
+    if not lines and not verdict:
         return
     scope = f", without {_counted(report.failed_objects, 'failed object')}" if report.failed_objects else ""
-    click.echo(f"\nPlan for {report.group}{scope}:{'' if report.plan else ' no differences'}")
-    for change in report.plan:
-        for line in _lines(change, is_keyed=report.objects is not None):
-            # Escape what a terminal would interpret, but keep spaces: they may be the difference.
-            click.echo("".join(each if each.isprintable() else ascii(each)[1:-1] for each in line))
+    click.echo(f"\nPlan for {report.group}{scope}:{verdict}")
+    for line in lines:
+        # Escape what a terminal would interpret, but keep spaces: they may be the difference.
+        click.echo("".join(each if each.isprintable() else ascii(each)[1:-1] for each in line))
 
 
-def _lines(change: Change, is_keyed: bool) -> list[str]:
+def _change_lines(plan: list[Change], is_keyed: bool) -> Iterator[str]:
+    from raftplug.rehearsal.plan import RecordChange
+
+    room = _MOST_FIELDS
+    for change in plan:
+        count = _counted(change.values, "value")
+        place = change.example_path
+        if is_keyed:
+            count += f" in {_counted(change.objects, 'object')}"
+            place += f" of {change.example_key!r}"
+        yield f"  {change.kind:8}{change.path}: {count}, {_types_and_sums(change)}"
+        yield f"{'':10}e.g. {place}: {_example(change)}"
+        fields = change.fields if isinstance(change, RecordChange) else []
+        for field in fields[:room]:
+            count = _counted(field.values, "value")
+            yield f"{'':10}{field.path}: {count}, {_types_and_sums(field)}, e.g. {_example(field)}"
+        if len(fields) > room:
+            yield f"{'':10}and {_counted(len(fields) - room, 'more field')}; --json lists them"
+        room = max(0, room - len(fields))
+
+
+def _types_and_sums(change: Change | Field) -> str:
     sides = [side for side in (change.before, change.after) if side is not None]
-    count = _counted(change.values, "value")
-    place = change.example_path
-    if is_keyed:
-        count += f" in {_counted(change.objects, 'object')}"
-        place += f" of {change.example_key!r}"
-    facts = [count, " -> ".join(" | ".join(side.types) for side in sides)]
+    text = " -> ".join(" | ".join(side.types) for side in sides)
     if any(side.sum for side in sides):
-        facts.append("sum " + " -> ".join(side.sum or "none" for side in sides))
-    example = " -> ".join(json.dumps(side.example, ensure_ascii=False) for side in sides)
-    return [f"  {change.kind:8}{change.path}: {', '.join(facts)}", f"{'':10}e.g. {place}: {example}"]
+        text += ", sum " + " -> ".join(side.sum or "none" for side in sides)
+    return text
+
+
+def _example(change: Change | Field) -> str:
+    return " -> ".join(json.dumps(side.example, ensure_ascii=False) for side in (change.before, change.after) if side)
+
+
+def _unchecked_lines(report: Report) -> Iterator[str]:
+    """Yield what the user has to judge, since an edit can make it wrong without changing a stored value."""
+    if report.timers:
+        yield "Timers, which will run the new code with their stored arguments:"
+    for timers in report.timers:
+        yield from _timer_lines(timers, is_keyed=report.objects is not None)
+    for heading, names in [
+        ("Types not checked, for lack of an annotation:", report.unannotated),
+        ("Not stored in some objects, which follow every edit of the default (assign it in migrate):", report.unstored),
+    ]:
+        if names:
+            yield heading
+            yield from (f"  {name}" for name in sorted(names))
+
+
+def _timer_lines(timers: MethodTimers, is_keyed: bool) -> Iterator[str]:
+    others = {"failed": timers.failed, "added by the edit": timers.added, "cancelled by the edit": timers.cancelled}
+    counts = [f"{timers.pending:,} pending", *(f"{count:,} {word}" for word, count in others.items() if count)]
+    scope = f", in {_counted(timers.objects, 'object')}" if is_keyed else ""
+    yield f"  {timers.method}: {', '.join(counts)}{scope}"
+    if timers.example:
+        arguments = [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in timers.example.items()]
+        owner = f" of {timers.example_key!r}" if is_keyed else ""
+        yield f"{'':10}e.g. {timers.method}({', '.join(arguments)}){owner}"
 
 
 def _counted(count: int, noun: str) -> str:

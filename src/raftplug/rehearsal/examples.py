@@ -19,7 +19,7 @@ _SETS: Final = ("~set", "~frozenset")
 _CUT: Final = "..."
 _MOST_ITEMS: Final = 4
 _MOST_LEVELS: Final = 2
-_MOST_CHARACTERS: Final = 80
+MOST_CHARACTERS: Final = 80
 _TYPE_NAMES: Final = {"~decimal": "Decimal", "~uuid": "UUID", "Pairs": "dict", "NoneType": "None", "Secret": "secret"}
 _SHORTEST_PART: Final = 4  # A shorter text or number occurs in many secrets by chance.
 _DIGITS: Final = re.compile(rf"\d{{{_SHORTEST_PART},}}")
@@ -87,10 +87,17 @@ class Examples:
 
     def __init__(self, before: Instance, after: Instance) -> None:
         self._states = before, after
+        self._hidden_keys: dict[str, bool] = {}
 
     def of(self, value: Any) -> Any:
         """Return JSON data of a bounded size."""
         return to_json(self._shortened(value, _MOST_LEVELS))
+
+    def hides_key(self, key: str) -> bool:
+        """Return whether the key of a dict may reveal a secret.  Records repeat their keys, so the answer is kept."""
+        if key not in self._hidden_keys:
+            self._hidden_keys[key] = self.of(key) == HIDDEN
+        return self._hidden_keys[key]
 
     def is_secret(self, scalar: Any) -> bool:
         """Return whether a value that is no container is a secret, equals one, or is a number in a changed one."""
@@ -121,12 +128,12 @@ class Examples:
         text = _text(scalar)
         if type(scalar) in (str, bytes) and text and (self._changed_secrets or self._overlaps_secret(text)):
             return HIDDEN
-        return scalar if len(text) <= _MOST_CHARACTERS else text[:_MOST_CHARACTERS] + _CUT
+        return scalar if len(text) <= MOST_CHARACTERS else text[:MOST_CHARACTERS] + _CUT
 
     def _overlaps_secret(self, text: str) -> bool:
         """Return whether the visible beginning of a text contains a secret, as a URL does, or is a part of one."""
         for secret in map(str.casefold, self._secrets):
-            shown = text[: _MOST_CHARACTERS + len(secret)].casefold()
+            shown = text[: MOST_CHARACTERS + len(secret)].casefold()
             if secret in shown or (len(shown) >= _SHORTEST_PART and shown in secret):
                 return True
         return False
@@ -149,6 +156,11 @@ class Examples:
     def _changed_numbers(self) -> set[str]:
         """The long numbers within changed secrets, as the PIN in "v1:4711"."""
         return {digits.lstrip("0") for secret in self._changed_secrets for digits in _DIGITS.findall(secret)}
+
+
+def with_timers(body: Body) -> Instance:
+    """Return all values of an object as one, since a secret may be only the argument of a timer."""
+    return Instance("", {"attributes": body.subject, "timers": body.timers})
 
 
 def without_secrets(failure: str, state: Instance) -> str:

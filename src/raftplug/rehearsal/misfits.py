@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.tracking.carried import reached
+from raftplug.rehearsal.timers import arguments_in
 from raftplug.typed.kinds import unassigned_fields
 
 
 def misfits_in(state: EvolvingState, has_recorded_types: bool) -> list[str]:
-    """Describe the missing fields.  If the backup does not tell which annotations have changed, also test them all."""
+    """Describe the missing fields, and the arguments of timers that do not fit their parameters.
+
+    If the backup does not tell which annotations of attributes have changed, also test them all.
+    """
     found = [f"stored objects lack {field}: assign it in migrate" for field in sorted(_missing_fields(state))]
+    arguments = {argument.misfit() for argument in arguments_in(state)}
+    remedy = "keep the method's old form until its timers are gone, and give the new form another name"
+    found += [f"in a timer, {text}: {remedy}" for text in sorted(filter(None, arguments))]
     if not has_recorded_types:
         types = state.shaper.code.stored_types
         texts = types.misfits(vars(state.subject), state.timers.table, dict.fromkeys(types.texts, ""))

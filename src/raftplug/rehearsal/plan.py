@@ -2,33 +2,31 @@
 
 Both states are decoded as for an export, so no code of the user takes part.  Fields are matched by name, the items of a
 dict by key, those of a list by position, and those of a set by value.  Differences are totalled by *path*, such as
-`orders[*].price`, so the size of a plan follows the classes and not the data.
+`orders[*].price`, so the size of a plan follows the classes and not the data.  `fields.py` divides such a total
+among the fields of records that are dicts.
 
 The decoded graphs are compared, and not their JSON, which hides a changed secret and writes a Decimal like a str.
 """
 
 from __future__ import annotations
 
-import decimal
 import enum
 import json
 from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from decimal import Decimal
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
-from raftplug.classes.stored.json_forms import HIDDEN, to_json, visible_fields
+from raftplug.classes.stored.json_forms import to_json, visible_fields
 from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
-from raftplug.rehearsal.examples import CONTAINERS, Examples, is_set, type_of, unwrapped
+from raftplug.rehearsal.examples import CONTAINERS, MOST_CHARACTERS, Examples, is_set, type_of, unwrapped
+from raftplug.rehearsal.fields import Field, FieldTotals, Keys
+from raftplug.rehearsal.sides import ABSENT, Side
 
 MOST_PATHS: Final = 1_000
 OTHER_PATHS: Final = "(other paths)"
 _LONGEST_PATH: Final = 200
-_ABSENT: Final = object()
-_NUMBERS: Final = frozenset({"int", "float", "Decimal"})
-_SUMS: Final = decimal.Context(prec=100, traps=[])  # Without traps, an infinity or a NaN shows in the sum.
 
 
 class Kind(enum.StrEnum):
@@ -39,22 +37,7 @@ class Kind(enum.StrEnum):
     CHANGED = "changed"
 
 
-@dataclass(slots=True)
-class Side:
-    """The values that a change concerns, either before it or after it.
-
-    Attributes:
-        types: how many values have each type.
-        sum: of the numbers among them, as decimal text; None if there are none.
-        example: the first value, as shortened JSON data.
-    """
-
-    types: dict[str, int] = field(default_factory=dict)
-    sum: str | None = None
-    example: Any = None
-
-
-@dataclass(slots=True)
+@dataclass
 class Change:
     """The differences of one kind at one path.
 
@@ -75,31 +58,44 @@ class Change:
     values: int = 0
 
 
+@dataclass
+class RecordChange(Change):
+    """A change within dicts that may be records, with its part for each field."""
+
+    fields: list[Field] = field(default_factory=list)
+
+
 class _Place(NamedTuple):
     """Where a value lies in an object.
 
     Attributes:
         path: with `[*]` for any key or position.
-        class_paths: by the name of each enclosing class, the path of its outermost instance.
+        class_paths: by the name of each enclosing class, the path and the keys of its outermost instance.
         parent: the place of the container.
         step: the name of the field, or a tuple of the key or position.
+        keys: those in the path that may be the names of fields.
     """
 
     path: str
-    class_paths: dict[str, str]
+    class_paths: dict[str, tuple[str, Keys]]
     parent: _Place | None = None
     step: str | tuple[Any] = ""
+    keys: Keys = ()
 
-    def child(self, step: str | tuple[Any]) -> _Place:
-        path = self.path + (f".{step}" if isinstance(step, str) else "[*]")
+    def child(self, step: str | tuple[Any], is_field: bool) -> _Place:
+        path = (self.path + (f".{step}" if isinstance(step, str) else "[*]")).removeprefix(".")
+        keys = self.keys
         if len(path) > _LONGEST_PATH:
             path = path[:_LONGEST_PATH] + "..."
-        return _Place(path, self.class_paths, self, step)
+        elif is_field and type(step[0]) is str and len(step[0]) <= MOST_CHARACTERS:
+            keys += ((path.rindex("*"), step[0]),)
+        return _Place(path, self.class_paths, self, step, keys)
 
     def within(self, class_name: str) -> _Place:
         """Return this place as that of an instance.  All nodes of a tree or a chain share the path of the first."""
-        class_paths = {class_name: self.path} | self.class_paths
-        return _Place(class_paths[class_name], class_paths, self.parent, self.step)
+        class_paths = {class_name: (self.path, self.keys)} | self.class_paths
+        path, keys = class_paths[class_name]
+        return _Place(path, class_paths, self.parent, self.step, keys)
 
     def exact_path(self, examples: Examples) -> str:
         path = ""
@@ -120,52 +116,44 @@ class Plan:
 
     def __init__(self) -> None:
         self._changes: dict[tuple[str, Kind], Change] = {}
+        self._totals: dict[tuple[str, Kind], FieldTotals] = {}
 
     def changes(self) -> list[Change]:
         """Return the changes, sorted by path."""
-        return [self._changes[name] for name in sorted(self._changes)]
+        changes = []
+        for name, change in sorted(self._changes.items()):
+            total = self._totals[name].total()
+            change.before = total.before
+            change.after = total.after
+            change.values = total.values
+            fields = self._totals[name].fields(change.path)
+            changes.append(RecordChange(**vars(change), fields=fields) if fields else change)
+        return changes
 
-    def compare(self, key: str | None, before: Instance, after: Instance) -> None:
+    def compare(self, key: str | None, before: Instance, after: Instance, examples: Examples | None = None) -> None:
         """Add the differences of one object."""
-        examples = Examples(before, after)
+        examples = examples or Examples(before, after)
         concerned = set()
         for place, old, new in _differences(before, after):
             kind = _kind(old, new)
-            name = (place.path.removeprefix("."), kind)
+            name = (place.path, kind)
+            keys = place.keys
             if name not in self._changes and len(self._changes) >= MOST_PATHS:
                 name = (OTHER_PATHS, kind)
+                keys = ()
             if name not in self._changes:
                 self._changes[name] = Change(*name, key, place.exact_path(examples), before=None, after=None)
-            change = self._changes[name]
-            is_secret = Secret in (type(old), type(new))
-            change.before = _counted(change.before, old, examples, is_secret)
-            change.after = _counted(change.after, new, examples, is_secret)
-            change.values += 1
+                self._totals[name] = FieldTotals()
+            self._totals[name].add(keys, old, new, examples, is_secret=Secret in (type(old), type(new)))
             concerned.add(name)
         for name in concerned:
             self._changes[name].objects += 1
 
 
 def _kind(old: Any, new: Any) -> Kind:
-    if old is _ABSENT:
+    if old is ABSENT:
         return Kind.ADDED
-    return Kind.DROPPED if new is _ABSENT else Kind.CHANGED
-
-
-def _counted(side: Side | None, value: Any, examples: Examples, is_secret: bool) -> Side | None:
-    """Add a value to a side, which the first value creates."""
-    if value is _ABSENT:
-        return None
-    if side is None:
-        side = Side(example=HIDDEN if is_secret else examples.of(value))
-    name = type_of(value)
-    side.types[name] = side.types.get(name, 0) + 1
-    if name in _NUMBERS and type(value) is not Instance and not is_secret:
-        if side.sum == HIDDEN or examples.is_secret(value):  # To leave out only this one would give a wrong sum.
-            side.sum = HIDDEN
-        else:
-            side.sum = str(_SUMS.add(Decimal(side.sum or 0), Decimal(str(to_json(value)))))
-    return side
+    return Kind.DROPPED if new is ABSENT else Kind.CHANGED
 
 
 def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, Any, Any]]:
@@ -176,7 +164,7 @@ def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, An
     """
     pending: deque[tuple[_Place, Any, Any, bool]] = deque([(_Place("", {}), before, after, False)])
     # An added value may refer back to the object, which is not added for that.
-    pairs = {(id(before), id(after)), (id(before), id(_ABSENT)), (id(_ABSENT), id(after))}
+    pairs = {(id(before), id(after)), (id(before), id(ABSENT)), (id(ABSENT), id(after))}
     matched = {id(before), id(after)}
     while pending:
         place, old_container, new_container, is_unordered = pending.popleft()
@@ -184,18 +172,19 @@ def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, An
             if type(container) is Instance:
                 place = place.within(container.class_name)
                 break
+        is_record = _may_be_record(place, old_container) or _may_be_record(place, new_container)
         pair_up = _members if is_unordered and type(old_container) is type(new_container) else _items
         for step, old, new in pair_up(old_container, new_container):
             old_content = _content(old)
             new_content = _content(new)
-            if old_content is _ABSENT and new_content is _ABSENT:
-                if old is _ABSENT or new is _ABSENT or _signature(old) != _signature(new):
-                    yield place.child(step), old, new
+            if old_content is ABSENT and new_content is ABSENT:
+                if old is ABSENT or new is ABSENT or _signature(old) != _signature(new):
+                    yield place.child(step, is_record), old, new
                 continue
-            child = place.child(step)
+            child = place.child(step, is_record)
             if type(old_content) is not type(new_content):
                 yield child, old, new
-                entered = [] if Secret in (type(old), type(new)) else [(old_content, _ABSENT), (_ABSENT, new_content)]
+                entered = [] if Secret in (type(old), type(new)) else [(old_content, ABSENT), (ABSENT, new_content)]
             elif (id(old_content), id(new_content)) in pairs:
                 continue
             elif id(old_content) in matched and id(new_content) in matched:
@@ -213,25 +202,33 @@ def _differences(before: Instance, after: Instance) -> Iterator[tuple[_Place, An
                     pending.append((child, first, second, is_set(old) or is_set(new)))
 
 
+def _may_be_record(place: _Place, container: Any) -> bool:
+    """Return whether a container is a dict, and no attribute that holds only records, such as orders by their ids."""
+    if type(container) is not Pairs:
+        return False
+    is_attribute = isinstance(place.step, str)
+    return not (is_attribute and all(type(unwrapped(item)) in (Pairs, Instance) for _, item in container.items))
+
+
 def _content(value: Any) -> Any:
-    """Return the container that a value is stored as, or else `_ABSENT`."""
+    """Return the container that a value is stored as, or else `ABSENT`."""
     value = unwrapped(value)
-    return value if type(value) in CONTAINERS else _ABSENT
+    return value if type(value) in CONTAINERS else ABSENT
 
 
 def _items(old: Any, new: Any) -> Iterator[tuple[str | tuple[Any], Any, Any]]:
     """Yield the step to each item of two containers of one kind, with its values.  Either may be absent."""
     if list in (type(old), type(new)):
-        lists = [() if each is _ABSENT else each for each in (old, new)]
-        for position, (old_item, new_item) in enumerate(zip_longest(*lists, fillvalue=_ABSENT)):
+        lists = [() if each is ABSENT else each for each in (old, new)]
+        for position, (old_item, new_item) in enumerate(zip_longest(*lists, fillvalue=ABSENT)):
             yield (position,), old_item, new_item
         return
     unmatched = {name: (step, item) for name, step, item in _named_items(new)}
     for name, step, old_item in _named_items(old):
-        _, new_item = unmatched.pop(name, (step, _ABSENT))
+        _, new_item = unmatched.pop(name, (step, ABSENT))
         yield step, old_item, new_item
     for step, new_item in unmatched.values():
-        yield step, _ABSENT, new_item
+        yield step, ABSENT, new_item
 
 
 def _members(old: list[Any], new: list[Any]) -> Iterator[tuple[str | tuple[Any], Any, Any]]:
@@ -240,9 +237,9 @@ def _members(old: list[Any], new: list[Any]) -> Iterator[tuple[str | tuple[Any],
     added = []
     as_dicts = [Pairs([(member, member) for member in members]) for members in (old, new)]
     for step, old_member, new_member in _items(*as_dicts):
-        if new_member is _ABSENT:
+        if new_member is ABSENT:
             dropped.append(old_member)
-        elif old_member is _ABSENT:
+        elif old_member is ABSENT:
             added.append(new_member)
         else:
             yield step, old_member, new_member
@@ -250,8 +247,8 @@ def _members(old: list[Any], new: list[Any]) -> Iterator[tuple[str | tuple[Any],
     if len(dropped) == len(old) == len(new) and all(type(unwrapped(member)) is Instance for member in old):
         yield from (((before,), before, after) for before, after in zip(old, new, strict=True))
     else:
-        yield from (((member,), member, _ABSENT) for member in dropped)
-        yield from (((member,), _ABSENT, member) for member in added)
+        yield from (((member,), member, ABSENT) for member in dropped)
+        yield from (((member,), ABSENT, member) for member in added)
 
 
 def _named_items(container: Any) -> Iterator[tuple[Any, str | tuple[Any], Any]]:

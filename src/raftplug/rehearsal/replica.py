@@ -80,7 +80,7 @@ class LocalReplica:
         self._backup = backup
         if isinstance(machine, str):
             machine = default().machine_factory(machine)
-        elif isinstance(machine, type) and issubclass(machine, Replicated) and _is_keyed(backup.reader()):
+        elif isinstance(machine, type) and issubclass(machine, Replicated) and has_keyed_objects(backup.reader()):
             machine = keyed(machine)
         if options:
             machine_factory.require_options(machine, "the state machine")
@@ -161,7 +161,8 @@ class LocalReplica:
         return self.machine.digest() if self.applier.abilities.has_digest else None
 
 
-def _is_keyed(reader: Reader) -> bool:
+def has_keyed_objects(reader: Reader) -> bool:
+    """Return whether a snapshot is that of keyed objects."""
     head = Frames(reader.stream()).head
     return head is not None and "objects" in codec.decode(head)
 

@@ -14,16 +14,19 @@ from raftplug._machine.adapters import MigrationFailed, subject_of
 from raftplug.classes import calls
 from raftplug.classes.evolution.history import recorded_types
 from raftplug.classes.evolution.undeclared import SUPERSEDED
+from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.stored.contents import Contents, StoredObject, object_in_plain_data
-from raftplug.classes.stored.values import Instance
+from raftplug.classes.stored.values import Body
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidTransition, MachineFailed, RaftplugError
-from raftplug.rehearsal.examples import EnumDecoder, without_secrets
+from raftplug.rehearsal.examples import EnumDecoder, Examples, with_timers, without_secrets
 from raftplug.rehearsal.misfits import misfits_in
 from raftplug.rehearsal.plan import Change, Plan
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
+from raftplug.rehearsal.timers import MethodTimers, TimerTotals
+from raftplug.rehearsal.unchecked import unannotated_in, unstored_in
 from raftplug.storage.interface import PLAIN
 from raftplug.storage.snapshot_format import Reader
 from raftplug.wire.description import MachineName
@@ -52,6 +55,9 @@ class Report:
         obstacles: each reason for a failure, and how many objects or messages have it.
         misfits: what a node accepts although it does not fit the code, and how many objects have it.
         plan: what changes in the objects that have passed; None if the values could not be compared.
+        timers: those of these objects, by method.
+        unannotated: the stored values whose types were not checked, and how many objects have each.
+        unstored: the attributes that stored objects read from the class body, and how many objects have each.
     """
 
     group: str
@@ -67,18 +73,13 @@ class Report:
     obstacles: dict[str, int] = field(default_factory=dict)
     misfits: dict[str, int] = field(default_factory=dict)
     plan: list[Change] | None = None
-
-    def add_misfits(self, texts: list[str]) -> None:
-        """Count the misfits of one object."""
-        for text in texts:
-            self.misfits[text] = self.misfits.get(text, 0) + 1
+    timers: list[MethodTimers] = field(default_factory=list)
+    unannotated: dict[str, int] = field(default_factory=dict)
+    unstored: dict[str, int] = field(default_factory=dict)
 
     def add_obstacles(self, error: BaseException) -> None:
         """Count each finding of a refusal, or else the error itself."""
-        for text in _findings(error) or [str(error)]:
-            has_room = text in self.obstacles or len(self.obstacles) < _MOST_NAMED
-            name = text if has_room else "(other obstacles)"
-            self.obstacles[name] = self.obstacles.get(name, 0) + 1
+        _count(self.obstacles, _findings(error) or [str(error)], "(other obstacles)")
 
     def fail(self, text: str) -> None:
         """Keep the first error, since a rehearsal goes on to find the other obstacles."""
@@ -88,6 +89,38 @@ class Report:
         """Note the next step, unless one has failed."""
         if self.error is None:
             self.step = step
+
+
+class _Comparison:
+    """Fills a report with what the edit does to each object that has passed."""
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+        self._plan = Plan()
+        self._timers = TimerTotals()
+
+    def add(self, key: str | None, before: Body, after: Body, state: EvolvingState, has_recorded_types: bool) -> None:
+        """Compare one object.  `after` is the stored form of `state`."""
+        report = self._report
+        examples = Examples(with_timers(before), with_timers(after))
+        self._plan.compare(key, before.subject, after.subject, examples)
+        self._timers.add(key, before, after, state, examples)
+        _count(report.misfits, misfits_in(state, has_recorded_types))
+        _count(report.unannotated, sorted(unannotated_in(state, after, examples)))
+        _count(report.unstored, sorted(unstored_in(state, after)))
+
+    def finish(self) -> None:
+        """Put the totals into the report."""
+        self._report.plan = self._plan.changes()
+        self._report.timers = self._timers.methods()
+
+
+def _count(counts: dict[str, int], texts: Iterable[str], others: str = "(others)") -> None:
+    """Count texts.  Those for which there is no room count as `others`."""
+    for text in texts:
+        has_room = text in counts or len(counts) < _MOST_NAMED
+        name = text if has_room else others
+        counts[name] = counts.get(name, 0) + 1
 
 
 def _findings(error: BaseException | None) -> list[str]:
@@ -100,7 +133,10 @@ def _findings(error: BaseException | None) -> list[str]:
 
 
 def rehearse(backup: Backup, name: str, options: Mapping[str, Any], progress: Progress) -> Report:
-    """Try the installed state machine of that name, or MODULE:NAME.  `progress` estimates the bytes done."""
+    """Try the installed state machine of that name, or MODULE:NAME.
+
+    `progress` counts the keyed objects, or for any other machine the steps.
+    """
     report = Report(backup.group, name)
     try:
         with tempfile.TemporaryFile() as file, explained():
@@ -109,15 +145,23 @@ def rehearse(backup: Backup, name: str, options: Mapping[str, Any], progress: Pr
             if converted is None:
                 return report
             saved, digest = converted
-            report.begin(Step.RELOAD)
+            _begin(Step.RELOAD, report, progress)
             with closing(LocalReplica(machine, backup, options)) as replica:
                 replica.load(saved)
                 if replica.digest() != digest:
                     raise MachineFailed("the state has another digest after its snapshot is loaded")
+            if report.objects is None:
+                progress(len(Step), len(Step))
     except MachineFailed as error:
         report.fail(str(error))
         report.add_obstacles(error)
     return report
+
+
+def _begin(step: Step, report: Report, progress: Progress) -> None:
+    report.begin(step)
+    if report.objects is None:
+        progress(list(Step).index(step), len(Step))
 
 
 def _convert(
@@ -134,7 +178,9 @@ def _convert(
         if isinstance(replica.machine, ReplicatedMachine):
             _try_messages(replica.machine, report)
         is_keyed = isinstance(replica.machine, InspectedMachine)
-        if report.from_version != report.to_version or not is_keyed:
+        if not is_keyed:
+            _begin(Step.MIGRATE, report, progress)
+        elif report.from_version != report.to_version:
             report.begin(Step.MIGRATE)
         if is_keyed:
             _try_objects(replica, backup, report, progress)
@@ -147,33 +193,33 @@ def _convert(
         except MigrationFailed as error:
             if not is_single:
                 raise
-            raise MigrationFailed(without_secrets(str(error), next(_states(backup.reader())))) from None
-        report.begin(Step.SNAPSHOT)
+            raise MigrationFailed(without_secrets(str(error), next(_states(backup.reader())).subject)) from None
+        _begin(Step.SNAPSHOT, report, progress)
         saved = replica.save(file)
         if is_single:
-            report.add_misfits(misfits_in(replica.machine.state, has_recorded_types))
-            plan = Plan()
-            plan.compare(None, next(_states(backup.reader())), _state_in(replica.machine.state.capture()))
-            report.plan = plan.changes()
+            state = replica.machine.state
+            comparison = _Comparison(report)
+            comparison.add(None, next(_states(backup.reader())), _state_in(state.capture()), state, has_recorded_types)
+            comparison.finish()
         return saved, replica.digest()
 
 
-def _states(reader: Reader) -> Iterator[Instance]:
+def _states(reader: Reader) -> Iterator[Body]:
     """Yield the stored objects of a group, in the order of their keys."""
     if reader.kind == PLAIN:
-        yield object_in_plain_data(reader.data()).body.subject
+        yield object_in_plain_data(reader.data()).body
         return
     for stored in Contents(reader.stream(), EnumDecoder).objects():
-        yield stored.without_superseded().body.subject
+        yield stored.without_superseded().body
 
 
-def _state_in(pieces: Iterable[bytes]) -> Instance:
+def _state_in(pieces: Iterable[bytes]) -> Body:
     """Decode the snapshot of one object."""
     decoder = EnumDecoder(pieces)
     header = decoder.header()
     superseded = frozenset(header["interface"].get(SUPERSEDED, ()))
     stored = StoredObject(None, header["version"], decoder.next_body(), superseded=superseded)
-    return stored.without_superseded().body.subject
+    return stored.without_superseded().body
 
 
 def _try_messages(machine: ReplicatedMachine, report: Report) -> None:
@@ -188,23 +234,21 @@ def _try_messages(machine: ReplicatedMachine, report: Report) -> None:
 def _try_objects(replica: LocalReplica, backup: Backup, report: Report, progress: Progress) -> None:
     machine = replica.machine
     at = replica.next_entry()
-    size = backup.snapshot.size
     count = report.objects = machine.query({calls.COUNT: None})
-    plan = Plan()
+    comparison = _Comparison(report)
     for number, (key, before) in enumerate(zip(machine.keys(), _states(backup.reader()), strict=True), 1):
         try:
             with explained():
                 pieces = machine.rehearse(key, at)
         except MachineFailed as error:
-            text = without_secrets(str(error), before)
+            text = without_secrets(str(error), before.subject)
             report.add_obstacles(error if text == str(error) else MachineFailed(text))
             report.failed_objects += 1
             if report.failed_objects <= _MOST_NAMED:
                 report.failures[key] = text
         else:
-            report.add_misfits(misfits_in(machine.state, machine.has_recorded_types()))
-            plan.compare(key, before, _state_in(pieces))
-        progress(size * number // count, size)
-    report.plan = plan.changes()
+            comparison.add(key, before, _state_in(pieces), machine.state, machine.has_recorded_types())
+        progress(number, count)
+    comparison.finish()
     if report.failed_objects:
         report.fail(f"{report.failed_objects:,} of {count:,} objects failed")

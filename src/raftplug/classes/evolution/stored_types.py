@@ -102,6 +102,19 @@ class StoredTypes:
                     yield place, fields[name_of(place)]
 
 
+def can_be_checked(annotation: Any) -> bool:
+    """Return whether any value could fail to fit an annotation."""
+    return all(kind not in (Any, object) for kind, _ in _alternatives(annotation))
+
+
+def describe_misfit(title: str, annotation: Any, value: Any, allows_none: bool) -> str | None:
+    """Describe a stored value that does not fit the annotation of what `title` names; None if it fits."""
+    misfit = _Fit(allows_none, allows_enum_values=False).misfit(value, annotation, _DEPTH)
+    if misfit is None:
+        return None
+    return f"{title} is annotated as {_text(annotation)}, which a stored {misfit} does not fit"
+
+
 class _Fit:
     """Compares values with annotations.  The fields of an object are places of their own, so it enters no object."""
 

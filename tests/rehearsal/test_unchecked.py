@@ -1,0 +1,196 @@
+"""A plan shows timers and the fields of dicts, and names what it has not checked."""
+
+import itertools
+import json
+import random
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pydantic
+import pytest
+from click.testing import CliRunner
+
+import raftplug
+from raftplug import logged
+from raftplug.classes.stored.values import Instance, Pairs, Secret
+from raftplug.cli import main
+from raftplug.rehearsal.fields import MOST_KEYS
+from raftplug.rehearsal.plan import Plan
+from raftplug.testing import VirtualCluster
+
+
+class Invoice:
+    vat: int = 19
+
+    def __init__(self, net: int):
+        self.net = net
+        self.note = ""
+        self.version: int = 0
+        if not net:
+            self.vat = 0
+
+
+class Card(raftplug.Replicated):
+    def expire(self, days: int, *reasons: str, by=None):
+        pass
+
+
+class Shop(raftplug.Replicated):
+    types = raftplug.Types(Invoice, Card)
+
+    def __init__(self):
+        self.status = "active"
+        self.history: list[dict] = []
+        self.invoices: list[Invoice] = []
+        self.cards: list[Card] = []
+        self.timer: int = 0
+
+    @raftplug.replicated
+    def hold(self):
+        self.history.append({"at": 1, "amount": 30})
+        self.invoices.append(Invoice(30))
+        self.invoices[0].version += 1
+        self.cards.append(Card())
+        self.timer = logged.call_later(900, self.release, Decimal(30))
+        logged.call_at(datetime(2999, 1, 1, tzinfo=UTC), self.cards[0].expire, 3, "old", by="me")
+        logged.call_later(900, self._log_in, pydantic.SecretStr("hunter2"), "me:hunter2@host", pin="sesame")
+        logged.call_later(0, self._fail)
+
+    @raftplug.replicated
+    def release(self, amount: "Decimal"):
+        pass
+
+    def _log_in(self, password: pydantic.SecretStr, url: str, pin: str):
+        pass
+
+    def _fail(self):
+        raise ValueError
+
+
+class InCents(Shop):
+    version = 2
+
+    def migrate(self, old_version):
+        for line in self.history:
+            line.update(at=1000, amount=0)
+
+    @raftplug.replicated
+    def release(self, cents: "int"):
+        pass
+
+    def _log_in(self, password: pydantic.SecretStr, url: str, pin: pydantic.SecretStr):
+        pass
+
+
+class Rescheduled(Shop):
+    version = 2
+
+    def migrate(self, old_version):
+        logged.cancel(self.timer)
+        logged.call_later(5, self.release, Decimal(1))
+
+
+@pytest.fixture(scope="module", params=["single", "keyed"])
+def rehearse(request, tmp_path_factory):
+    path = tmp_path_factory.mktemp("plan") / "backup"
+    is_keyed = request.param == "keyed"
+    with VirtualCluster(raftplug.keyed(Shop) if is_keyed else Shop) as cluster:
+        for key in "aab":
+            cluster.client.propose({"key": key, "call": ["hold"]} if is_keyed else ["hold"])
+        cluster.sleep(1)
+        cluster.client.backup(path)
+
+    def run(name):
+        command = ["rehearse", str(path), "--machine", f"{__name__}:{name}"]
+        shown = CliRunner().invoke(main, command)
+        assert shown.exit_code == 0, shown.output
+        (report,) = json.loads(CliRunner().invoke(main, [*command, "--json"]).stdout)["groups"]
+        return shown.stdout + shown.stderr, report
+
+    return run
+
+
+def test_timers_are_counted_by_method_with_an_example(rehearse):
+    text, report = rehearse("Shop")
+    counts = {each["method"]: (each["pending"], each["failed"]) for each in report["timers"]}
+    assert counts == {"Card.expire": (3, 0), "_fail": (0, 3), "_log_in": (3, 0), "release": (3, 0)}
+    assert {each["objects"] for each in report["timers"]} == {report["objects"] or 1}
+    assert 'release(amount="30")' in text and 'Card.expire(days=3, 1="old", by="me")' in text
+    assert "no differences" in text and not report["misfits"]
+
+
+def test_an_argument_of_a_timer_that_does_not_fit_is_a_warning(rehearse):
+    text, _ = rehearse("InCents")
+    assert "passed with 2 WARNINGS" in text
+    assert "InCents.release(cents) is annotated as int, which a stored Decimal does not fit" in text
+
+
+def test_a_timer_shows_no_secret(rehearse):
+    shown = repr(rehearse("InCents"))
+    assert "_log_in(password=" in shown and "hunter2" not in shown and "sesame" not in shown
+
+
+def test_a_replaced_timer_is_a_difference(rehearse):
+    text, report = rehearse("Rescheduled")
+    count = report["objects"] or 1
+    assert f"release: 3 pending, {count} added by the edit, {count} cancelled by the edit" in text
+    assert "no differences" not in text
+
+
+def test_values_without_an_annotation_or_outside_the_state_are_named(rehearse):
+    text, report = rehearse("Shop")
+    assert list(report["unannotated"]) == ["Card.expire(by)", "Invoice.note", "Shop.history[*]", "Shop.status"]
+    assert report["unstored"] == {"Invoice.vat": report["objects"] or 1}
+    assert all(name in text for name in [*report["unannotated"], "Invoice.vat"])
+
+
+def test_each_field_of_a_dict_has_a_line_beside_the_total(rehearse):
+    text, report = rehearse("InCents")
+    assert 'history[*]["amount"]: 3 values, int -> int, sum 90 -> 0' in text
+    (change,) = report["plan"]
+    assert (change["path"], change["values"], change["before"]["sum"]) == ("history[*][*]", 6, "93")
+    assert [field["after"]["sum"] for field in change["fields"]] == ["0", "3000"]
+
+
+@pytest.mark.parametrize("seconds", [0, 60])
+def test_only_a_long_rehearsal_shows_progress_without_a_terminal(rehearse, monkeypatch, seconds):
+    monkeypatch.setattr("raftplug.cli.rehearse.monotonic", itertools.count(step=seconds).__next__)
+    text, report = rehearse("Shop")
+    assert (("1 of 2 objects" if report["objects"] else "1 of 4 steps") in text) == bool(seconds)
+
+
+def stored(value):
+    if type(value) is dict:
+        return Pairs([(key, stored(item)) for key, item in value.items()])
+    return [*map(stored, value)] if type(value) is list else value
+
+
+def fields_of(*objects):
+    """Return the sum of each field, for objects that have gained these values."""
+    plan = Plan()
+    for value in objects:
+        plan.compare(None, Instance("", {}), Instance("", {"a": stored(value)}))
+    fields = [field for change in plan.changes() for field in getattr(change, "fields", ())]
+    return {field.path: int(field.after.sum) for field in fields if field.after.sum}
+
+
+def test_the_keys_of_a_table_are_no_fields():
+    names = [f"name{number}" for number in range(MOST_KEYS + 1)]
+    assert fields_of(dict.fromkeys(names, 1)) == {}
+    assert fields_of({"o1": {"net": 1}, "o2": {"net": 2}}) == {'a[*]["net"]': 3}
+    assert fields_of(*({name: [{"net": 1}]} for name in names)) == {'a[*][*]["net"]': len(names)}
+    assert fields_of([{"net": {"c": 1}, "tax": {"c": 2}}]) == {'a[*]["net"]["c"]': 1, 'a[*]["tax"]["c"]': 2}
+
+
+def test_a_key_that_is_a_secret_in_any_object_is_hidden():
+    found = fields_of({"hunter2": 1}, {"hunter2": 1, "pin": Secret("hunter2")})
+    assert list(found.values()) == [2] and "hunter2" not in repr(found)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_fields_are_bounded_and_account_for_every_number(seed):
+    rng = random.Random(seed)
+    widths = [rng.choice([2, 30, 90]), rng.choice([2, 30, 90]), 3]
+    keys = [[str(rng.randrange(width)) for width in widths] for _ in range(400)]
+    found = fields_of([{first: {second: {third: 1}}} for first, second, third in keys])
+    assert sum(found.values()) == 400 and 3 <= len(found) <= 200
