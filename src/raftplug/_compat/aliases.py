@@ -30,6 +30,7 @@ _FOLDERS: Final = {
     ("classes.ledger", "classes.ledger"): "marks=request_fingerprints receipts=idempotency_records",
     ("classes.ledger", "classes"): "workers",
     ("cli", ""): "file_limit=system",
+    ("cli", "client"): "config_paths",
     ("client", "_compat"): "deprecated_loop",
     ("node", "node"): "gathering=request_batcher",
     ("node", "node.monitoring"): "events health measurements overview",
