@@ -86,6 +86,7 @@ class Counter(raftplug.Replicated):
         return self.total
 
 
+@pytest.mark.slow
 def test_a_client_that_restarts_and_skips_numbers_writes_on():
     with VirtualCluster(Counter, settings=raftplug.Settings(max_session_bytes=4_000)) as cluster:
         for first in (1, 41, 81):

@@ -181,6 +181,8 @@ def test_imports_point_down_only() -> None:
             assert place.get(room, -1) < place.get(own, 0), f"{own} imports {room}, which is not below it"
 
 
+@pytest.mark.slow
+@pytest.mark.every_commit
 def test_the_client_imports_nothing_of_a_node_or_a_replica() -> None:
     """Neither directly nor through another module."""
     files = _files()

@@ -401,6 +401,7 @@ def test_a_key_is_rotated_while_the_cluster_works(start: Start, connect: Callabl
         connect(OLD).read(None, timeout=30)
 
 
+@pytest.mark.slow
 def test_a_client_that_has_not_the_key_is_told_at_once(
     start: Start, connect: Callable[..., raftplug.Client], valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

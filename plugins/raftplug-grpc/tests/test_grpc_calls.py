@@ -46,6 +46,7 @@ def watching(etcd, metadata=(), **create):
         requests.put(None)
 
 
+@pytest.mark.slow
 def test_a_watch_with_a_flood_of_filters_is_refused(etcd):
     request = rpc.WatchRequest(create_request={"key": b"w", "filters": [0] * 100_000})
     with pytest.raises(grpc.RpcError, match="more than 10,000"):

@@ -119,6 +119,7 @@ def test_the_queues_own_errors_were_not_executed(kind):
     assert was_executed(error) is False and str(error) == "why"
 
 
+@pytest.mark.slow
 def test_a_queue_ends_by_x_expires_or_by_deletion(connection, jobs):
     for name, expires in ((jobs.tube, None), ("brief", None), ("brief", 0.05), ("name.dq2", None)):
         Queue(name, Exchange("orders"), name, expires=expires)(connection).declare()

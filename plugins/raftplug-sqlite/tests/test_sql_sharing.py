@@ -66,6 +66,7 @@ def test_a_pool_replaces_its_connections_after_a_restore_and_after_its_undoing(t
         engine.dispose()
 
 
+@pytest.mark.slow
 def test_a_new_connection_to_a_node_has_its_rotated_key(tmp_path):
     groups, old, new = {"default": "sqlite"}, "a" * 16, "b" * 16
     with (
