@@ -20,6 +20,7 @@ from raftplug.errors import InvalidArgument, ReadOnlyState, Stale, TooLarge, Una
 from raftplug.testing import ThreeNodes, VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.children import in_child
+from support.shapes import Single
 
 IDS = ["n1", "n2", "n3"]
 
@@ -465,20 +466,47 @@ def test_defaults_are_shown_only_until_the_group_first_answers(kind, cluster, st
 
 
 @both
-def test_with_defaults_the_first_look_up_loads_the_stored_value(kind, cluster, store, client):
-    options = with_default(kind, b"0")
+def test_a_first_look_up_in_an_outage_has_the_last_stored_value(kind, cluster, store, client):
+    options = {"max_age": None, **with_default(kind, b"0")}
     mirrors = [kind.mirror(client, **options), cluster.run(kind.mirror_async(client, **options))]
-    assert all("is not loaded yet" in repr(each) for each in mirrors)
-    cluster.sleep(3)
-    assert not client.reads
-    assert [kind.value(each) for each in mirrors] == [b"1", b"1"]
+    store.put(b"a", b"2")
+    cluster.sleep(1)
+    cluster._hub.drop = lambda *_: True
+    assert [kind.value(each) for each in mirrors] == [b"2", b"2"]
+
+
+@both
+def test_a_start_in_an_outage_neither_raises_nor_blocks_a_look_up(kind, cluster, store, client):
+    async def start():
+        mirror = await kind.mirror_async(client, **with_default(kind, b"0"))
+        before = client._clock.boottime()
+        assert kind.value(mirror) == b"0" and client._clock.boottime() - before < 0.01
+        assert await mirror.load_async() is mirror
+
+    cluster._hub.drop = lambda *_: True
+    cluster.run(start())
+
+
+@pytest.mark.slow
+@pytest.mark.server
+def test_a_mirror_with_defaults_names_a_mistake_with_tls(tmp_path, caplog):
+    with Single(tmp_path, "tls") as shape:
+        bare = shape.url.partition("?")[0]
+        for url, cause in [
+            (bare, "not trusted"),
+            (f"{bare}?ssl_ca_certs={tmp_path}/absent.pem", "absent.pem"),
+            (bare.replace("rediss:", "redis:"), "rediss://"),
+        ]:
+            caplog.clear()
+            with Client(url) as client, KV(client).mirror(b"a", defaults={}):
+                assert any("shows its defaults" in line and cause in line for line in caplog.messages)
 
 
 def test_defaults_stand_in_for_keys_that_the_dict_lacks(cluster, store):
     flags = DistributedDict(cluster.client, "flags/")
     mirror = flags.mirror(defaults={"beta": False, "users": []})
     flags["beta"] = True
-    assert mirror.copy() == {"beta": True, "users": []}
+    assert mirror.refresh().copy() == {"beta": True, "users": []}
     del flags["beta"]
     assert mirror.refresh().copy() == {"beta": False, "users": []} and not flags
     with pytest.raises(ReadOnlyState):
@@ -496,7 +524,8 @@ def test_defaults_stand_in_for_keys_that_the_dict_lacks(cluster, store):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_mirror_with_defaults_is_loaded_in_a_forked_child(no_fakeredis):
     def child():
-        assert mirror.refresh()["beta"] is True
+        flags["beta"] = "after the fork"
+        assert mirror["beta"] == "after the fork"
 
     with EmbeddedServer(real=True) as server, ThreeNodes(Machine, url=server.url) as three:
         flags = DistributedDict(three.client, "flags/")

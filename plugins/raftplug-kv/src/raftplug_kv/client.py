@@ -404,14 +404,14 @@ class KV(_Calls, FormerMachine):
             max_age: the age in seconds beyond which look-ups raise Stale; at least 0.1, or None for no limit.
             max_bytes: the size beyond which they raise TooLarge.  Each key counts with its value, plus 128 bytes.
             defaults: the values of keys that the store lacks, and all that the mirror shows until it is loaded.  The
-                call then returns at once.  The first look-up starts the load, and waits for up to 2 seconds.
+                call then waits for up to 2 seconds, and an outage raises nothing.
 
         Raises:
             Unavailable: the keys were not loaded within the timeout of this `KV`.
             TooLarge: they exceed `max_bytes`.
         """
         made = self._mirror(prefix, max_age, max_bytes, defaults)
-        return made.refresh(self._timeout) if defaults is None else made
+        return made.load(self._timeout)
 
     def scan(self, prefix: bytes = b"", revision: int = 0) -> Iterator[KeyValue]:
         """Iterate over all keys that begin with `prefix`, at one revision, reading them in pages.
@@ -515,7 +515,7 @@ class AsyncKV(_Calls):
     ) -> MirroredPrefix[bytes, bytes]:
         """As `KV.mirror`.  Look-ups in the result need no `await`."""
         made = self._mirror(prefix, max_age, max_bytes, defaults)
-        return await made.refresh_async(self._timeout) if defaults is None else made
+        return await made.load_async(self._timeout)
 
     async def scan(self, prefix: bytes = b"", revision: int = 0) -> AsyncIterator[KeyValue]:
         """As `KV.scan`, for `async for`."""

@@ -211,7 +211,7 @@ class DistributedDict(MutableMapping[str, Any]):
         made: MirroredPrefix[str, Any] = MirroredPrefix(
             self._client, self._prefix.decode(), max_age, max_bytes, self._mirrored, defaults
         )
-        return made.refresh(self._timeout) if defaults is None else made
+        return made.load(self._timeout)
 
     def _mirrored(self, client: Client, rows: list[Row], timeout: float) -> list[tuple[str, Any]]:
         # Here, since the group may be away when the mirror is made.  The values are right without the record.

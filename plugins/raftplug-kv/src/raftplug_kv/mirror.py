@@ -187,7 +187,7 @@ class MirroredPrefix(Mirror[PrefixSnapshot[K, V]], Mapping[K, V]):
     bypass an object's methods, as those of `heapq` do, are not stopped.
 
     In a forked child, look-ups block for up to 5 s if the mirror is too old at its first use; with asyncio, await
-    `refresh_async()` first.  The mirror does not follow a restore if its client was given an open transport.
+    `load_async()` first.  The mirror does not follow a restore if its client was given an open transport.
     """
 
     def __init__(

@@ -15,6 +15,7 @@ from raftplug._util.foreign import is_interrupt, short
 from raftplug.arguments import seconds
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MIRRORED
+from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, Stale, Unavailable
 from raftplug.kit.mirror.follower import Follower, Source
@@ -24,7 +25,7 @@ S = TypeVar("S")
 _logger = logging.getLogger("raftplug")
 _LEAST_AGE_S: Final = 0.1
 _RESUME_S: Final = 5.0  # How long look-ups wait for the first update after a fork.
-_FIRST_LOAD_S: Final = 2.0  # How long they wait for the first load before they show the defaults.
+_FIRST_LOAD_S: Final = 2.0  # How long each process waits for the group if the mirror has defaults.
 
 
 def read_only(value: S) -> S:
@@ -42,8 +43,7 @@ class Mirror(Generic[S]):
         source: reads the state.
         name: what is mirrored, for messages.
         max_age: the age in seconds beyond which look-ups raise Stale; at least 0.1, or None for no limit.
-        defaults: what look-ups get until the first load, which the first of them starts.  Without defaults, call
-            `refresh` first.
+        defaults: what look-ups get until the group first answers.  With or without them, call `load` first.
     """
 
     def __init__(
@@ -53,8 +53,10 @@ class Mirror(Generic[S]):
         if limit is not None and limit < _LEAST_AGE_S:
             raise InvalidArgument(f"max_age must be at least {_LEAST_AGE_S} seconds, not {short(max_age)}")
         self._follower = Follower(client, source, f"the mirror of {name}", limit or math.inf)
+        self._given_client = client
         self._defaults = defaults
         self._has_warned = False
+        self._has_named_cause = False
         if defaults is not None:
             self._follower.resumed = math.inf
         weakref.finalize(self, self._follower.end).atexit = False
@@ -66,6 +68,30 @@ class Mirror(Generic[S]):
         follower.start()
         proven = follower.proven
         return follower.now() - proven
+
+    def load(self, timeout: float | None = 10.0) -> Self:
+        """Start the updates in this process, wait for the first, and return the mirror.
+
+        Without defaults, this is `refresh(timeout)`.  With them, it waits for up to 2 seconds instead, and an outage
+        raises nothing.  A mirror is loaded when it is made; call this again at the start of a forked worker.
+        """
+        if self._defaults is None:
+            return self.refresh(timeout)
+        if (left := self._start_loading()) > 0:
+            with contextlib.suppress(RaftplugError):
+                self.refresh(left)
+        self._warn_unless_loaded()
+        return self
+
+    async def load_async(self, timeout: float | None = 10.0) -> Self:
+        """The asyncio form of `load`."""
+        if self._defaults is None:
+            return await self.refresh_async(timeout)
+        if (left := self._start_loading()) > 0:
+            with contextlib.suppress(RaftplugError):
+                await self.refresh_async(left)
+        self._warn_unless_loaded()
+        return self
 
     def refresh(self, timeout: float | None = 10.0) -> Self:
         """Wait until the mirror has every write that was acknowledged before this call, and return the mirror.
@@ -128,7 +154,7 @@ class Mirror(Generic[S]):
     def _checked(self) -> S:
         follower = self._follower
         follower.require_open()
-        if self._defaults is not None and not self._await_first_answer():
+        if self._defaults is not None and not self.load()._has_answer():
             return self._defaults
         if self.age >= follower.max_age and (left := follower.resumed + _RESUME_S - follower.now()) > 0:
             with contextlib.suppress(Unavailable):
@@ -143,20 +169,32 @@ class Mirror(Generic[S]):
     def _has_answer(self) -> bool:
         return self._follower.proven > -math.inf
 
-    def _await_first_answer(self) -> bool:
-        """Return whether the group has ever answered.  Only the look-ups of the first moments wait for that."""
+    def _start_loading(self) -> float:
+        """Start the updates, and return the seconds for which this process may still wait for its first one."""
         follower = self._follower
         follower.start()
-        left = follower.resumed + _FIRST_LOAD_S - follower.now()
-        if left > 0 and not self._has_answer():
-            with contextlib.suppress(RaftplugError):
-                self.refresh(min(left, _FIRST_LOAD_S))
-        if self._has_answer():
-            return True
+        return min(follower.resumed + _FIRST_LOAD_S - follower.now(), _FIRST_LOAD_S)
+
+    def _warn_unless_loaded(self) -> None:
+        """Warn once of the defaults, and once more if the cause becomes known only later."""
+        follower = self._follower
+        if self._has_answer() or self._has_named_cause:
+            return
         if not self._has_warned:
             self._has_warned = True
-            _logger.warning("%s shows its defaults until it is loaded: %s", follower.name, self._why())
-        return False
+            cause = follower.problem or self._transport_problems()
+            self._has_named_cause = bool(cause)
+            _logger.warning("%s shows its defaults until it is loaded: %s", follower.name, cause or self._why())
+        elif follower.problem is not None:
+            self._has_named_cause = True
+            _logger.warning("%s is still not loaded: %s", follower.name, self._why())
+
+    def _transport_problems(self) -> str:
+        """A request names these only at its timeout, which is longer than the wait for the first load."""
+        if isinstance(self._given_client, Client):
+            with contextlib.suppress(RaftplugError):
+                return "; ".join(self._given_client.transport_problems())
+        return ""
 
     def _attempts(self, timeout: float | None) -> Iterator[tuple[Future, float | None]]:
         """Yield futures to wait for, each with the remaining time, until a fetch has succeeded."""

@@ -122,17 +122,11 @@ def mirror(
         max_age: the age in seconds beyond which `value` raises Stale; at least 0.1, or None for no limit.
         max_bytes: the encoded size beyond which `value` raises TooLarge.
         timeout: seconds to wait for the first result; None means no limit.
-        default: the `value` until the first result arrives.  The call then returns at once, and the first use of
-            `value` waits for up to 2 seconds.
+        default: the `value` until the first result arrives.  The call then waits for up to 2 seconds, and an
+            outage raises nothing.
     """
     source = _Read(method, args, max_bytes)
     defaults = None if default is _NO_DEFAULT else source.result(default)
     made: MirroredRead[Any] = MirroredRead(source.client, source, source.name, max_age, defaults)
     is_async = inspect.iscoroutinefunction(method)
-    if defaults is not None:
-        return _ready(made) if is_async else made
-    return (made.refresh_async if is_async else made.refresh)(seconds(timeout))
-
-
-async def _ready(value: R) -> R:
-    return value
+    return (made.load_async if is_async else made.load)(seconds(timeout))
