@@ -2,12 +2,14 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 import raftplug_primitives as primitives
 from raftplug_primitives import AsyncElection, AsyncLock, Election, Group, Lock
 
 from raftplug.errors import InvalidArgument
+from support.manual import section
 
 
 def outage(cluster, seconds):
@@ -147,10 +149,53 @@ def test_a_job_takes_no_step_after_its_event_loop_was_paused(client):
     assert not steps
 
 
-@pytest.mark.parametrize("job", [asyncio.sleep, None])
+@pytest.mark.parametrize("job", [asyncio.sleep, None, lambda: None, lambda stop, missing: None])
 def test_a_job_that_cannot_run_is_refused(client, job):
     with pytest.raises(InvalidArgument, match="the job"):
         Election(client, "refused").keep_running(job)
+
+
+def plain_job():
+    pytest.fail("it would block the event loop")
+
+
+@pytest.mark.parametrize("job", [plain_job, lambda: None, asyncio.sleep])
+def test_a_job_that_cannot_be_awaited_is_refused(virtual, job):
+    election = AsyncElection(virtual.client, "refused")
+    with pytest.raises(InvalidArgument, match="the job"):
+        virtual.run(election.keep_running(job))
+    assert not election.is_held()
+
+
+def test_a_lambda_may_return_the_coroutine(virtual):
+    election, steps = AsyncElection(virtual.client, "lambda"), []
+
+    async def job(step):
+        steps.append(step)
+        election.cancel()
+
+    virtual.run(election.keep_running(lambda: job(1)))
+    assert steps == [1]
+
+
+def test_an_intended_expiry_is_not_logged_as_a_loss(virtual, caplog):
+    lock = Lock(virtual.client, "permit", ttl=1, renew=False)
+    assert lock.acquire() and primitives.Lease(virtual.client, "lease", ttl=1).obtain()
+    virtual.sleep(2)
+    assert lock.lost.done() and not lock.release() and not losses(caplog)
+    assert lock.acquire() and lock.break_lock() and not lock.release()
+    assert len(losses(caplog)) == 1
+
+
+def test_the_manuals_rate_limit_counts_per_window_and_frees_old_ones(virtual):
+    program, client = {}, virtual.client
+    exec(section("primitives.md", "A rate limit").split("```")[1].removeprefix("python"), program)  # noqa: S102
+    for now in (0, 120):
+        program["time"] = SimpleNamespace(time=lambda now=now: now)
+        assert [program["allow"](client, user, 2) for user in "aaab"] == [True, True, False, True]
+    program["clean_up"](client)
+    assert set(primitives.Set(client, "rates")) == {"rate/2/a", "rate/2/b"}
+    assert [primitives.Counter(client, f"rate/{minute}/a").value() for minute in (0, 2)] == [0, 3]
 
 
 def test_run_finishes_its_function_after_a_loss(virtual, caplog):

@@ -364,6 +364,7 @@ class Contender:
         taken = yield from self._take(self._timeout)
         if not isinstance(taken, Ticket):
             raise NotAcquired(self.name, taken["holder"], taken["since"])
+        taken.may_expire = False
         self._blocks.append(taken)
 
     def _exit_block(self, error: BaseException | None) -> Steps[None]:
@@ -419,6 +420,7 @@ class Contender:
                 self._forget_if_lost(old)
         while not self._is_cancelled:
             hold = Ticket(self._ttl, *self._lineage())
+            hold.may_expire = not self._renew
             self._waiting.append(hold)
             try:
                 answer = yield from self._wait(hold, until, limit)

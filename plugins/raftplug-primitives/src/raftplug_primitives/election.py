@@ -16,7 +16,7 @@ from raftplug.kit.guards import guarded
 from raftplug_primitives.contender import Contender, Holder, holders_of
 from raftplug_primitives.locks import AsyncLock, Lock
 from raftplug_primitives.observer import AsyncObserver, Observer
-from raftplug_primitives.terms import Term
+from raftplug_primitives.terms import NOT_ASYNC, Term
 from raftplug_primitives.tickets import Ticket
 
 P = ParamSpec("P")
@@ -137,12 +137,13 @@ class Election(_Candidate, Lock):
         The call waits through outages.  It returns after `cancel`, or when the client is closed.
 
         Raises:
-            InvalidArgument: the job is a coroutine function, or the group runs another state machine.
+            InvalidArgument: the job is a coroutine function or cannot take these arguments, or the group runs another
+                state machine.
             ClusterError: the client's cluster was replaced by one that it cannot follow.
         """
         if inspect.iscoroutinefunction(job):
             raise InvalidArgument("the job is a coroutine function: use `await AsyncElection(...).keep_running(job)`")
-        _check_job(job)
+        _check_job(job, "job(stop, *args, **kwargs)", (None, *args), kwargs)
         pause = 0.0
         while (term := self._begin_term(pause)) is not None:
             try:
@@ -178,9 +179,12 @@ class AsyncElection(_Candidate, AsyncLock):
     async def keep_running(self, job: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """As `Election.keep_running`, but `job(*args, **kwargs)` runs in a task, which is cancelled at a loss.
 
-        Cancelling this call cancels the job, waits for its end, and resigns.
+        The job is an `async def`, or a lambda that calls one.  Cancelling this call cancels the job, waits for its end,
+        and resigns.
         """
-        _check_job(job)
+        if _is_plain_def(job):  # Calling it to see what it returns could block the event loop for ever.
+            raise InvalidArgument(NOT_ASYNC)
+        _check_job(job, "job(*args, **kwargs)", args, kwargs)
         pause = 0.0
         while (term := await self._begin_term(pause)) is not None:
             try:
@@ -236,9 +240,24 @@ class AsyncGroup(_Member, AsyncLock):
         return AsyncObserver(self._client, self._query(), timeout, holders_of)
 
 
-def _check_job(job: object) -> None:
+def _check_job(job: object, call: str, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
     if not callable(job):
         raise InvalidArgument(f"the job must be a function, not {type(job).__name__}: pass `job` instead of `job()`")
+    try:
+        signature = inspect.signature(job, follow_wrapped=False)  # A decorator may supply arguments.
+    except (TypeError, ValueError):  # Some built-in functions have none.
+        return
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        raise InvalidArgument(f"the job cannot be called as `{call}`: {error}") from None
+
+
+def _is_plain_def(job: object) -> bool:
+    """Whether it is a `def` without `async`.  Lambdas and decorators do not count: they often pass on a coroutine."""
+    if not (inspect.isfunction(job) or inspect.ismethod(job)):
+        return False
+    return job.__name__ != "<lambda>" and not hasattr(job, "__wrapped__") and not inspect.iscoroutinefunction(job)
 
 
 def _first(holders: list[Holder]) -> Holder | None:

@@ -7,18 +7,22 @@ So both forms also compare the clock with the lease's deadline, in the job's own
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from raftplug import Client, Future
+from raftplug.errors import InvalidArgument
 from raftplug.kit.closing import StopSignal
 from raftplug.kit.keepalive import clock
 from raftplug_primitives.tickets import Ticket
 
 _logger = logging.getLogger("raftplug.primitives")
+
+NOT_ASYNC: Final = "the job must be an `async def`, or a lambda that calls one: for a plain function, use an Election"
 
 
 class Term(threading.Event):
@@ -29,6 +33,7 @@ class Term(threading.Event):
 
     def __init__(self, client: Client, name: str, ticket: Ticket) -> None:
         super().__init__()
+        ticket.may_expire = False
         self.ticket = ticket
         self._client = client
         self._name = name
@@ -96,13 +101,21 @@ class Term(threading.Event):
             task.cancel()
             timer.cancel()
             follower.cancel()
+        if not task.cancelled():
+            task.result()
 
     async def _await(self, job: Callable[[], Awaitable[object]]) -> None:
+        if self.is_set():
+            return
         try:
-            if not self.is_set():
-                await job()
+            started: object = job()
+            if inspect.isawaitable(started):
+                await started
         except Exception:
             _logger.exception("the job of %r failed", self._name)
+        else:
+            if not inspect.isawaitable(started):
+                raise InvalidArgument(NOT_ASYNC)
 
     def _warn_if_running(self, timer: Future[Any]) -> None:
         if not self._has_returned and timer.exception(0) is None:

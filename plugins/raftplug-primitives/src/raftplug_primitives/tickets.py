@@ -24,6 +24,7 @@ class Ticket(Hold):
 
     Attributes:
         item: the queue item that the ticket holds, if any.
+        may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
         refused: None, or those who failed to acquire the same object while this ticket existed.
@@ -31,16 +32,22 @@ class Ticket(Hold):
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
     """
 
-    __slots__ = ("heirs", "item", "owner", "principal", "refused", "rivals")
+    __slots__ = ("heirs", "item", "may_expire", "owner", "principal", "refused", "rivals")
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
         super().__init__(new_ticket(), ttl)
         self.item: Any = None
+        self.may_expire = False
         self.owner = owner
         self.principal = principal_of(owner)
         self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
+
+    def report_loss(self) -> None:
+        """Warn of a loss, unless it is an intended expiry."""
+        if not (self.may_expire and self._clock() >= self.deadline):
+            super().report_loss()
 
     def user(self) -> Owner | None:
         """The running thread or task that has the ticket now, if that is known."""
