@@ -234,3 +234,8 @@ def test_a_connection_outlasts_a_pause_within_its_timeout(start_server):
         before = server.info()["total_connections_received"]
         server.client_pause(6000)
         assert server.info()["total_connections_received"] == before
+
+
+def test_a_group_in_place_of_the_url_gets_a_hint():
+    with pytest.raises(InvalidArgument, match=r"invalid transport URL.*group="):
+        Client("primitives")

@@ -7,6 +7,7 @@ import pytest
 import redis
 
 from raftplug import Client, Node
+from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis import reads, trial
 from support import servers, shapes
 from support.processes import invoke
@@ -137,3 +138,9 @@ def test_doctor_advises_the_remedy_of_a_refusal(start_server, tmp_path, password
     (tmp_path / "toml").write_text(f'[raftplug]\nredis = "redis://u:${{file:secret}}@127.0.0.1:{server.port}"')
     done = invoke("doctor", "--json", "--config", str(tmp_path / "toml"))
     assert advice.replace("FILE", str(file)) in json.loads(done.stdout.splitlines()[-1])["checks"][0]["advice"]
+
+
+@pytest.mark.slow
+def test_doctor_calls_fakeredis_by_its_name():
+    with EmbeddedServer(binary="fakeredis") as server:
+        assert doctor(server.url)[1]["redis version"] == f"note {server.version}"

@@ -52,10 +52,10 @@ def examine(url: str) -> str | None:
             found = transport.examine_server() or {}
     except RaftplugError as error:
         raise Unavailable(f"cannot use --url {name_of(url)}: {error}") from None
-    return _fakeredis_at(url) or found.get("server")
+    return fakeredis_at(url) or found.get("server")
 
 
-def _fakeredis_at(url: str) -> str | None:
+def fakeredis_at(url: str) -> str | None:
     """Return fakeredis's name and version, if it is the server.  It claims to be Redis in INFO, but not in HELLO."""
     if urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return None

@@ -160,7 +160,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
             return
     finally:
         cluster.close()
-    yield from _seen(seen)
+    yield from _seen(seen, url)
     yield from _tried(url, prefix, signed)
 
 
@@ -274,7 +274,9 @@ def _node_records(url: str, prefix: str, keys: Sequence[Key]) -> list[dict[str, 
         return [each for each in cluster.directory() if isinstance(each, dict) and each.get("groups")]
 
 
-def _seen(seen: dict[str, Any]) -> Iterator[_Check]:
+def _seen(seen: dict[str, Any], url: str) -> Iterator[_Check]:
+    from raftplug.bench.servers import fakeredis_at
+
     latency = seen.get("latency_ms")
     if latency is None:
         yield _Check("redis", _OK, "reachable")
@@ -284,7 +286,9 @@ def _seen(seen: dict[str, Any]) -> Iterator[_Check]:
         yield _Check("redis", _OK, f"reachable, {latency:.2f} ms")
     server = seen.get("server")
     version = re.search(r"(\d+)\.(\d+)", server or "")
-    if version is None:
+    if fake := fakeredis_at(url):
+        yield _Check("redis version", _NOTE, fake, "it is slow: use Redis or Valkey in production")
+    elif version is None:
         yield _Check("redis version", _NOTE, "not known", "INFO is unavailable: check that it is 6.2 or later")
     elif tuple(map(int, version.groups())) < _LEAST_REDIS:
         yield _Check("redis version", _FAIL, str(server), "use Redis 6.2 or later, or Valkey")

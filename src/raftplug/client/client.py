@@ -136,6 +136,10 @@ class Client(forks.OfOneProcess):
         check_group(group)
         name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
         url = transport_url(url, redis, cluster)
+        if type(url) is str and url.replace("-", "_").isidentifier():
+            raise InvalidArgument(
+                "invalid transport URL: expected a URL such as redis://localhost:6379; give a group's name as group="
+            )
         if prefix is DEFAULT_PREFIX and url is not None and urls.scheme_of(url) != "memory":
             environment.warn_of_ignored_prefix()
         prefix = environment.as_plain(prefix)

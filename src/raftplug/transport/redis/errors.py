@@ -139,6 +139,8 @@ def connect_text(error: BaseException, has_password: bool) -> str:
         has_password: whether the URL has one.
     """
     socket_error = _socket_error_behind(error)
+    if isinstance(socket_error, ConnectionResetError | BrokenPipeError):  # As a TLS port answers plain text.
+        return f"{os_text(socket_error)}: if that port uses TLS, the URL must begin with rediss://"
     if socket_error is not None:
         return os_text(socket_error)
     text = str(error)
