@@ -244,9 +244,14 @@ CODES: Final = {
         "for logged entries. To give up those outcomes instead, start once with the setting accept_changed_outcomes.",
     ),
     "migration_failed": _Code(
-        "The migration of a `Replicated` class raised, so the group goes on at the earlier version.",
+        "The migration of a `Replicated` class raised, so the group stays at the earlier version, and calls may wait.",
         "Deploy a corrected migrate, or the earlier version. If a stored value is at fault, correct it with "
         "`raftplug objects set`, and the group tries again. `raftplug rehearse` names the keyed objects that fail.",
+    ),
+    "migration_waiting": _Code(
+        "Calls wait, because `migrate` is pending, no voter runs the old code, and a member lacks the new code.",
+        "Start that member with the new code, or a voter with the old code. After migration_wait_ms the version takes "
+        "effect without the member, and cannot be rolled back.",
     ),
     "outbox_filling": _Code(
         "Unacknowledged messages use over half of history_bytes. At that limit, calls that emit one fail.",

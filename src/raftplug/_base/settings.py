@@ -173,6 +173,9 @@ class Settings:
     scrub_interval_ms: int = 86_400_000
     """Interval at which a node reads its files in the background, to find and repair damage before the data is needed;
     the default is a day. 0 disables scrubbing."""
+    migration_wait_ms: int = 30_000
+    """Longest time for which calls wait for a member without the new version of a class, once `migrate` is pending and
+    no voter runs the old code. The version then takes effect without that member, and cannot be rolled back."""
 
     @classmethod
     def load(

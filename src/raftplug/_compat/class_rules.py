@@ -6,6 +6,7 @@ A replayed entry must have the outcome that it had at first, so each part of a l
     from then until protocol 4      release 0.4.0
     until protocol 5                release 0.5.0
     until protocol 6                release 0.6.0
+    until protocol 7                release 0.7.0
 
 Earlier rules refuse the requests for later features.  That is usually temporary: a new group begins with the earliest
 rules, and an upgraded one leaves them soon.  So a caller recognizes such a refusal, waits for the later rules, and
@@ -19,7 +20,13 @@ from contextlib import suppress
 from dataclasses import asdict, fields, replace
 from typing import Any, Final
 
-from raftplug._base.protocol import BOUNDS_FAILED_TIMERS, HAS_SHAPES, KEEPS_VALUES, NO_MACHINE_VERSION
+from raftplug._base.protocol import (
+    AWAITS_MIGRATIONS,
+    BOUNDS_FAILED_TIMERS,
+    HAS_SHAPES,
+    KEEPS_VALUES,
+    NO_MACHINE_VERSION,
+)
 from raftplug._compat.marks import counted_size
 from raftplug.classes.calls import ATOMICALLY, HANDLING, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
@@ -64,7 +71,8 @@ class _Rules050(Rules):
 
 
 _RULES_030: Final = _Rules030(**{switch.name: False for switch in fields(Rules)})
-_RULES_060: Final = Rules(bounds_failed_timers=False, has_faithful_records=False, corrects_in_place=False)
+_RULES_070: Final = Rules(awaits_migrations=False)
+_RULES_060: Final = replace(_RULES_070, bounds_failed_timers=False, has_faithful_records=False, corrects_in_place=False)
 _RULES_050: Final = replace(
     _Rules050(**asdict(_RULES_060)),
     declares_everywhere=False,
@@ -108,6 +116,8 @@ def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
         return _RULES_050
     if protocol < BOUNDS_FAILED_TIMERS:
         return _RULES_060
+    if protocol < AWAITS_MIGRATIONS:
+        return _RULES_070
     return PRESENT
 
 

@@ -21,6 +21,16 @@ class MigrationFailed(Exception):
     """An adapter's `upgraded` failed and changed nothing: the machine goes on at its earlier version."""
 
 
+class NotMigrated(Exception):
+    """An adapter's code cannot answer a query before its migration.  A member with the earlier code can.
+
+    Attributes:
+        query: the encoded query, once the replica has added it.
+    """
+
+    query = b""
+
+
 class StoreOutOfSpace(OutOfSpace):
     """The disk of an adapter's own store is full.  If a read meets that, the user's query is not at fault."""
 

@@ -216,6 +216,15 @@ def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple
     return request[0], request[1:], keywords
 
 
+def is_call(request: Any) -> bool:
+    """Return whether a transition may run a method of the class, unlike a correction or a request for the ledger."""
+    while type(request) is dict:
+        if request.keys() & {CALL, TYPED, ONCE, HANDLING, ATOMICALLY}:
+            return True
+        request = request.get("call")
+    return type(request) is list
+
+
 def explain_missing_method(error: Exception) -> None:
     """At the caller, reword a refusal by `call_in`.  Its `message` is a logged outcome, and so must stay."""
     start = f"{UNKNOWN}: one of "

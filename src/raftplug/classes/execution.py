@@ -189,8 +189,7 @@ class Executor:
         name, args, kwargs = call_in(request, methods, _FORMS)
         is_ahead = state.version < state.definition.version
         if is_ahead:
-            if self._awaits_migration():
-                raise self._pending(name)
+            self._require_migrated(name, role)
             earlier_parameters = state.interface[role].get(name)
             if earlier_parameters is None:
                 raise self._pending(name)
@@ -208,12 +207,6 @@ class Executor:
             if is_ahead:
                 raise self._pending(name) from None
             raise
-
-    @cython.cfunc
-    def _awaits_migration(self) -> cython.bint:
-        """Return whether no method may run yet, since it would miss the values that `migrate` is going to move."""
-        state = self.state
-        return state.version < state.definition.version and state.shaper.needs_migrated_state()
 
     def _pending(self, name: str) -> UpgradePending:
         """Return the error for a call that works only once this code's version is in effect."""
@@ -385,7 +378,7 @@ class Executor:
         if state.rules.keeps_early and not self._bare and state.version < state.definition.version:
             state.keep_early()
         state.commit.enter(at.index if state.rules.has_origins else 0)
-        awaits_migration: cython.bint = self._awaits_migration()
+        awaits_migration: cython.bint = state.version < state.definition.version and self._postpones_timers()
         wall_us = at.wall_us if state.rules.has_alarms else -1
         for count in range(most):
             id = state.timers.ready(at.time_us, wall_us)
@@ -442,6 +435,14 @@ class Executor:
             self.ledger.timer_failed(here.key or "", None, name, raised, at)
 
     # The rare cases, which `ReplicatedMachine` implements
+
+    def _require_migrated(self, name: str, role: str) -> None:
+        """While this code is ahead, raise if its methods must wait for `migrate`."""
+        raise NotImplementedError
+
+    def _postpones_timers(self) -> bool:
+        """While this code is ahead, return whether a due timer is set again for later, as in earlier releases."""
+        raise NotImplementedError
 
     def _needs_later_rules(self, raised: Exception) -> bool:
         """Return whether an exception only says that the group's protocol version lacks a feature."""

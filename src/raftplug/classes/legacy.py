@@ -31,6 +31,7 @@ from raftplug._compat.inner_defaults import defaults_from_source
 from raftplug._compat.nested import APART, Nesting
 from raftplug._compat.refusals import lacks_op
 from raftplug._compat.schema_entries import split_description, with_description
+from raftplug._compat.unmigrated_calls import needs_migrated_state
 from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.store import Store
@@ -39,6 +40,7 @@ __all__ = [  # noqa: RUF022
     # For a node.
     "rules_of_log",  # Chooses the `Rules` for a group's protocol version.
     "needs_alarms",  # Recognizes a timer that must wait for later rules.
+    "needs_migrated_state",  # Guesses whether calls must wait for their version.
     "BareState",  # The state of a class from before it had the base class.
     "Nesting",  # A `Replicated` object inside another, as it was before protocol 4.
     "APART",

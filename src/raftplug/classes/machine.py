@@ -8,7 +8,8 @@ each replica added a new attribute when it started the new code, the replicas wo
 `lacks_schema`, logs `own_schema`, and all replicas call `apply_schema` at that entry.
 
 **Upgrades.**  An edit that must convert stored data raises the class's `version`.  Once all members have that version,
-an entry makes each replica call `upgraded`, which runs the user's `migrate`.
+an entry makes each replica call `upgraded`, which runs the user's `migrate`.  Until then the new methods decide
+nothing.  They only try the calls that other code has sealed, which saves a copy of the state if the outcome is equal.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from zlib import crc32
 
 from raftplug import codec
 from raftplug._base.protocol import HAS_SHAPES, SUPPORTED
-from raftplug._machine.adapters import Adapter, MigrationFailed
+from raftplug._machine.adapters import Adapter, MigrationFailed, NotMigrated
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Snapshot, Wait
@@ -41,6 +42,7 @@ from raftplug.classes.corrections.preview import preview
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.history import USAGE
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
+from raftplug.classes.evolution.pending import PendingSteps
 from raftplug.classes.evolution.schemas import ClassSchema
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger import description
@@ -84,9 +86,13 @@ class ReplicatedMachine(Executor, Adapter):
         nesting: converts `Replicated` objects inside this one when the rules change.
         is_corrected: whether there was a correction since the last upgrade, so that a failed one is worth another try.
             It is not replicated: only a leader acts on it, by logging another upgrade.
+        is_author: whether this code decides the present entries, or has decided them.  The replica sets it.
     """
 
     is_corrected = False
+    is_author = False
+    is_call = staticmethod(calls.is_call)
+    _pending_steps: PendingSteps | None = None
     _shape: ClassSchema | None = None  # The schema with which `_upgrade` works; its caller sets it.
     _had_earlier_rules = False  # Whether this process has seen its group before protocol 5; see `_history_is_behind`.
 
@@ -202,7 +208,8 @@ class ReplicatedMachine(Executor, Adapter):
     def tick(self, at: ApplyContext) -> None:
         """Expire what is over in the ledger, and run the timers that are due."""
         self.ledger.tick(at)
-        self._run_timers(at, _TIMERS_AT_ONCE, None)
+        if not self._withholds_methods():
+            self._run_timers(at, _TIMERS_AT_ONCE, None)
         self._forget_removed_timers()
         if self._has_budget_work():
             TimerBudget(self, at).enforce()
@@ -385,6 +392,33 @@ class ReplicatedMachine(Executor, Adapter):
             self.state.shaper.apply_schema(shape, at.time_us, checks=True)
         self.state.count(shape.checksum())
         self._last_shape = at.index, shape
+
+    # Before an upgrade
+
+    def guard_migrations(self) -> None:
+        """Begin to follow the rule Migrate.  A member of a group calls this at its start."""
+        if self.state.definition.migrates:
+            self._pending_steps = PendingSteps(self.state.definition, self.state.shaper.code)
+
+    def awaits_migration(self) -> bool:
+        """Return whether this code has a `migrate` pending for the group's state."""
+        if self._pending_steps is None or self._bare:
+            return False
+        version, _ = self._version_and_classes()
+        return self._pending_steps.exist_for(version)
+
+    def _withholds_methods(self) -> bool:
+        """Rule Migrate: return whether the present entry must run no method.  Timers then stay due."""
+        return self.is_author and self.state.rules.awaits_migrations and self.awaits_migration()
+
+    def _require_migrated(self, name: str, role: str) -> None:
+        if role == "reads" and self.state.rules.awaits_migrations and self.awaits_migration():
+            raise NotMigrated(str(self._pending(name)))
+        if self._withholds_methods() or legacy.needs_migrated_state(self.state):
+            raise self._pending(name)
+
+    def _postpones_timers(self) -> bool:
+        return legacy.needs_migrated_state(self.state)
 
     # Upgrades
 

@@ -104,6 +104,11 @@ class Rules:
     corrects_in_place: bool = True
     """A correction changes stored objects in place.  Before, it parted them from whatever shared them."""
 
+    # Since release 0.8.0: from protocol 7 on.
+
+    awaits_migrations: bool = True
+    """Code whose `migrate` is pending decides no call and no timer, and answers no query."""
+
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry may use, or with `is_initial` those for `__init__`.
 

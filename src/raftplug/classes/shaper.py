@@ -64,10 +64,6 @@ class Shaper:
         """The schema of this code under the state's rules; None if no snapshot could hold its initial state."""
         return self.code.schema(self._state.rules)
 
-    def needs_migrated_state(self) -> bool:
-        """Return whether this code's calls must wait until its version is in effect."""
-        return self.guard.needs_migrated_state()
-
     def load(self, loader: Loader, checks: bool) -> None:
         """Take the state of a snapshot; with `checks`, raise if this code could not run it."""
         with self.guard.watching_load(loader) if checks else self.guard.explaining_load(loader):

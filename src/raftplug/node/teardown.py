@@ -92,6 +92,8 @@ class Teardown:
             for driver in loop.drivers.values():
                 if (request := _save_time(loop, driver)) is not None:
                     requests.append(request)
+                if driver.agreement.reports.leads_for_new_code():
+                    continue  # `Departure` hands over, once the others have this replica's state.
                 with contextlib.suppress(RaftplugError):  # The replica does not lead, or has no successor.
                     if driver.leader == runtime.id:
                         loop.mark_ready(driver)

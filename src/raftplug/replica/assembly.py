@@ -15,11 +15,12 @@ from typing import Any
 from raftplug import core as chosen_core
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
-from raftplug._machine.fingerprint import identity_of
+from raftplug._machine.fingerprint import STABLE, identity_of
 from raftplug._machine.identity import Identity
 from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
+from raftplug.replica.agreement.migration import Migration
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.resync import Resync
 from raftplug.replica.agreement.sealer import Sealer
@@ -216,6 +217,9 @@ def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpo
     compaction = driver.compaction
     divergences = driver.divergences
     verifier = Verifier(context, identity, applier, driver.replay, driver.skips, compaction, divergences)
+    if applier.abilities.tracks and identity.code.id != STABLE:
+        verifier.migration = Migration(context, applier, driver.job, driver.versions, driver.upgrades)
+        context.results.has_migration_failed = verifier.migration.has_failed
     source = PatchSource(context, applier, driver.snapshots, compaction, checkpoints)
     reports = Reports(context, verifier, driver.snapshots, compaction, source, divergences)
 

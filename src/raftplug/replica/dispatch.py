@@ -264,6 +264,10 @@ class Requests:
                 )
                 return
             leadership.require_proposals()
+            refusal = None if leadership.screen is None else leadership.screen(transition)
+            if refusal is not None:
+                caller.reply(REFUSED_UNAVAILABLE, refusal)
+                return
             if self._applier.sessions.is_crowded(session):
                 self._trims.make_room(session)
             payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)

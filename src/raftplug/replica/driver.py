@@ -295,7 +295,7 @@ class Driver:
                 _, _, future, _ = proposals.popleft()
                 future.set_exception(self.replica_status.refusal())
             return
-        if raft.transferee is not None or not self.leadership.takes_proposals():
+        if raft.transferee is not None or not self.leadership.takes_proposals() or self.leadership.screen is not None:
             # The requester sends them to whoever leads, and retries.  A leader that hands over must not append: its
             # successor could never catch up.
             self.quiet_until = 0

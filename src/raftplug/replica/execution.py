@@ -461,6 +461,7 @@ class Execution:
         self._applier.is_checked = self._applier.is_sealed and (not self._was_granted or end > self._trail.limit)
         if self._applier.schemas.own is not None:
             self._applier.schemas.author = self._author(first)
+            self._applier.machine.is_author = self._applier.schemas.author == self._applier.schemas.code
         tells_states: cython.bint = self._states.are_wanted()
         has_callers: cython.bint = len(self._proposals.pending) > 0
 

@@ -185,6 +185,8 @@ def _agreement_problems(driver: Driver) -> Iterator[Problem]:
         yield driver.agreement.problem
     if driver.applier.ticks.failed_migration is not None:
         yield Problem("migration_failed", driver.applier.ticks.failed_migration)
+    if driver.agreement.verifier.migration is not None:
+        yield from driver.agreement.verifier.migration.problems()
 
 
 def _recovery_problems(driver: Driver) -> Iterator[Problem]:

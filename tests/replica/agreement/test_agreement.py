@@ -495,12 +495,14 @@ def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core)
     fleet.add(["add", 1])
     fleet.deploy(account(version=2, migrate=broken), *IDS)
     fleet.until(lambda: fleet.driver(fleet.elect()).applier.ticks.failed_migration)
-    assert "typo" in fleet.problems(fleet.leader())["migration_failed"] and fleet.add(["add", 1]) == 2
+    assert "typo" in fleet.problems(fleet.leader())["migration_failed"]
+    with pytest.raises(Unavailable, match="typo"):
+        fleet.add(["add", 1])
     fleet.start(account(), *IDS)
-    assert fleet.add(["add", 1]) == 3
+    assert fleet.add(["add", 1]) == 2
     fleet.deploy(account(version=2, migrate=migrate), *IDS)
     fleet.run(1_500)
-    assert fleet.add(["add", 1]) == 301 and not any(map(fleet.problems, IDS))
+    assert fleet.add(["add", 1]) == 201 and not any(map(fleet.problems, IDS))
 
 
 @pytest.mark.slow
@@ -537,7 +539,7 @@ def test_a_seal_is_read_as_it_was_written(seal):
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
 def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
-    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0]
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], "", 0, [], 0, False]
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
         assert type(Report.decode(codec.encode(fields))[place]) is kind

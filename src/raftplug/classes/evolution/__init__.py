@@ -24,6 +24,7 @@ place        where values are stored: an attribute of the machine's object, or a
 schemas.py         the schema, and how it changes the interface of a state; read this first
 own_code.py        computes the schema of the running code
 usage.py           the attribute names that its methods mention
+pending.py         whether they must wait for `migrate`
 plain.py           the attributes of a class without declared fields
 inner.py           the attributes of a nested `Replicated` class, and their defaults
 unknown.py         runs `__init__` on unknown arguments, which tells those defaults

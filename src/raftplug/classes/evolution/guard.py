@@ -207,7 +207,7 @@ class EditGuard:
             if moved_flags.is_renumbered(classes[suspect.owner], stored["classes"][suspect.owner], values)
         ]
 
-    def _changed_types(self, stored: Interface) -> dict[str, str]:
+    def changed_types(self, stored: Interface) -> dict[str, str]:
         """Return the places of a state whose annotations this code changes, each with its earlier one."""
         recorded = history.recorded_types(stored)
         if recorded is None:
@@ -222,7 +222,7 @@ class EditGuard:
 
     def _unconverted_types(self, version: int, stored: Interface) -> dict[str, str]:
         """Return those of the changed annotations whose values no pending `migrate` may convert."""
-        changed = self._changed_types(stored)
+        changed = self.changed_types(stored)
         if version == self._state.definition.version:
             return changed
         return {place: text for place, text in changed.items() if not self._code.usage.migrates(name_of(place))}
@@ -241,33 +241,13 @@ class EditGuard:
         types = self._code.stored_types
         logged = history.recorded_types(schema.interface) or {}
         changed = {}
-        for place, text in self._changed_types(self._state.interface).items():
+        for place, text in self.changed_types(self._state.interface).items():
             # The running code may be of a still later version, with other annotations.
             if logged.get(place) == types.texts[place] and self._code.usage.migrates(name_of(place)):
                 changed[place] = text
         found = types.misfits(self._attributes(), self._state.timers.table, changed)
         if found:
             raise refusal(f"{text}: convert every such value in migrate" for text in found.values())
-
-    def _expects_converted_values(self) -> bool:
-        """Return whether a method uses a place that `migrate` has yet to convert, without testing the version."""
-        usage = self._code.usage
-        names = set(filter(usage.migrates, map(name_of, self._changed_types(self._state.interface))))
-        return any(names & mentions.names and not mentions.checks_version() for mentions in usage.methods)
-
-    def needs_migrated_state(self) -> bool:
-        """Return whether this code's methods would miss stored values, or be hidden by them, until `migrate` ran."""
-        state = self._state
-        if history.USAGE not in state.interface or not state.rules.guards_values:
-            return False  # Nothing records what the earlier code has used.
-        own = self._code.schema(state.rules)
-        if own is None:
-            return False
-        if losses.hidden_methods(state.subject, own.interface) or self._expects_converted_values():
-            return True
-        if losses.fields_turned_methods(self._code.layouts, own.interface, state.interface):
-            return True
-        return losses.needs_migrated_state(self._code.usage, state.interface)
 
     def require_visible_methods(self, schema: ClassSchema) -> None:
         """Fail a migration that leaves a dropped attribute under the name of a method of its version.

@@ -348,18 +348,6 @@ def is_newly_idle(place: str, own: Interface, stored: Interface) -> bool:
     return place in own[USAGE]["idle"] and place not in stored[USAGE]["idle"]
 
 
-def needs_migrated_state(usage: Usage, stored: Interface) -> bool:
-    """Return whether `migrate` has yet to move values out of a place that these methods have just stopped using."""
-    if not usage.migrated_only:
-        return False
-    record = history.history_of(stored)
-    places_in_use = {*record["since"], *record["dropped"]}.difference(stored[USAGE]["idle"])
-    names_in_use = {*map(name_of, places_in_use), *stored[USAGE]["assigned"]}
-    # A class keeps the earlier steps of `migrate`, whose work is done.
-    not_moved = names_in_use.difference(map(name_of, record["moved"]))
-    return not usage.migrated_only.isdisjoint(not_moved)
-
-
 def hidden_methods(subject: object, own: Interface) -> list[str]:
     """Return the methods of the machine's object that are hidden by a stored attribute which its class has dropped."""
     dropped = vars(subject).keys() - {*own["attributes"], *own[USAGE]["assigned"]}

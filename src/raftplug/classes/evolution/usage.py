@@ -40,12 +40,14 @@ class Mentions(NamedTuple):
         names: the attributes, of any object, that it reads, assigns or deletes.
         read, assigned: those that it reads, and those that it assigns.
         globals: all names in its code, also those of functions and modules.
+        versions: those that it tells from the one before, by comparing `version()` with a number.
     """
 
     names: frozenset[str]
     read: frozenset[str]
     assigned: frozenset[str]
     globals: frozenset[str]
+    versions: frozenset[int]
 
     def checks_version(self) -> bool:
         """Return whether it calls `logged.version`."""
@@ -60,6 +62,7 @@ class Usage:
         records: the classes of the objects in its state.
 
     Attributes:
+        method_names: the members of the classes, without `migrate` and its helpers.
         methods: the `Mentions` of each function that calls, reads and timers reach.
         used: the names in those.
         migrated: the names that `migrate` mentions.
@@ -73,11 +76,12 @@ class Usage:
         self._members: dict[str, list[Any]] = {}  # By name, those of all classes and their bases.
         for owner in (kind, *records):
             self._add_members(owner, is_machine=owner is kind)
-        migration = self._reached([MIGRATE])
+        migration = self.reached([MIGRATE])
         migrated = {name for mentions in migration for name in mentions.names}
         # A private method that `migrate` calls counts as a method only if another one calls it too.
         helpers = {MIGRATE, *(name for name in migrated if name.startswith("_"))}
-        self.methods = self._reached(self._members.keys() - helpers)
+        self.method_names = self._members.keys() - helpers
+        self.methods = self.reached(self.method_names)
         self.used = {name for mentions in self.methods for name in mentions.names}
         self.migrated = migrated
         self.migrated_only = {name for mentions in migration for name in mentions.read if not self.uses(name)}
@@ -109,7 +113,7 @@ class Usage:
     def _members_named(self, names: Iterable[str]) -> list[Any]:
         return [member for name in names for member in self._members.get(name, ())]
 
-    def _reached(self, names: Iterable[str]) -> list[Mentions]:
+    def reached(self, names: Iterable[str]) -> list[Mentions]:
         """Return the mentions of these members, and of the members and functions that they name."""
         pending = self._members_named(names)
         seen: dict[int, Any] = {}
@@ -140,6 +144,7 @@ def _mentions_of(code: CodeType) -> Mentions:
     assigned: set[str] = set()
     identifiers: set[str] = set()
     texts: set[str] = set()
+    versions: set[int] = set()
     pending: list[Any] = [code]
     while pending:
         part = pending.pop()
@@ -150,6 +155,8 @@ def _mentions_of(code: CodeType) -> Mentions:
         elif isinstance(part, CodeType):
             pending += part.co_consts
             identifiers.update(part.co_names)
+            if "version" in part.co_names:
+                versions.update(_compared_versions(part))
             for instruction in dis.get_instructions(part):
                 if instruction.opname in _ACCESSES:
                     names.add(instruction.argval)
@@ -165,7 +172,19 @@ def _mentions_of(code: CodeType) -> Mentions:
         assigned |= texts
     if identifiers & _RUNS_TEXT:
         names.add(ANY)
-    return Mentions(frozenset(names), frozenset(read), frozenset(assigned), frozenset(identifiers))
+    return Mentions(frozenset(names), frozenset(read), frozenset(assigned), frozenset(identifiers), frozenset(versions))
+
+
+def _compared_versions(code: CodeType) -> Iterator[int]:
+    """Yield each version at which a comparison such as `version() < 3` changes its result."""
+    instructions = dis.get_instructions(code)
+    operands = [each.argval for each in instructions if each.opname.startswith(("LOAD_", "COMPARE_OP"))]
+    for name, number, operator in zip(operands, operands[1:], operands[2:], strict=False):
+        if name == "version" and type(number) is int:
+            if operator in ("<", ">=", "==", "!="):
+                yield number
+            if operator in (">", "<=", "==", "!="):
+                yield number + 1
 
 
 def _wrapped_by(member: Any) -> list[Any]:

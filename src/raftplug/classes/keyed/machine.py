@@ -296,7 +296,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if self.state.rules.has_alarms:
             keys_with_alarms = self.ledger.alarms.ringing(at.wall_us, _TIMERS_AT_ONCE)
         is_timer_due = group.due is not None and group.due <= at.time_us
-        if keys_with_alarms or is_timer_due:
+        if (keys_with_alarms or is_timer_due) and not self._withholds_methods():
             self._run_timers_of_objects(keys_with_alarms, at)
             group.due = self._table.first_due()
         if self._has_budget_work():

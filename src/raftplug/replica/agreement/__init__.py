@@ -14,6 +14,7 @@ reports.py      what members tell each other about their code and their state
 sealer.py       the leader's part: it seals, grants, revokes and hands over
 resync.py       resynchronization: a replica that differs copies another member's state
 retraction.py   when a healthy majority overrules the seal of a replica whose files were damaged
+migration.py    keeps new code from deciding anything before its `migrate` has run
 departure.py    what a voter does before a clean stop, so that the others can go on with any code
 divergences.py  the replicas that are known to differ
 agreement.py    runs these parts in the driver's turn, and reports on them in `status`

@@ -199,6 +199,7 @@ class Agreement:
             self.problem,
             verifier.code,
             verifier.retracted,
+            verifier.awaits_migration(),
         )
         if self._told_leadership != leadership or self._told_facts != facts:
             self._told_leadership = leadership

@@ -7,11 +7,15 @@ could.  So a voter takes two steps before it stops:
 1. Rule Leave: it tells the leader, which revokes the grant and seals what was executed under it.  It waits for that.
 2. Rule Drain: it stores no more entries, executes all that its code has sealed, and saves that state.
 
+A leader with the old code also waits until the voters with a pending `migrate` have its state, and hands over only then
+(rule Migrate).  They could neither decide the calls that it leaves, nor reproduce those that it has decided.
+
 docs/internals/agreement.md shows why any quorum of such voters has every outcome that a caller has seen.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from enum import Enum
 from typing import Final
 
@@ -19,6 +23,7 @@ from raftplug._base.constants import LEADER, NEVER
 from raftplug._base.protocol import HAS_SHAPES
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE
+from raftplug.errors import RaftplugError
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
@@ -62,6 +67,11 @@ class Departure:
             replica_status = self._context.replica_status
             if replica_status.may_vote and replica_status.is_witness is False:
                 self._verifier.drain()
+            if self._reports.is_retiring():
+                self._hand_over()
+        elif now >= self._ask_at and self._reports.is_retiring():
+            self._ask_at = now + 1000 * self._context.settings.heartbeat_ms // _ASKS_PER_HEARTBEAT
+            self._reports.ask(self._reports.others())
         elif now >= self._ask_at and leader not in (None, self._raft.id):
             self._ask_at = now + 1000 * self._context.settings.heartbeat_ms // _ASKS_PER_HEARTBEAT
             self._reports.ask([leader])  # The report announces the stop.
@@ -95,11 +105,27 @@ class Departure:
             return not is_answered and not self._has_early_leader()
         if not self._verifier.is_settled():
             return True
+        if self._reports.is_retiring():
+            return not self._has_passed_on_state()
         if raft.role == LEADER or not self._verifier.trail.verified:
             return False
         # This log has no open grant, but the leader may have appended one before it knew of this stop.
         has_leaders_log = is_answered and self._reports.heard[raft.leader].report.last <= raft.log.last_index
         return not has_leaders_log and waited_ms < _ANSWER_HEARTBEATS * context.settings.heartbeat_ms
+
+    def _has_passed_on_state(self) -> bool:
+        """Return whether this leader's whole log is sealed, and each running voter has those outcomes."""
+        verifier = self._verifier
+        if verifier.proven() < self._raft.log.last_index:
+            return False
+        return all(report.proven >= verifier.seals.sealed for report in self._reports.of_running_voters().values())
+
+    def _hand_over(self) -> None:
+        """Transfer the leadership, to a voter with the old code if there is one."""
+        voters = self._reports.of_running_voters()
+        with_old_code = (id for id, report in voters.items() if report.may_lead and not report.awaits_migration)
+        with suppress(RaftplugError):  # Another transfer is under way.
+            self._raft.transfer(next(with_old_code, None))
 
     def _has_early_leader(self) -> bool:
         """Return whether the leader is known to run release 0.4.0 or an earlier one."""

@@ -82,6 +82,7 @@ class Report(NamedTuple):
         patch: answers such a request: `since` and the fields of the patch; `since` alone if there will be no patch;
             empty while that is undecided.
         retracted: the last entry that it executed on a state which proved to be damaged; else 0.
+        awaits_migration: whether its code has a `migrate` pending, and so must decide no call.
     """
 
     number: int
@@ -106,10 +107,14 @@ class Report(NamedTuple):
     since: int = 0
     patch: Sequence[Any] = ()
     retracted: int = 0
+    awaits_migration: bool = False
 
     def encode(self) -> bytes:
-        """Return the body.  The last fields are left out unless there is a retraction, or a patch is concerned."""
+        """Return the body.  The last fields are left out while they have their defaults."""
         fields = list(self)
+        if self.awaits_migration:
+            return codec.encode(fields)
+        del fields[-1]
         if not self.retracted:
             del fields[-1]
             if not self.since and not self.patch:
@@ -130,7 +135,7 @@ class Report(NamedTuple):
         if further and type(further[0]) is str:
             report = report._replace(label=further[0])
         elif types is _ALL_TYPES and _has_types(further[:1], (int,)):
-            report = report._replace(retracted=further[0])
+            report = report._replace(retracted=further[0], awaits_migration=further[1:2] == [True])
         report._check_lists()
         return report
 
@@ -226,6 +231,25 @@ class Reports:
             if heard is not None and heard.term == self._raft.term and heard.at >= since:
                 reports[id] = heard.report
         return reports
+
+    def of_running_voters(self, since: int = 0) -> dict[Id, Report]:
+        """Return the current reports of the voters that run, and have a state or can copy one."""
+        return {
+            id: report
+            for id, report in self.current(since).items()
+            if self._raft.configuration.may_lead(id) and not self._context.node.is_lost(id) and not report.is_stranded
+        }
+
+    def leads_for_new_code(self) -> bool:
+        """Return whether this replica leads with the old code, while a voter has a `migrate` pending."""
+        if self._raft.role != LEADER or self._verifier.awaits_migration():
+            return False
+        own_code = self._verifier.code.id
+        return any(each.awaits_migration and each.code != own_code for each in self.of_running_voters().values())
+
+    def is_retiring(self) -> bool:
+        """Return whether such a leader is stopping.  It takes no more work, since its successor may have new code."""
+        return self._verifier.is_leaving and self.leads_for_new_code()
 
     def ask(self, members: Iterable[Id], wanted: int = 0, since: int = 0) -> None:
         """Send this replica's report as a question.  `wanted` and `since` are the fields of `Report`."""
@@ -362,5 +386,6 @@ class Reports:
             since=since,
             patch=[*patch],
             retracted=verifier.retracted,
+            awaits_migration=verifier.awaits_migration(),
         )
         self._context.send(target, REPORT, report.encode())

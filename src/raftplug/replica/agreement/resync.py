@@ -205,6 +205,8 @@ class Resync:
             now = self._context.environment.clock()
             longest_pause_us = self._heartbeat_us << _MAX_DOUBLINGS
             is_repeated = self._began - self._ended_at < self._backoff_us() + longest_pause_us
+            if self._verifier.awaits_migration():
+                is_repeated = False  # The source may be the last member with the old code, so stay close behind it.
             self._repeats = min(self._repeats + 1, _MAX_DOUBLINGS) if is_repeated else 0
             self._ended_at = now
             self._took_us = now - self._began

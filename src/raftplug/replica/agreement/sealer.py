@@ -143,6 +143,8 @@ class Sealer:
         self.due = NEVER
         self._trail.alarm = NEVER
         verifier.executes_in_term = 0
+        self._leadership.holds_ticks = bool(self._seals.last) and verifier.awaits_migration()
+        self._leadership.screen = None
         if raft.role != LEADER:
             self.is_blocked = False
             if self._seals.last:
@@ -210,6 +212,7 @@ class Sealer:
         majority = None if self._has_yielded_in_vain(now) else self._other_majority(reports)
         is_able = verifier.needed_code is None and not self.is_blocked
         self._admit_proposals(grant, may_execute=knows_codes and not majority and is_able)
+        awaits_members = self._restrict_for_migration(now, knows_codes)
 
         if self._attend_to_executed_entries(now):
             return
@@ -224,6 +227,10 @@ class Sealer:
         elif not self._seals.is_unordered and self._has_seen_other_order(reports):
             # Tell all replicas that the order of items in results varies, or they would take it for an edit.
             self._append(Act.SEAL, is_unordered=True)
+        elif awaits_members and is_past_grant:
+            # Rule Migrate: leave the next entries to the old code, if a voter still runs it.
+            self.is_blocked = False
+            self._hand_over(now, lambda report: not report.awaits_migration and report.proven >= self._seals.sealed)
         elif may_grant and knows_codes and is_past_grant and self._are_all_voters_here(reports):
             self._admit_proposals(self._append(Act.GRANT), may_execute=True)
         elif majority and is_past_grant and not self._proposals.pending:
@@ -236,6 +243,29 @@ class Sealer:
             # A leader that has yielded in vain stays paused, or writes would wait for a successor again and again.
             if may_grant or self._other_majority(reports) is None:
                 self._paused_at = None
+
+    def _restrict_for_migration(self, now: int, knows_codes: bool) -> bool:
+        """Rule Migrate: log no call and no tick that code with a pending `migrate` would have to decide.
+
+        Return whether this leader has such code, and must wait for other members before it executes anything.
+        """
+        leadership = self._leadership
+        migration = self._verifier.migration
+        if self._reports.is_retiring():
+            leadership.open_term = 0
+            leadership.holds_ticks = True
+        if migration is None or not migration.is_pending():
+            return False
+        voters = self._reports.of_running_voters(since=now - 2 * self._election_us)  # A failed one stops answering.
+        has_old_voter = not all(report.awaits_migration for report in voters.values())
+        may_migrate = migration.wait(now, has_old_voter) and knows_codes
+        leadership.holds_ticks = not (may_migrate and migration.needs_tick())
+        if may_migrate and migration.has_failed():
+            leadership.screen = migration.refusal
+        else:
+            leadership.open_term = 0
+        self.due = min(self.due, self._heartbeat_after(now))
+        return not may_migrate
 
     def _attend_to_executed_entries(self, now: int) -> bool:
         """Verify or seal what was executed so far.  Return False if nothing is left, so that the leader may go on."""
@@ -440,6 +470,8 @@ class Sealer:
         voters = [id for id in configuration.voters if configuration.may_lead(id)]
         present = {id: reports[id] for id in voters if id in reports and not self._context.node.is_lost(id)}
         away = [known.code for id, known in self._reports.codes.items() if id in voters and id not in present]
+        # Rule Migrate goes first: such voters would hand the leadership back.
+        present = {id: report for id, report in present.items() if not report.awaits_migration}
         alike = Counter(
             (report.code, report.saw_nondeterminism) for report in present.values() if not report.is_stranded
         )

@@ -29,6 +29,7 @@ from raftplug._machine.identity import Identity
 from raftplug.errors import Diverged, MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
+from raftplug.replica.agreement.migration import Migration
 from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.seals import NO_CODE, Seals
 from raftplug.replica.apply.replay import Replay, entries_named
@@ -71,6 +72,7 @@ class Verifier:
         is_unordered: whether equal code has given it the items of a result in another order.
         variation: a text that says where equal code has given it other results, but the same state.
         is_leaving: whether it is stopping cleanly, and asks the leader to grant nothing until it returns.
+        migration: None unless the machine is a `Replicated` class.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class Verifier:
         self.distrust_until = 0
         self.is_unordered = False
         self.is_leaving = False
+        self.migration: Migration | None = None
         self.variation: str | None = None
         self._context = context
         self._raft = context.raft
@@ -247,12 +250,18 @@ class Verifier:
             return Sums(*self.trail.sums_at(self.trail.changed))
         return recorded
 
+    def awaits_migration(self) -> bool:
+        """Rule Migrate: return whether this replica's code must decide no call yet."""
+        return self.migration is not None and self.migration.is_pending()
+
     def refuses_grants(self) -> bool:
         """Return whether this replica shows no outcome before it is sealed, whatever is granted.
 
         The operator may have asked for that.  Or the machine has proved not to be deterministic, so that a successor
         with equal code is no guarantee.  Or the record of outcomes cannot be written, so that `shown` would miss some.
         """
+        if self.awaits_migration():
+            return True  # Under a grant, a leader takes any call.
         return bool(self._context.settings.strict_outcomes or self.distrust_until or self._replay.record.is_failing)
 
     def has_grant(self) -> bool:

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug._base.constants import FAILED, LARGEST_RESULT, OK, UNDELIVERABLE
-from raftplug._machine.adapters import StoreOutOfSpace
+from raftplug._machine.adapters import NotMigrated, StoreOutOfSpace
 from raftplug._machine.failures import damage_in, describe, result_of
 from raftplug._machine.failures import is_exhausted as is_exhausted
 from raftplug._machine.failures import reply_of as reply_of
@@ -39,6 +39,7 @@ from raftplug.errors import (
     RaftplugError,
     TransitionFailed,
     Unavailable,
+    UpgradePending,
 )
 from raftplug.replica.apply.checksums import SKIPPED, checksum_of_error
 from raftplug.wire.remote_caller import decode_reply as decode_reply
@@ -72,7 +73,15 @@ def query_failure(raised: BaseException) -> QueryFailed | Unavailable:
     """Return the answer to a read on which the machine raised."""
     if is_a(raised, StoreOutOfSpace):  # That is no fault of the query, and another replica can answer it.
         return Unavailable(f"this replica's disk is full: {text_of(raised)}")
+    if type(raised) is NotMigrated:
+        return QueryFailed(UpgradePending.__name__, str(raised))
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
+
+
+class AskLeader(NotLeader):
+    """Ends a read that this replica's code must not answer.  `query` is the encoded query, to send to the leader."""
+
+    query = b""
 
 
 def ask_again() -> NotLeader:
@@ -197,7 +206,11 @@ def call_query(machine: Any, query: bytes) -> Any:
     method = getattr(machine, "query", None)
     if method is None:
         raise NotOverridden(f"{type_name(machine)} answers no queries: write query, or read with a function")
-    return method(decode(query))
+    try:
+        return method(decode(query))
+    except NotMigrated as refusal:
+        refusal.query = query
+        raise
 
 
 class Results:
@@ -207,6 +220,7 @@ class Results:
     """
 
     SKIPPED: Final = SKIPPED
+    AskLeader: Final = AskLeader
     Deferred: Final = Deferred
     ask = staticmethod(ask)
     checksum_of_error = staticmethod(checksum_of_error)
@@ -223,9 +237,15 @@ class Results:
     """How many transitions of this replica have failed."""
     on_damage: Callable[[BaseException], None] | None = None
     """Begins the repair of a state in which a read has met damage."""
+    has_migration_failed: Callable[[], bool] = bool
+    """Returns whether it is of no use to repeat a read that needs the migrated state."""
 
     def query_failure(self, raised: BaseException) -> RaftplugError:
         """Return the answer to a read on which the machine raised.  Call it in the loop's thread."""
+        if type(raised) is NotMigrated and raised.query and not self.has_migration_failed():
+            redirection = AskLeader(str(raised))
+            redirection.query = raised.query
+            return redirection
         if self.on_damage is None or damage_in(raised) is None:
             return query_failure(raised)
         self.on_damage(raised)

@@ -42,6 +42,8 @@ class Leadership:
         moves_until: until when a successor is expected after a transfer, µs.
         open_term: the last term in which this replica may take proposals; NEVER allows all.  `Sealer` lowers it while
             this replica's code may not execute new entries.
+        holds_ticks: whether no tick is due, since this leader must run no timer.  `Sealer` sets it.
+        screen: None, or a function that returns why an encoded transition must wait, if it must.  `Sealer` sets it.
         wall_us: the wall clock to log in this turn, µs since 1970, as `knows_time` has read it; None if it is in doubt.
     """
 
@@ -49,6 +51,8 @@ class Leadership:
     transfers: int = cython.declare(cython.longlong, visibility="readonly")
     moves_until: int = cython.declare(cython.longlong, visibility="readonly")
     open_term: int = cython.declare(cython.longlong, visibility="public")
+    holds_ticks: bool = cython.declare(cython.bint, visibility="public")
+    screen: Any = cython.declare(object, visibility="public")
     wall_us: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
     _election_us: cython.longlong
@@ -71,6 +75,8 @@ class Leadership:
         self.transfers = 0
         self.moves_until = 0
         self.open_term = NEVER
+        self.holds_ticks = False
+        self.screen = None
         self._raft = context.raft
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._directory_ids = directory_ids

@@ -152,6 +152,8 @@ class Ticks:
         raft = self._raft
         if raft.role != LEADER or raft.transferee is not None or not self._leadership.may_acknowledge():
             return NEVER
+        if self._leadership.holds_ticks:
+            return NEVER
         if not self._leadership.knows_time():
             return NEVER  # The node visits this group again when it may know.
         if raft.term != self._term or self._versions.agreed() > self._version or self._owes_schema():

@@ -39,9 +39,11 @@ class Versions:
 
     Attributes:
         is_held: whether the version must stay, because this node's machine may be the wrong one for the log.
+        overdue_term: the term in which this leader no longer waits for the members.  `Migration` sets it.
     """
 
     is_held: bool = cython.declare(cython.bint, visibility="public")
+    overdue_term: int = cython.declare(cython.longlong, visibility="public")
     _raft: Raft
     _send: Send
     _upgrades: Upgrades
@@ -58,6 +60,7 @@ class Versions:
         self._applier = applier
         self._own_version = applier.abilities.version
         self.is_held = False
+        self.overdue_term = 0
         self._member_versions = {}
         self._term = 0
         self._ask_at = 0
@@ -69,10 +72,23 @@ class Versions:
             return 0
         if self._own_version <= self._applier.sessions.tick.version:
             return self._own_version
-        if self._applier.abilities.tracks and self._awaits_rules():
+        if self._applier.abilities.tracks and not self._is_overdue() and self._awaits_rules():
             return 0  # The migration to the new version should run under the new rules.
+        return self.confirmed()
+
+    def confirmed(self) -> int:
+        """Return the lowest version among the members for which this leader waits; 0 if one has not answered."""
+        if self._is_overdue():
+            return self._own_version
         known = self._member_versions if self._term == self._raft.term else {}
         return min([self._own_version] + [known.get(member, 0) for member in self._others()])
+
+    def lagging(self) -> list[Id]:
+        """Return the members that are not known to have this leader's version."""
+        return [member for member in self._others() if self._member_versions.get(member, 0) < self._own_version]
+
+    def _is_overdue(self) -> bool:
+        return 0 < self.overdue_term == self._raft.term
 
     def _awaits_rules(self) -> bool:
         """Whether the group is about to get seals, or a protocol version with new rules for `Replicated` classes."""
@@ -108,9 +124,8 @@ class Versions:
             self._term = raft.term
             self._member_versions = {}
         self._ask_at = raft.now + _EVERY_US
-        for member in self._others():
-            if self._member_versions.get(member, 0) < self._own_version:
-                self._send(member, MACHINE_VERSION, b"")
+        for member in self.lagging():
+            self._send(member, MACHINE_VERSION, b"")
 
     @cython.ccall
     def deadline(self) -> cython.longlong:

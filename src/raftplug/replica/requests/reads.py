@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from raftplug._base.constants import FAILED, LEADER, LEASE, NEVER, OK, REFUSED_NOT_LEADER, REFUSED_TOO_LARGE, STALE
 from raftplug._base.ids import Name
-from raftplug._base.operations import ReadIndex
+from raftplug._base.operations import Await, ReadIndex
 from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS, Settings
 from raftplug._base.statuses import Status
 from raftplug.core import _cy as cython
@@ -143,6 +143,7 @@ class Reads:
     _requester: Requester
     _replay: Replay
     _call: Callable[..., None]
+    _touch: Callable[[], None]
     _election_us: cython.longlong
     _count: cython.longlong
     _bytes: cython.longlong
@@ -169,6 +170,7 @@ class Reads:
         self._settings = context.settings
         self._requester = requester
         self._call = context.environment.call
+        self._touch = context.touch
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._count = 0  # The number of admitted reads that have no answer,
         self._bytes = 0  # and their size.
@@ -196,6 +198,11 @@ class Reads:
         """
 
         def finish(error: RaftplugError | None, value: Any) -> None:
+            if isinstance(error, self._results.AskLeader):
+                self._release(size)
+                self._touch()
+                self._requester.read(error.query, future, deadline, consistency)
+                return
             if (
                 isinstance(error, NotLeader)
                 and self._raft.now < deadline
@@ -282,6 +289,13 @@ class Reads:
             InvalidArgument: it asks for a lease, and leases are disabled.
         """
         self._begin(Read(run, finish, deadline), consistency)
+
+    def wait_at_leader(self, query: bytes, future: AnyFuture, deadline: int) -> None:
+        """For `Waits`, have the leader hold a query for a while.  The future gets the reply to `Await`."""
+        hold_us = min(max(0, deadline - self._raft.now), self._election_us)
+        until = self._raft.now + hold_us + self._election_us
+        self._touch()
+        self._requester.ask(Await(query, hold_us // 1000, 0), future, until, None, hold_us)
 
     @cython.cfunc
     def _begin(self, read: Read, consistency: Name) -> None:

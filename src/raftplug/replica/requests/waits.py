@@ -262,6 +262,9 @@ class Waits:
         """End a run: answer all callers if the answer is final, and otherwise only the late ones; park the others."""
         if isinstance(error, QueryFailed):
             found = None, FAILED, results.reply_of(error)
+        elif isinstance(error, results.AskLeader):
+            self._redirect(query, error)
+            return
         elif error is not None:
             self._take_error(query, consistency, error)
             return
@@ -283,6 +286,35 @@ class Waits:
         if query.callers:
             self._park(query, wait)
 
+    def _redirect(self, query: _Query, error: RaftplugError) -> None:
+        """Rule Migrate: send clients to the leader, and ask it on behalf of the callers in this process."""
+        clients = {each for each in query.callers if isinstance(each[2], WaitingClient)}
+        query.callers = sorted(set(query.callers) - clients)
+        self._refuse(_Query(query.encoded, sorted(clients)), error)
+        if query.callers:
+            reply = Future()
+            reply.when_done(partial(self._take_reply, query))
+            self._reads.wait_at_leader(query.encoded, reply, query.first_deadline())
+
+    def _take_reply(self, query: _Query, reply: Future) -> None:
+        """Pass on the leader's answer.  Callers that wait on start anew, since this replica may have migrated."""
+        try:
+            answer = reply.result(0)
+        except Unavailable as error:
+            self._take_error(query, LINEARIZABLE, error, is_transient=True)
+            return
+        except RaftplugError as error:
+            self._refuse(query, error)
+            return
+        match answer:
+            case [bool(is_final), _, bytes(value)]:
+                answered = _take_late(query.callers, NEVER if is_final else self._raft.now)
+                self._take_answer(_Query(query.encoded, answered), LINEARIZABLE, None, (None, OK, value))
+                if query.callers:
+                    self._run(query, LINEARIZABLE)
+            case _:
+                self._refuse(query, Unavailable("the leader's reply was malformed"))
+
     def _release(self, query: _Query, callers: int) -> None:
         self.count -= callers
         self._bytes -= callers * len(query.encoded)
@@ -290,7 +322,7 @@ class Waits:
     def _update_expires_at(self) -> None:
         self.expires_at = self._deadlines[0][0] if self._deadlines else NEVER
 
-    def _take_error(self, query: _Query, consistency: str, error: RaftplugError) -> None:
+    def _take_error(self, query: _Query, consistency: str, error: RaftplugError, is_transient: bool = False) -> None:
         """Handle a read that failed before the query ran.
 
         After a change of the leader or a timeout, try again for the callers that still have time.  Any other error
@@ -298,7 +330,7 @@ class Waits:
         """
         late = _take_late(query.callers, self._raft.now)
         has_timed_out = type(error) is Unavailable and bool(late)
-        may_retry = type(error) is NotLeader or has_timed_out
+        may_retry = is_transient or type(error) is NotLeader or has_timed_out
         if self._replica_status.has(Status.CLOSED) or not may_retry:
             late += query.callers
             query.callers = []

@@ -1,0 +1,260 @@
+"""While a `migrate` is pending, the new code decides no call and no timer, and the group keeps serving."""
+
+import pytest
+
+import raftplug
+from raftplug import Replicated, Settings, logged, replicated
+from raftplug._machine.adapters import driven
+from raftplug.classes.evolution.pending import PendingSteps
+from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
+from support.deployment import IDS, Deployment
+from support.fleet import Fleet
+
+
+class Euros(Replicated):
+    def __init__(self):
+        self.balance = 0
+
+    @replicated
+    def deposit(self, euros):
+        self.balance += euros
+
+    @replicated
+    def deposit_later(self, seconds, euros):
+        logged.call_later(seconds, self.deposit, euros)
+
+    def euros(self):
+        return self.balance
+
+    def has(self, euros):
+        return self.euros() >= euros
+
+
+class Cents(Euros):
+    version = 2
+
+    def migrate(self, old_version):
+        if old_version == 1:
+            self.balance *= 100
+
+    @replicated
+    def deposit(self, euros):
+        self.balance += 100 * euros
+
+    def euros(self):
+        return self.balance / 100
+
+
+class Broken(Cents):
+    def migrate(self, old_version):
+        raise KeyError("typo")
+
+
+class Mills(Cents):
+    version = 3
+
+    def migrate(self, old_version):
+        self.balance *= 100 if old_version == 1 else 10
+
+    @replicated
+    def deposit(self, euros):
+        self.balance += 1000 * euros
+
+    def euros(self):
+        return self.balance / 1000
+
+
+def named(kind):
+    return type("Wallet", (kind,), {"code_version": kind.__name__})
+
+
+class Wallets(Deployment):
+    is_keyed = False
+
+    def deploy(self, kind, *ids):
+        machine = (lambda: raftplug.keyed(named(kind))) if self.is_keyed else named(kind)
+        for id in ids:
+            self.restart(id, groups={"a": machine})
+
+    def roll_out(self, kind, *ids):
+        for id in ids:
+            self.deploy(kind, id)
+            self.until(lambda id=id: self.nodes[id].status("a")["ready"])
+
+    def request(self, call):
+        return {"key": "alice", "call": call} if self.is_keyed else call
+
+    def call(self, *call, timeout=10):
+        return self.client().propose(self.request([*call]), timeout=timeout)
+
+    def euros(self):
+        (value,) = {each.read(self.request(["euros"])) for each in (self.client(), *self.nodes.values())}
+        return value
+
+    def version(self):
+        return self.client().info()["machine_version"]
+
+
+@pytest.fixture(params=["single", "keyed"])
+def wallets(request, tmp_path):
+    with Wallets(tmp_path, settings=Settings(migration_wait_ms=8_000)) as wallets:
+        wallets.is_keyed = request.param == "keyed"
+        wallets.deploy(Euros, *IDS)
+        wallets.call("deposit", 100)
+        wallets.sleep(1)
+        yield wallets
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("kind", [Cents, Mills])
+def test_calls_timers_and_reads_keep_their_values_through_a_rollout(wallets, kind):
+    wallets.roll_out(kind, "n1", "n2")
+    wallets.call("deposit", 5)
+    assert (wallets.euros(), wallets.version(), wallets.client().status()["leader"]) == (105, 1, "n3")
+    wallets.call("deposit_later", 2, 7)
+    calls = [wallets.nodes["n1"].propose(wallets.request(["deposit", 1]), timeout=10) for _ in range(20)]
+    wallets.stop("n3")
+    calls.append(wallets.nodes["n2"].propose(wallets.request(["deposit", 1]), timeout=10))
+    wallets.sleep(3)
+    assert not calls[-1].done()
+    wallets.roll_out(kind, "n3")
+    for call in calls:
+        call.result(10)
+    assert (wallets.euros(), wallets.version()) == (133, kind.version)
+
+
+@pytest.mark.slow
+def test_a_wait_on_a_node_with_the_new_code_is_answered_by_the_old_code_and_outlasts_the_migration(wallets):
+    wallets.roll_out(Cents, "n1", "n2")
+    node = wallets.nodes["n1"]
+    early, late, never = (
+        node.wait_async(wallets.request({"raftplug.wait": [["has", euros], None]}), timeout=seconds)
+        for euros, seconds in [(105, 30), (110, None), (999, 2)]
+    )
+    assert never.result(5) is False
+    wallets.call("deposit", 5)
+    assert early.result(1) is True
+    wallets.stop("n3")
+    wallets.sleep(5)
+    wallets.roll_out(Cents, "n3")
+    assert not late.done()
+    wallets.call("deposit", 5)
+    assert late.result(3) is True
+
+
+@pytest.mark.slow
+def test_the_version_takes_effect_without_a_member_that_stays_down(wallets):
+    wallets.roll_out(Cents, "n1", "n2")
+    wallets.call("deposit", 5)
+    wallets.stop("n3")
+    wallets.sleep(5)
+    assert "calls wait for n3 to run version 2" in str(wallets.client().status())
+    wallets.call("deposit", 5)
+    assert (wallets.euros(), wallets.version()) == (110, 2)
+    wallets.deploy(Euros, "n3")
+    wallets.sleep(3)
+    wallets.call("deposit", 5)
+    wallets.roll_out(Cents, "n3")
+    assert wallets.euros() == 115
+
+
+@pytest.mark.slow
+def test_a_rollback_works_while_calls_wait(wallets):
+    wallets.roll_out(Cents, "n1", "n2")
+    wallets.stop("n3")
+    wallets.sleep(3)
+    for id in reversed(IDS):
+        wallets.roll_out(Euros, id)
+        wallets.call("deposit", 1)
+        wallets.sleep(10)
+    assert (wallets.euros(), wallets.version()) == (103, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "ids"), [(Euros, ["n2"]), (Cents, IDS)])
+def test_after_a_failed_migration_calls_wait_for_a_rollback_or_for_corrected_code(wallets, kind, ids):
+    wallets.roll_out(Broken, *IDS)
+    with pytest.raises(QueryFailed, match="UpgradePending"):
+        wallets.euros()
+    with pytest.raises(Unavailable, match="typo"):
+        wallets.call("deposit", 1, timeout=3)
+    wallets.roll_out(kind, *ids)
+    wallets.call("deposit", 5)
+    assert (wallets.euros(), wallets.version()) == (105, kind.version)
+
+
+@pytest.mark.slow
+def test_a_quorum_that_restarts_at_once_decides_nothing_before_the_last_node(wallets):
+    wallets.call("deposit_later", 2, 7)
+    wallets.stop()
+    wallets.deploy(Cents, "n1", "n2")
+    call = wallets.nodes["n1"].propose(wallets.request(["deposit", 5]), timeout=20)
+    wallets.sleep(6)
+    wallets.deploy(Cents, "n3")
+    call.result(10)
+    assert wallets.euros() == 112
+
+
+@pytest.mark.slow_cases
+def test_a_call_that_a_crashed_leader_has_left_undecided_is_refused(core):
+    fleet = Fleet(core, named(Euros))
+    fleet.add(["deposit", 100])
+    fleet.deploy(named(Cents), *fleet.followers)
+    fleet.run(1_000)
+    fleet.add(["deposit", 0], fleet.followers[0])
+    fleet.run(500)
+    fleet.driver(fleet.first).execution.freeze()
+    call = fleet.propose(fleet.followers[0], ["deposit", 5], 20_000)
+    fleet.run(50)
+    fleet.start(named(Cents), fleet.first)
+    with pytest.raises(TransitionFailed, match="UpgradePending"):
+        fleet.result(call)
+    fleet.run(1_000)
+    assert [machine.balance for machine in fleet.machines.values()] == [10_000] * 3
+
+
+class Prepared(Cents):
+    @replicated
+    def deposit(self, euros):
+        self.balance += euros * self._factor()
+
+    def _factor(self):
+        return 1 if logged.version() < 2 else 100
+
+
+class HalfPrepared(Prepared):
+    @replicated
+    def withdraw(self, euros):
+        self.balance -= 100 * euros
+
+
+class PreparedBefore(Prepared):
+    version = 3
+    migrate = Mills.migrate
+
+
+class PreparedAgain(PreparedBefore):
+    def _factor(self):
+        return 1000 if logged.version() > 2 else 100
+
+
+class WithoutStep(Cents):
+    version = 3
+
+
+@pytest.mark.parametrize(
+    ("kind", "version", "is_pending"),
+    [
+        (Cents, 1, True),
+        (Cents, 2, False),
+        (Prepared, 1, False),
+        (HalfPrepared, 1, True),
+        (PreparedBefore, 2, True),
+        (PreparedAgain, 2, False),
+        (WithoutStep, 2, False),
+        (WithoutStep, 1, True),
+    ],
+)
+def test_a_step_is_pending_unless_it_is_empty_or_the_methods_test_for_its_version(kind, version, is_pending):
+    state = driven(kind()).state
+    assert PendingSteps(state.definition, state.shaper.code).exist_for(version) == is_pending
