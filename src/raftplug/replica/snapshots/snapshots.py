@@ -186,6 +186,12 @@ class Snapshots:
                 return  # The requester asks again.  If the new snapshot has the same bytes, its download goes on.
         self._send(source, PIECE, encode_piece(digest, number, data))
 
+    def end_downloads(self, member: Id, up_to: int) -> None:
+        """Note that a member fetches no snapshot up to that index, in case its request for `END_NUMBER` never came."""
+        for snapshot in self._durable():
+            if snapshot.index <= up_to:
+                self._requested_at.get(snapshot.slot, {}).pop(member, None)
+
     def _serve_patch(self, source: Id, digest: bytes, number: int, now: int) -> bool:
         """Answer a request if it is for the patch that was made for `source`, and return whether it is."""
         patch = self.patches.get(source)
