@@ -79,7 +79,7 @@ class Replica:
         self.installer, self.skips = answering(is_idle=True, copy=None), answering(holds_at=False)
         self.installer.loading = None
         self.leadership, self.proposals, self.versions = Fake(open_term=None), Fake(pending=[]), Fake(is_held=False)
-        self.store, self.stop, self.has_callers = Fake(current=None), Mock(), False
+        self.store, self.stop, self.has_callers = Fake(current=None, end_downloads=Mock()), Mock(), False
         found = self.divergences = Divergences(context)
         verifier = self.verifier = Verifier(context, Identity(code), applier, replay, self.skips, compaction, found)
         self.trail, self.seals = verifier.trail, verifier.seals

@@ -93,6 +93,7 @@ class Shutdown:
         phase = driver.agreement.departure.step(self._loop.now)
         if phase is Phase.LEAVING:
             return False
+        driver.agreement.sealer.close()
         driver.execution.drains = phase is Phase.DRAINING
         self._saving[driver] = driver.raft.log.last_index
         return True

@@ -291,6 +291,8 @@ class Reports:
         if is_new_difference and not Divergence(source, *report.divergence).is_edit:
             self._verifier.suspect_damage()
 
+        # A member asks for a copy only while it fetches none, and it needs no state that it has passed.
+        self._store.end_downloads(source, up_to=LIMIT if report.wanted else report.proven)
         patch = self._prepare_copy(source, report)
         if not report.answers:
             self._send(source, answers=report.number, patch=patch)

@@ -89,6 +89,7 @@ class Sealer:
     ) -> None:
         self.due = NEVER
         self.is_blocked = False
+        self._is_closed = False
         self._context = context
         self._raft = context.raft
         self._verifier = verifier
@@ -133,6 +134,12 @@ class Sealer:
         if self._raft.role == LEADER:
             self.due = min(self.due, self._seal_due(self._raft.now))
             self._context.touch()
+
+    def close(self) -> None:
+        """Rule Migrate: take no call that this stopping process would leave to the next, which may have new code."""
+        if self._verifier.migration is not None:
+            self._is_closed = True
+            self._leadership.open_term = 0
 
     def turn(self, now: int) -> None:
         """Do what is due.  Call it after `Verifier.update`, and before a new leader appends any other entry."""
@@ -335,7 +342,9 @@ class Sealer:
         Under its own grant that is any term, so that writes go on at once after a failover.  Otherwise it is the
         present term, and only if this leader will execute the proposals: else they wait for its successor.
         """
-        if grant is None or (grant.is_open and grant.code.id == self._verifier.code.id):
+        if self._is_closed:
+            self._leadership.open_term = 0
+        elif grant is None or (grant.is_open and grant.code.id == self._verifier.code.id):
             self._leadership.open_term = NEVER
         elif may_execute:
             self._leadership.open_term = self._raft.term
