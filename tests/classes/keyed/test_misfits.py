@@ -11,8 +11,8 @@ import raftplug
 from raftplug import errors, logged
 from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
+from raftplug.classes.evolution.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.keyed.edit_check import EditCheck
-from raftplug.classes.keyed.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.store import FILE
 from support.carts import Driven
 

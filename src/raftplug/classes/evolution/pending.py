@@ -10,9 +10,9 @@ state by testing `logged.version()`.  In doubt a step counts, which costs only a
 from __future__ import annotations
 
 from raftplug.classes.definition import Definition
+from raftplug.classes.evolution.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.evolution.own_code import OwnCode
 from raftplug.classes.evolution.usage import Mentions
-from raftplug.classes.keyed.migration_steps import EMPTY, MigrationSteps
 
 
 class PendingSteps:

@@ -17,7 +17,6 @@ schema_changes.py   applies a new schema or version of the class to the group
 steps.py            the schemas and upgrades that some rows have yet to go through
 sweep.py            takes all rows through these in the background
 edit_check.py       refuses edited code at its first start
-migration_steps.py  tells whether edited code has kept the steps of `migrate` that objects still need
 inspected.py        loads and migrates copies of objects, to rehearse an edit
 patches.py          resynchronizes a replica by the rows that changed
 proxies.py          the caller's side

@@ -25,11 +25,11 @@ from raftplug._machine.failures import stops
 from raftplug._util.foreign import described, short, type_name
 from raftplug.classes.evolution.edits import timer_calls
 from raftplug.classes.evolution.history import USAGE
+from raftplug.classes.evolution.migration_steps import EMPTY
 from raftplug.classes.evolution.obstacles import refusal
 from raftplug.classes.evolution.parameters import Parameters, check_parameters, own_parameters, public_parameters
 from raftplug.classes.evolution.schemas import record_layouts
 from raftplug.classes.keyed.execution import PREFIX
-from raftplug.classes.keyed.migration_steps import EMPTY
 from raftplug.classes.ledger.kept_classes import is_kept
 from raftplug.classes.store import Row
 from raftplug.classes.tracking.current import here

@@ -28,6 +28,7 @@ from raftplug._util.foreign import short, type_name
 from raftplug.arguments import whole
 from raftplug.classes import calls, changes, legacy
 from raftplug.classes.base import Replicated
+from raftplug.classes.evolution.migration_steps import MigrationSteps
 from raftplug.classes.evolution.other_classes import differs_in_other_classes_only
 from raftplug.classes.evolution.parameters import PARAMETERS
 from raftplug.classes.evolution.schemas import ClassSchema
@@ -37,7 +38,6 @@ from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.edit_check import EditCheck, record_kinds
 from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
 from raftplug.classes.keyed.group import GroupState
-from raftplug.classes.keyed.migration_steps import MigrationSteps
 from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.schema_changes import SchemaChange
 from raftplug.classes.keyed.schema_versions import SchemaVersions
