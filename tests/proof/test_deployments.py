@@ -11,7 +11,9 @@ import pytest
 from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.testing.simulation import Deployment, Violation
 from raftplug.testing.simulation.deployments import twins
+from raftplug.testing.simulation.deployments.conversions import Schema
 from raftplug.testing.simulation.deployments.history import Answer, History
+from raftplug.testing.simulation.deployments.journals import Account
 from raftplug.testing.simulation.deployments.scenarios import SCENARIOS
 from raftplug.testing.simulation.run import Run
 from support.processes import invoke
@@ -38,7 +40,7 @@ def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["edits", "twins", "refactorings"])
+@pytest.mark.parametrize("scenario", ["edits", "twins", "refactorings", "migrations"])
 def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
     one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
@@ -95,6 +97,25 @@ def test_an_answer_outside_the_history_is_a_violation(answer: Answer, violation:
     history.check("n1", ROWS, 1)
     with pytest.raises(Violation, match=f"{violation}: '{answer.text}'"):
         history.check("n1", ROWS, 2)
+
+
+@pytest.mark.parametrize(
+    ("later_rows", "answer", "violation"),
+    [
+        ([["deposit", 5, 2], ["migrate", 0, 2]], [2, 2, 600], "wrong code"),
+        ([["timer", 100, 2], ["migrate", 0, 2], ["deposit", 5, 2]], [4, 2, 20_500], "wrong code"),
+        ([["migrate", 0, 2], ["deposit", 5, 1]], [3, 1, 10_005], "wrong code"),
+        ([["migrate", 0, 2], ["migrate", 0, 2], ["deposit", 5, 2]], [4, 2, 1_000_500], "wrong code"),
+        ([["migrate", 0, 2], ["deposit", 5, 2]], [3, 2, 600], "model"),
+        ([["migrate", 0, 2]], [2, 1, 105], "contradicted"),
+        ([["deposit", 5, 1], ["migrate", 0, 2], ["deposit", 5, 2]], [2, 1, 105], "contradicted"),
+    ],
+)
+def test_a_deposit_on_the_wrong_side_of_migrate_is_a_violation(later_rows, answer, violation) -> None:
+    account = Account()
+    account.answers.append((answer, 5))
+    with pytest.raises(Violation, match=violation):
+        account.check([["deposit", 100, 1], *later_rows], {1: Schema(), 2: Schema(unit=100)})
 
 
 @pytest.mark.slow

@@ -25,4 +25,6 @@ The scripts:
 - `twins`: the scenario "twins", which compares keyed objects with single instances.
 - `releases`: the scenario "refactorings".  It compares the group with plain Python, so it also finds a value that all
   replicas lose.  It uses `model` (the oracle), `programs` (generated source), `refactorings` (its edits) and `callers`.
+- `migrations`: the scenario "migrations", in which no method may run on the state of another version.  It uses
+  `conversions` (generated source) and `journals` (the callers and the oracle).
 """

@@ -6,7 +6,7 @@ An *edition* is one version of the application's code.  Most scenarios have thre
 2. Under load, faults restart nodes with other editions, crash them, and cut the network.
 3. The faults end.  The group must serve again, and its replicas must converge once they all run one edition.
 
-The scenarios with generated edits have scripts of their own: `Rollouts`, `Twins` and `Releases`.
+The scenarios with generated edits have scripts of their own: `Rollouts`, `Twins`, `Releases` and `Migrations`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.testing.simulation.deployments.faults import Faults
 from raftplug.testing.simulation.deployments.host import Host
 from raftplug.testing.simulation.deployments.load import Load
+from raftplug.testing.simulation.deployments.migrations import Migrations
 from raftplug.testing.simulation.deployments.operator import Operator, Stalled
 from raftplug.testing.simulation.deployments.releases import Releases
 from raftplug.testing.simulation.deployments.rollouts import Rollouts
@@ -80,6 +81,10 @@ class Deployment:
         if self.setup.scenario.code is Code.REFACTORED:
             self._load.is_on = False
             Releases(self._stage, self.hosts, self._load.clients[0], self._operator).play()
+            return
+        if self.setup.scenario.code is Code.MIGRATED:
+            self._load.is_on = False
+            Migrations(self._stage, self.hosts, self._load, self._operator).play()
             return
         for host in self.hosts:
             host.start()

@@ -128,6 +128,10 @@ class Draft(NamedTuple):
     def version(self) -> int:
         return len(self.steps) + 1
 
+    def migrates_from(self, version: int) -> bool:
+        """Return whether `migrate` has something to do for a state of that version."""
+        return version < self.version and (self.is_failing or any(self.steps[max(version, 1) - 1 :]))
+
     def delays(self) -> dict[str, float]:
         """Return the seconds after which each timer of `__init__` is due."""
         return {name: _delay(value) for name, value in self.members.items() if name.startswith("timer")}

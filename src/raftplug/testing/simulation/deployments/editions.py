@@ -213,11 +213,15 @@ class Editions(dict[str, Draft]):
         return name
 
     def explains(self, error: BaseException) -> bool:
-        """Return whether an error is to be expected from an edition whose `migrate` has a bug.
+        """Return whether an error is to be expected from an edition that has a `migrate`.
+
+        New code refuses a call that it inherits before `migrate`, and a read after `migrate` has failed.
 
         Keyed objects are migrated when they are loaded.  So a node with the faulty code can still meet an old object
         after a corrected edition has raised the group's version.
         """
+        if getattr(error, "kind", None) == "UpgradePending":
+            return any(self[name].migrates_from(1) for name in self._classes)
         has_faulty_code_run = any(self[name].is_failing for name in self._classes)
         return self._kind is Kind.KEYED and has_faulty_code_run and getattr(error, "kind", None) == "MigrationFailed"
 

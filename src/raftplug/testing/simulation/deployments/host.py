@@ -31,6 +31,7 @@ from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.shutdown import LIMIT_US, Shutdown
+from raftplug.replica.apply import results
 from raftplug.replica.apply.replay import tie_to_log
 from raftplug.replica.skips import mark
 from raftplug.storage.log_blocks import entries_in
@@ -152,7 +153,9 @@ class Host(SimulatedHost):
         elif how == "wait":
             self.call(self.driver().wait, codec.encode(request), future, deadline)
         else:
-            query = request if callable(request) else lambda machine: driven(machine).query(request)
+            query = (
+                request if callable(request) else lambda machine: results.ask(driven(machine), codec.encode(request))
+            )
             self.call(self.driver().read, query, future, deadline, how)
         self.wake()
         return future
@@ -296,7 +299,8 @@ class Host(SimulatedHost):
         stage = self._stage
         loop = self.node  # If `self.node` changes, this process has ended meanwhile.
         stage.fault("stop", self.id)
-        if self.leads() and len(self._setup.voters) > 1:
+        hands_over_later = self.leads() and self.driver().agreement.reports.leads_for_new_code()  # See `Departure`.
+        if self.leads() and len(self._setup.voters) > 1 and not hands_over_later:
             self.transfer()
             end = stage.now + stage.plan.settings.election_timeout_ms * MS
             while stage.now < end and self.node is loop and self.driver().leader in (None, self.id):

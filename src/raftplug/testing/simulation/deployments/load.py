@@ -124,14 +124,16 @@ class Load:
         future.add_done_callback(partial(self._record_answer, f"{caller.id} {how}", len(self.history.answers), None))
         return future
 
-    def send(self, caller: Host | Client, how: str, request: Any, key: str | None = "book") -> Future:
-        """Make a call without recording its answer."""
+    def send(
+        self, caller: Host | Client, how: str, request: Any, key: str | None = "book", timeout_ms: int = TIMEOUT_MS
+    ) -> Future:
+        """Make a call without recording its answer.  The timeout applies only to a client."""
         if self._stage.setup.kind is Kind.KEYED and key is not None:
             request = {"key": key, "call": request}
         if isinstance(caller, Host):
             return caller.ask(how, request)
         future = Future()
-        deadline = self._stage.now + TIMEOUT_MS * MS
+        deadline = self._stage.now + timeout_ms * MS
         methods: dict[str, Any] = {"write": caller.loop.propose, "wait": caller.loop.wait}
         method = methods.get(how, partial(caller.loop.read, consistency=how))
         caller.loop.call(method, codec.encode(request), future, deadline)

@@ -79,9 +79,22 @@ class Operator:
         """Make a client's write whose outcome depends on the edition, and return whether it succeeds."""
         return self._succeeds(self._load.write(self._load.clients[0], "amount"))
 
+    def awaits_migration(self) -> bool:
+        """Return whether calls may wait: no running voter has the code of the group's version, and a node says so."""
+        editions = self._stage.editions
+        voters = [host for host in self.replicas if host.node and host.id in self._stage.setup.voters]
+        if not all(editions[host.edition].migrates_from(host.status()["machine_version"]) for host in voters):
+            return False
+        return any(host.problems().keys() & {"migration_waiting", "migration_failed"} for host in voters)
+
+    def serves_unless_migrating(self) -> bool:
+        """As `serves`, but also true while calls wait for a migration."""
+        return self.awaits_migration() or self.serves()
+
     def is_ready(self, host: Host) -> bool:
         """Return whether a node answers a linearizable read, and reports that a rollout may go on."""
-        answers = host.node is not None and (host.is_witness or self._succeeds(self._load.read(host)))
+        needs_no_read = host.is_witness or self.awaits_migration()
+        answers = host.node is not None and (needs_no_read or self._succeeds(self._load.read(host)))
         if not answers or host.node is None:  # The node may have ended during the read.
             return False
         host.failure = ""
@@ -126,7 +139,7 @@ class Operator:
     def roll_out(self, edition: str, stop: Callable[[Host], None] = Host.stop) -> None:
         """Install an edition on one node after another.
 
-        A write must succeed after each restart, and in the end the replicas must converge.
+        A write must succeed after each restart, unless it waits for `migrate`.  In the end the replicas must converge.
         """
         self._stage.note("rolls out", edition)
         self._load.is_on = True
@@ -135,9 +148,10 @@ class Operator:
                 stop(host)
                 host.start(edition)
                 self.await_ready(host)
-                self.expect("a write during the rollout", self.serves)
+                self.expect("a write during the rollout", self.serves_unless_migrating)
         if self._stage.editions[edition].is_failing:
             self.expect("migration_failed", lambda: any("migration_failed" in host.problems() for host in self._hosts))
+            return  # Calls wait for a correction or a rollback.
         self.expect("a write after the rollout", self.serves)
         self._load.is_on = False
         self.expect(f"the replicas to converge on {edition}", partial(self._has_converged, edition))
@@ -145,13 +159,8 @@ class Operator:
     def _has_converged(self, edition: str) -> bool:
         """Return whether all replicas have the same rows, index and version, and no node reports a difference."""
         states = self.audit()
-        draft = self._stage.editions[edition]
-        version = draft.version
-        forbidden = {"diverged", "code_differs", "code_needed"}
-        if draft.is_failing:
-            version -= 1  # Its migration fails, so the group stays at the version before.
-        else:
-            forbidden.add("migration_failed")
+        version = self._stage.editions[edition].version
+        forbidden = {"diverged", "code_differs", "code_needed", "migration_failed"}
         return (
             all(rows is not None and rows == states[0] for rows in states)
             and all(host.node and forbidden.isdisjoint(host.problems()) for host in self._hosts)

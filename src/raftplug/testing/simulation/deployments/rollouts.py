@@ -85,7 +85,7 @@ class Rollouts:
         self._stop(host)
         host.start(edition)
         self._operator.await_ready(host)
-        self._operator.expect("a write during the rollout", self._operator.serves)
+        self._operator.expect("a write during the rollout", self._operator.serves_unless_migrating)
 
     def _canary(self, edition: str) -> None:
         """One node gets the edition, and may lead.  Any node may crash meanwhile."""
@@ -114,7 +114,7 @@ class Rollouts:
     def _start(self, hosts: list[Host], edition: str) -> None:
         for host in hosts:
             host.start(edition)
-        self._operator.expect("a write after clean stops", self._operator.serves)
+        self._operator.expect("a write after clean stops", self._operator.serves_unless_migrating)
         self._operator.await_ready(*hosts)
 
     def _away(self, edition: str) -> None:

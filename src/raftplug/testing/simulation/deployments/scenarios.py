@@ -34,10 +34,11 @@ class Code(Enum):
     RANDOM = auto()  # The code is the same, but not deterministic.
     GENERATED = auto()  # Edits of attributes, fields, timers and methods.
     REFACTORED = auto()  # Generated edits that keep the meaning of the program.
+    MIGRATED = auto()  # Generated versions whose methods need their step of `migrate`.
 
     @property
     def is_generated(self) -> bool:
-        return self in (Code.GENERATED, Code.REFACTORED)
+        return self in (Code.GENERATED, Code.REFACTORED, Code.MIGRATED)
 
 
 class Scenario(NamedTuple):
@@ -80,6 +81,7 @@ SCENARIOS: Final = {
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
     "refactorings": Scenario(Code.REFACTORED, ("stop", "kill", "power_loss"), Promise.HEALS),
+    "migrations": Scenario(Code.MIGRATED, ("stop", "kill", "power_loss", "away"), Promise.HEALS),
 }
 
 
@@ -180,6 +182,8 @@ def draw(seed: int, name: str | None) -> Setup:
         return replace(setup, kind=Kind.KEYED, voters=["n1"], witnesses=[], learners=[], disk_us=0, apply_us=0)
     if name == "edits":
         return replace(_shortened(setup), calls=(*differing_calls, "timer", "use", "use"))
+    if name == "migrations":
+        return _shortened(setup)
     if name == "refactorings":
         setup = replace(_shortened(setup), learners=[])
         if choice((False, False, True)):  # One node is enough to lose a value, and costs a third.

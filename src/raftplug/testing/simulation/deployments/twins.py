@@ -51,12 +51,17 @@ class Twins:
         for step in range(_STEPS):
             end = stage.now + _STEP_MS * MS
             for key in self._singles:
-                if self._choice((False, True)) or step == _STEPS - 1:
+                if (self._choice((False, True)) or step == _STEPS - 1) and self._serves():
                     self._compare(key)
             for _ in range(self._choice((1, 1, 2))):
                 action = self._choice([self._use, self._deploy] * 4 + [self._delete])
-                action()
+                if action == self._deploy or self._serves():
+                    action()
             stage.wait((end - stage.now) // MS)
+
+    def _serves(self) -> bool:
+        """Return whether the groups answer.  After a failed migration, they wait for a correction or a rollback."""
+        return not self._editions[self._keyed.edition].is_failing
 
     def _result(self, host: Host, future: Future) -> Any:
         """Wait for the result of a call, which must succeed."""
@@ -77,8 +82,6 @@ class Twins:
         key = self._choice("abc")
         edition = self._keyed.edition
         if key not in self._singles:
-            if self._editions[edition].is_failing:
-                return  # A new group would begin at the version that the keyed one cannot reach.
             setup = replace(stage.setup, kind=Kind.REPLICATED, voters=[key])
             self._singles[key] = Host(stage, key, setup, Network(stage))
             self._singles[key].start(edition)
@@ -118,11 +121,17 @@ class Twins:
         for key in self._singles:
             self._note_timers(key, edition)
         for host in (*self._singles.values(), self._keyed):
-            # A group's clock pauses from its last entry until it restarts.  These writes keep the clocks together.
-            self._write(host, "other", "idle")
+            self._log_time(host)
             host.stop()
             host.start(edition)
+            self._log_time(host)
+
+    def _log_time(self, host: Host) -> None:
+        """Keep the groups' clocks together: each pauses from its last entry until it restarts."""
+        if not self._editions[host.edition].is_failing:
             self._write(host, "other", "idle")
+        elif not self._stage.poll(TIMEOUT_MS, lambda: "migration_failed" in host.problems(), pause_ms=5):
+            raise Violation(f"liveness: {host.id} does not report its failed migration")
 
     def _allowed_deployments(self) -> list[str]:
         """Return the ways to go on from the present edition, each as often as it should be chosen."""

@@ -1,0 +1,121 @@
+"""The class of the scenario "migrations": a balance, in versions that each need their step of `migrate`.
+
+The methods are written for the state of their own version only, and never test `logged.version()`.  Each call, timer
+and step appends a row to the object's *journal*, from which journals.py learns the order in which they ran.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final, NamedTuple
+
+_TEMPLATE: Final = """\
+from raftplug import Replicated, logged, replicated
+
+
+class Book(Replicated):
+    version = {version}
+
+    def __init__(self):
+        self.journal: list = []
+        {declarations}
+
+    @replicated
+    def deposit(self, euros, repeat_after):
+        if repeat_after:
+            logged.call_later(repeat_after, self._add, "timer", euros)
+        self._add("deposit", euros)
+        return self.statement()
+
+    def _add(self, event, euros):
+        self.journal.append([event, euros, {version}])
+        {additions}
+
+    def statement(self):
+        return [len(self.journal), {version}, {values}]
+
+    def audit(self):
+        return [self.journal, self.statement()]
+"""
+_MIGRATE: Final = """
+    def migrate(self, old_version):
+        self.journal.append(["migrate", 0, old_version + 1])
+"""
+
+
+class Schema(NamedTuple):
+    """How one version of the class stores the balance.
+
+    Attributes:
+        name: of the attribute with the balance.
+        former_names: stay declared after a rename, as the manual says.
+        unit: what is stored for one euro.
+        is_text: whether the balance is stored as a string.
+        totals: attributes that versions have added.  Each has the balance in euros.
+        steps: a line of `migrate` for each version after the first.
+    """
+
+    name: str = "balance"
+    former_names: tuple[str, ...] = ()
+    unit: int = 1
+    is_text: bool = False
+    totals: tuple[str, ...] = ()
+    steps: tuple[str, ...] = ()
+
+    @property
+    def version(self) -> int:
+        return len(self.steps) + 1
+
+    @property
+    def _type(self) -> str:
+        return "str" if self.is_text else "int"
+
+    def values(self, euros: int) -> list[Any]:
+        """Return what a statement of this version must show for a balance."""
+        balance = euros * self.unit
+        return [str(balance) if self.is_text else balance, *(euros for _ in self.totals)]
+
+    def source(self) -> str:
+        """Return a module with the class `Book`."""
+        declarations = [f"self.{self.name}: {self._type} = {self.values(0)[0]!r}"]
+        declarations += [f"self.{name} = 0" for name in self.former_names + self.totals]
+        additions = [f"self.{self.name} = {self._type}(int(self.{self.name}) + euros * {self.unit})"]
+        additions += [f"self.{name} += euros" for name in self.totals]
+        text = _TEMPLATE.format(
+            version=self.version,
+            declarations="\n        ".join(declarations),
+            additions="\n        ".join(additions),
+            values=", ".join(f"self.{name}" for name in (self.name, *self.totals)),
+        )
+        if self.steps:
+            text += _MIGRATE
+        for old_version, step in enumerate(self.steps, 1):
+            text += f"        if old_version == {old_version}: {step}\n"
+        return text
+
+    def edited(self, chance: Random) -> Schema:
+        """Return a next version."""
+        edit = chance.choice((self._change_unit, self._change_type, self._rename, self._add_total))
+        return edit()
+
+    def with_bug(self) -> Schema:
+        """Return this version with a last step that raises after it has converted the state."""
+        return self._replace(steps=(*self.steps[:-1], f"{self.steps[-1]}; raise ValueError('a bug')"))
+
+    def _change_unit(self) -> Schema:
+        return self._replace(unit=self.unit * 100)._with_step(self.name, f"{self._type}(int(self.{self.name}) * 100)")
+
+    def _change_type(self) -> Schema:
+        changed = self._replace(is_text=not self.is_text)
+        return changed._with_step(self.name, f"{changed._type}(self.{self.name})")
+
+    def _rename(self) -> Schema:
+        renamed = self._replace(name=f"funds_{self.version + 1}", former_names=(*self.former_names, self.name))
+        return renamed._with_step(renamed.name, f"self.{self.name}")
+
+    def _add_total(self) -> Schema:
+        name = f"total_{self.version + 1}"
+        return self._replace(totals=(*self.totals, name))._with_step(name, f"int(self.{self.name}) // {self.unit}")
+
+    def _with_step(self, attribute: str, value: str) -> Schema:
+        return self._replace(steps=(*self.steps, f"self.{attribute} = {value}"))
