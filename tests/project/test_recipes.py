@@ -164,8 +164,10 @@ def test_exactly_one_worker_works_and_all_see_the_flags(site, server):
     assert {first, second} == workers and site.sole("polling") == second
     wait_until(lambda: "has lost election 'poller'" in site.log(), "the paused worker warns")
 
-    os.kill(second, signal.SIGKILL)
-    site.sole("polling", but=second)
+    with paused(servers[0].pid):  # If uvicorn pings a dying worker, it waits for the whole timeout of its health check.
+        assert site.sole("polling") == second
+        os.kill(second, signal.SIGKILL)
+        site.sole("polling", but=second)
     workers = workers_that_show("new", port, 2)
 
     with site.outage(0):
