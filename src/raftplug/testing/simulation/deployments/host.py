@@ -154,7 +154,7 @@ class Host(SimulatedHost):
             self.call(self.driver().wait, codec.encode(request), future, deadline)
         else:
             query = (
-                request if callable(request) else lambda machine: results.ask(driven(machine), codec.encode(request))
+                request if callable(request) else partial(_query, codec.encode(request))
             )
             self.call(self.driver().read, query, future, deadline, how)
         self.wake()
@@ -434,6 +434,11 @@ class Host(SimulatedHost):
             return f"{self.edition} down"
         fields = [f"{name}={row[name]}" for name in ("role", "term", "last", "commit", "applied")]
         return " ".join([self.edition, *fields])
+
+
+def _query(query: bytes, machine: Any) -> Any:
+    """Ask a machine as `Node.read` does, so that a replica with a pending `migrate` can pass the query on."""
+    return results.ask(driven(machine), query, lambda answer, _: codec.decode(answer))
 
 
 def _raise_if_failed(error: BaseException | None) -> None:
