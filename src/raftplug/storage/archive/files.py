@@ -1,0 +1,204 @@
+"""The files of an archive: their names, their format, and how one is written and verified.
+
+A file holds a run of one group's committed entries, at `CLUSTER/group-NAME/FIRST-LAST-WRITER.log`.  It gets that name
+only when it is complete and durable, and never changes.  So nodes share a folder without locks, and any program may
+read, copy or delete files beside them.  Appending would make fewer files, but a reader could not tell a file that is
+cut off from one that is still growing.
+
+A restored or recovered cluster uses indexes again for other entries.  It has another id, and so another folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+from collections.abc import Sequence
+from enum import IntEnum
+from itertools import pairwise, starmap
+from struct import Struct
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from raftplug import core, system
+from raftplug._base.constants import HIGHEST
+from raftplug.errors import MalformedMessage
+from raftplug.storage import filesystem
+
+_MAGIC: Final = b"raftplug archive"
+_VERSION: Final = 1
+# Magic, version, cluster id, first and last index, the log's checksum before them, length of the group's name, number
+# of stamps, and length of the block.  The name, the stamps, the block and a checksum of everything follow.
+_HEADER: Final = Struct("<16sH16sQQIHIQ")
+_STAMP: Final = Struct("<QqB")
+_CHECKSUM: Final = Struct("<I")
+_FILE_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-[0-9a-f]+\.log")
+_GROUP_PREFIX: Final = "group-"
+
+
+class ArchiveError(MalformedMessage):
+    """An archive cannot be read, is damaged, has a gap, or belongs to another history."""
+
+
+class Source(IntEnum):
+    """How a node learned the time of an entry; the most reliable way comes first."""
+
+    LEADER = 0
+    """It made the entry."""
+    FOLLOWER = 1
+    """It received the entry while that was new."""
+    LATE = 2
+    """It received the entry while catching up, or found it in its log at a start.  The time is only an upper bound."""
+
+
+Stamp = tuple[int, int, int]
+"""An index, a Unix time in µs, and its `Source`.  It holds for the entries from that index up to the next stamp."""
+
+
+class Contents(NamedTuple):
+    """The entries `first` to `last` as a block, the log's checksum before them, and their stamps from `first` on."""
+
+    first: int
+    last: int
+    checksum_before: int
+    block: bytes
+    stamps: Sequence[Stamp]
+
+
+class ArchiveFile(NamedTuple):
+    """A file, and what its path says about it."""
+
+    path: str
+    cluster: bytes
+    group: str
+    first: int
+    last: int
+
+
+def folder_name(group: str) -> str:
+    """Return the name of a group's folder.  A group may be named "..", and some file systems ignore case."""
+    return _GROUP_PREFIX + re.sub("(?=[A-Z])", "+", group)
+
+
+def group_of(name: str) -> str | None:
+    """Return the group whose folder has this name, if it is such a name."""
+    group = name.removeprefix(_GROUP_PREFIX).replace("+", "")
+    return group if folder_name(group) == name else None
+
+
+def names_in(folder: str) -> list[str]:
+    """Return the names in a folder; none if there is no such folder.  Raises ArchiveError."""
+    try:
+        return os.listdir(folder)
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except OSError as error:
+        raise _unreadable(folder, error) from None
+
+
+def files_in(cluster_folder: str, cluster: bytes, group: str) -> list[ArchiveFile]:
+    """Return a group's complete files, in any order.  Raises ArchiveError."""
+    folder = os.path.join(cluster_folder, folder_name(group))
+    matches = filter(None, map(_FILE_NAME.fullmatch, names_in(folder)))
+    return [ArchiveFile(os.path.join(folder, name[0]), cluster, group, int(name[1]), int(name[2])) for name in matches]
+
+
+def write_file(
+    directory: str | os.PathLike[str], cluster: bytes, group: str, writer: str, contents: Contents
+) -> ArchiveFile:
+    """Add a durable file to an archive.  `writer` is hexadecimal, and differs among all who write at the same time.
+
+    Raises:
+        OSError, StorageFailed: it cannot be written.
+    """
+    first, last, checksum_before, block, stamps = contents
+    name = group.encode()
+    header = _HEADER.pack(_MAGIC, _VERSION, cluster, first, last, checksum_before, len(name), len(stamps), len(block))
+    head = b"".join([header, name, *starmap(_STAMP.pack, stamps)])
+    folder = os.path.join(os.path.abspath(directory), cluster.hex(), folder_name(group))
+    _make_folders(folder)
+    path = os.path.join(folder, f"{first:020}-{last:020}-{writer}.log")
+    temporary = os.path.join(folder, f"{writer}.tmp")  # Always the same, so that crashes leave at most one.
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(temporary)
+    try:
+        with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+            file.writelines([head, block, _CHECKSUM.pack(crc32(block, crc32(head)))])
+            file.flush()
+            system.sync_all(file.fileno())
+        os.replace(temporary, path)
+    except OSError:
+        with contextlib.suppress(OSError):
+            os.unlink(temporary)
+        raise
+    filesystem.sync(folder)
+    return ArchiveFile(path, cluster, group, first, last)
+
+
+def _make_folders(path: str) -> None:
+    for folder in filesystem.missing(path):
+        with contextlib.suppress(FileExistsError):  # Another node was faster.
+            os.mkdir(folder, 0o700)
+        filesystem.sync(os.path.dirname(folder))
+
+
+def read_file(file: ArchiveFile) -> Contents:
+    """Read and verify a whole file.
+
+    Raises:
+        ArchiveError: it is unreadable or damaged, has a newer format, or is not what its path says.
+    """
+    try:
+        return _read(file)
+    except OSError as error:
+        raise _unreadable(file.path, error) from None
+
+
+def _read(file: ArchiveFile) -> Contents:
+    status = os.stat(file.path)
+    if not stat.S_ISREG(status.st_mode):  # Opening a pipe would block.
+        raise _damaged(file, "it is not a regular file")
+    with open(file.path, "rb") as stream:
+        header = stream.read(_HEADER.size)
+        if len(header) < _HEADER.size or not header.startswith(_MAGIC):
+            raise _damaged(file, "it has no valid header")
+        _, version, cluster, first, last, before, name_bytes, stamp_count, block_bytes = _HEADER.unpack(header)
+        if version != _VERSION:
+            raise ArchiveError(f"{file.path} is damaged, or has format {version}: this raftplug reads {_VERSION}")
+        sizes = (name_bytes, stamp_count * _STAMP.size, block_bytes, _CHECKSUM.size)
+        if _HEADER.size + sum(sizes) != status.st_size:
+            raise _damaged(file, "it is cut off, or too long")
+        name, stamps, block, checksum = map(stream.read, sizes)
+    if checksum != _CHECKSUM.pack(crc32(block, crc32(header + name + stamps))):
+        raise _damaged(file, "it fails its checksum")
+    if cluster != file.cluster:
+        raise ArchiveError(f"{file.path} belongs to another cluster, {cluster.hex()}")
+    group = name.decode(errors="replace")
+    if (group, first, last) != (file.group, file.first, file.last):
+        raise ArchiveError(f"{file.path} was renamed: it holds the entries {first} to {last} of group {group!r}")
+    contents = Contents(first, last, before, block, list(_STAMP.iter_unpack(stamps)))
+    _verify(file, contents)
+    return contents
+
+
+def _verify(file: ArchiveFile, contents: Contents) -> None:
+    """Check the entries' own chain of checksums, which also reveals damage from before the file was written."""
+    bounds = [*(index for index, _, _ in contents.stamps), contents.last + 1]
+    is_ordered = all(low < high for low, high in pairwise([0, *bounds, HIGHEST]))
+    if bounds[0] != contents.first or not is_ordered:
+        raise _damaged(file, "its times do not match its entries")
+    try:
+        last, _, _ = core.end_of_block(contents.block, contents.first, contents.checksum_before, 0, HIGHEST)
+    except MalformedMessage as error:
+        raise _damaged(file, str(error)) from None
+    if last != contents.last:
+        raise _damaged(file, f"it ends with entry {last}")
+
+
+def _damaged(file: ArchiveFile, reason: str) -> ArchiveError:
+    return ArchiveError(f"{file.path} is damaged: {reason}")
+
+
+def _unreadable(path: str, error: OSError) -> ArchiveError:
+    return ArchiveError(str(filesystem.os_error(error, path, "read")))

@@ -1,0 +1,192 @@
+"""Reads the files of one or more archives as a single log for each group.
+
+Every node archives its own copy of the log, and cuts it into files at other indexes.  The reader walks through all
+copies side by side, with only the files in memory that hold the present entry.  One good copy of each entry is enough.
+It still reads the others, because only the leader's has the exact time, and because copies must not disagree.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from raftplug._base.constants import ENTRY_HEADER_BYTES
+from raftplug.storage.archive.files import ArchiveError as ArchiveError
+from raftplug.storage.archive.files import ArchiveFile, Source, files_in, group_of, names_in, read_file
+from raftplug.storage.log_blocks import split_block
+
+_CLUSTER_NAME: Final = re.compile("[0-9a-f]{32}")
+_KIND_OFFSET: Final = 16  # In an encoded entry.
+
+
+class ArchivedEntry(NamedTuple):
+    """A committed entry.
+
+    Attributes:
+        checksum: of the log up to and including this entry.
+        time_us: the Unix time at which the leader appended it; without the leader's copy, at which a follower did.
+        is_late: whether that time is only an upper bound: see `Source.LATE`.
+        data: the whole entry, encoded as in a block.
+    """
+
+    index: int  # type: ignore[assignment]
+    term: int
+    kind: int
+    checksum: int
+    time_us: int
+    is_late: bool
+    data: bytes
+
+    @property
+    def payload(self) -> bytes:
+        """The entry without its header."""
+        return self.data[ENTRY_HEADER_BYTES:]
+
+
+class _Copy(NamedTuple):
+    """One file's copy of an entry.  The one with the best time sorts first."""
+
+    source: int
+    time_us: int
+    checksum_before: int
+    checksum: int
+    term: int
+    data: bytes
+    path: str
+
+
+def is_archive(path: str | os.PathLike[str]) -> bool:
+    """Return whether a path is a readable archive with some group in it, or one cluster's folder in an archive."""
+    try:
+        return bool(_cluster_folders(path))
+    except ArchiveError:
+        return False
+
+
+def _cluster_folders(directory: str | os.PathLike[str]) -> list[tuple[bytes, str]]:
+    path = os.path.realpath(directory)
+    found = []
+    for folder in [path, *(os.path.join(path, name) for name in names_in(path))]:
+        name = os.path.basename(folder)
+        if _CLUSTER_NAME.fullmatch(name) and any(map(group_of, names_in(folder))):
+            found.append((bytes.fromhex(name), folder))
+    return found
+
+
+class ArchiveReader:
+    """Reads archives, also while nodes write to them.  It and all its methods may raise ArchiveError.
+
+    Args:
+        directories: each is an `archive_dir`, or one cluster's folder in it.
+        on_damage: is told of each unusable file that the reader meets, whether or not there is another copy.
+    """
+
+    def __init__(
+        self,
+        directories: Iterable[str | os.PathLike[str]],
+        on_damage: Callable[[ArchiveError], None] = lambda error: None,
+    ) -> None:
+        self._on_damage = on_damage
+        self._folders: dict[bytes, set[str]] = {}
+        for directory in directories:
+            if not os.path.isdir(directory):
+                raise ArchiveError(f"{os.fspath(directory)} is not a directory: name the nodes' archive_dir")
+            for cluster, folder in _cluster_folders(directory):
+                self._folders.setdefault(cluster, set()).add(folder)
+
+    def clusters(self) -> list[bytes]:
+        """Return the ids of the clusters that have archived here."""
+        return sorted(self._folders)
+
+    def groups(self, cluster: bytes) -> list[str]:
+        """Return the names of a cluster's archived groups."""
+        names = {name for folder in self._folders.get(cluster, ()) for name in names_in(folder)}
+        return sorted(filter(None, map(group_of, names)))
+
+    def files(self, cluster: bytes, group: str) -> list[ArchiveFile]:
+        """Return a group's files in the order of their first entries, without reading them."""
+        found = (file for folder in self._folders.get(cluster, ()) for file in files_in(folder, cluster, group))
+        return sorted(found, key=lambda file: (file.first, file.last, file.path))
+
+    def ranges(self, cluster: bytes, group: str) -> list[tuple[int, int]]:
+        """Return the first and last index of each run of entries without a gap, according to the files' names."""
+        ranges: list[tuple[int, int]] = []
+        for file in self.files(cluster, group):
+            if ranges and file.first <= ranges[-1][1] + 1:
+                first, last = ranges.pop()
+                ranges.append((first, max(last, file.last)))
+            else:
+                ranges.append((file.first, file.last))
+        return ranges
+
+    def entries(
+        self, cluster: bytes, group: str, after: int | None = None, checksum: int | None = None
+    ) -> Iterator[ArchivedEntry]:
+        """Yield each entry once, in order, up to the archive's end.
+
+        Args:
+            cluster, group: whose entries.
+            after: the index before the first entry; None begins with the oldest one.
+            checksum: of the log at `after`, if the entries must continue a backup.
+
+        Raises:
+            ArchiveError: on reaching an entry that is missing, has no good copy, or is of another history.
+        """
+        waiting = deque(file for file in self.files(cluster, group) if after is None or file.last > after)
+        if not waiting:
+            return
+        first = waiting[0].first if after is None else after + 1
+        last = max(file.last for file in waiting)
+        cursors: list[tuple[int, Iterator[_Copy]]] = []  # Of the open files, each with its last index.
+        damage: dict[ArchiveFile, str] = {}
+        for index in range(first, last + 1):
+            while waiting and waiting[0].first <= index:
+                file = waiting.popleft()
+                cursors.append((file.last, self._copies(file, index, damage)))
+            cursors = [(end, cursor) for end, cursor in cursors if end >= index]
+            copies = [copy for _, cursor in cursors if (copy := next(cursor, None))]
+            if not copies:
+                raise _missing(group, index, waiting[0].first - 1 if waiting else last, damage)
+            best = _best_of(copies, index, checksum)
+            checksum = best.checksum
+            is_late = best.source == Source.LATE
+            yield ArchivedEntry(index, best.term, best.data[_KIND_OFFSET], checksum, best.time_us, is_late, best.data)
+
+    def _copies(self, file: ArchiveFile, first: int, damage: dict[ArchiveFile, str]) -> Iterator[_Copy]:
+        """Yield a file's entries from `first` on; none if it is unusable, which is noted in `damage`."""
+        try:
+            contents = read_file(file)
+        except ArchiveError as error:
+            damage[file] = str(error)
+            self._on_damage(error)
+            return
+        stamps = deque(contents.stamps)
+        before = contents.checksum_before
+        for index, (start, end, term, checksum) in enumerate(split_block(contents.block, file.first), file.first):
+            if stamps and stamps[0][0] == index:
+                _, time_us, source = stamps.popleft()
+            if index >= first:
+                yield _Copy(source, time_us, before, checksum, term, contents.block[start:end], file.path)
+            before = checksum
+
+
+def _best_of(copies: list[_Copy], index: int, checksum_before: int | None) -> _Copy:
+    """Return the copy with the best time, provided that all are equal and continue the log."""
+    best = min(copies)
+    for copy in copies:
+        if checksum_before is not None and copy.checksum_before != checksum_before:
+            raise ArchiveError(f"{copy.path} is of another history: its entry {index} does not continue the log")
+        if copy.checksum != best.checksum:
+            raise ArchiveError(f"{copy.path} is of another history than {best.path}: they differ in entry {index}")
+    return best
+
+
+def _missing(group: str, first: int, last: int, damage: dict[ArchiveFile, str]) -> ArchiveError:
+    remedy = "add another node's archive, if there is one"
+    for file, text in damage.items():
+        if file.first <= first <= file.last:
+            return ArchiveError(f"{text}; no other file has entry {first}: {remedy}")
+    return ArchiveError(f"the archive has a gap: it lacks the entries {first} to {last} of group {group!r}; {remedy}")
