@@ -71,7 +71,10 @@ def test_a_rollout_waits_for_a_rebuild():
 # -- retraction --------------------------------------------------------------------------------------------------------
 
 
-@cases(("fields", "omitted"), [({}, 3), ({"since": 1}, 1), ({"patch": [1]}, 1), ({"retracted": 7}, 0)])
+@cases(
+    ("fields", "omitted"),
+    [({}, 4), ({"since": 1}, 2), ({"patch": [1]}, 2), ({"retracted": 7}, 1), ({"awaits_migration": True}, 0)],
+)
 def test_a_report_omits_only_its_unused_last_fields(fields, omitted):
     body = REPORT._replace(**fields).encode()
     assert len(codec.decode(body)) == len(REPORT) - omitted
