@@ -55,6 +55,11 @@ class Sums(NamedTuple):
     digest: int = -1
 
 
+def are_unequal(own: int, sealed: int) -> bool:
+    """Return whether two checksums are both known, and not equal."""
+    return own != sealed and own >= 0 and sealed >= 0
+
+
 class Seal(NamedTuple):
     """The content of a SEAL entry.
 

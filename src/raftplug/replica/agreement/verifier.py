@@ -28,7 +28,7 @@ from raftplug._machine.fingerprint import STABLE, Code
 from raftplug._machine.identity import Identity
 from raftplug.errors import Diverged, MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence, Divergences
-from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
+from raftplug.replica.agreement.entries import Act, Seal, Sums, are_unequal, seals_in
 from raftplug.replica.agreement.migration import Migration
 from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.seals import NO_CODE, Seals
@@ -425,9 +425,9 @@ class Verifier:
         first = trail.verified + 1
         authors = {self.author(first).id, self.author(sealed.index).id}
         is_equal_code = authors == {seal.code.id}
-        other_results = _are_unequal(own.results, sealed.results)
-        other_order = _are_unequal(own.orders, sealed.orders) and STABLE not in authors
-        other_digest = _are_unequal(own.digest, sealed.digest)
+        other_results = are_unequal(own.results, sealed.results)
+        other_order = are_unequal(own.orders, sealed.orders) and STABLE not in authors
+        other_digest = are_unequal(own.digest, sealed.digest)
 
         if self._context.settings.strict_outcomes:
             differs = other_results or other_order
@@ -568,11 +568,6 @@ class Verifier:
         if grant.code.id != self.code.id and change < grant.end and grant.start < grant.end:
             return max(grant.start, self._applier.on_disk)  # Stop before the entries that are reserved to other code.
         return NEVER
-
-
-def _are_unequal(own: int, sealed: int) -> bool:
-    """Return whether two checksums are both known, and not equal."""
-    return own != sealed and own >= 0 and sealed >= 0
 
 
 def _digest_of(sums: Sums) -> bytes:
