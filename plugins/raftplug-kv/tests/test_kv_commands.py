@@ -197,6 +197,36 @@ def test_a_dump_keeps_text_keys_dicts_and_what_was_typed_before_a_dict_existed(s
         assert shell.three.client.read({"op": "get", "key": key.replace("all/", "copy/")}) == value
 
 
+def test_a_dump_of_an_earlier_revision_brings_deleted_keys_back(shell):
+    shell.json("put", "past/flags/typed", "8")
+    flags = DistributedDict(shell.three.client, "past/flags/")
+    flags["number"] = 56
+    shell.kv.put(b"past/leased", b"", shell.kv.grant(60, renew=False).id)
+    revision = shell.kv.put(b"past/logo", b"\xff\x00")
+    then = shell.run("dump", "-", "past/").stdout
+    shell.json("del", "past/", "--all")
+    shell.kv.put(b"past/later", b"kept")
+    shell.three.client.propose({"op": "put", "key": "past/text", "value": 1})
+
+    done = shell.run("dump", "-", "past/", "--revision", str(revision))
+    assert done.stdout == then
+    assert "with a lease: 1" in done.stderr and "no history: 1" in done.stderr
+    assert shell.run("load", "-", stdin=done.stdout).exit_code == 0
+    assert flags.copy() == {"number": 56, "typed": 8}
+    assert (shell.kv.get(b"past/logo"), shell.kv.get(b"past/later")) == (b"\xff\x00", b"kept")
+
+
+@pytest.mark.parametrize(("distance", "reason"), [(-1, "compacted"), (1_000, "future")])
+def test_a_dump_of_a_revision_outside_the_history_leaves_the_file(shell, tmp_path, distance, reason):
+    file = tmp_path / "keys.jsonl"
+    file.write_text("earlier")
+    revision = shell.kv.put(b"outside", b"")
+    shell.kv.compact(revision)
+    done = shell.run("dump", str(file), "--revision", str(revision + distance))
+    assert done.exit_code and reason in done.stderr and len(done.stderr.splitlines()) == 1, done.stderr
+    assert file.read_text() == "earlier"
+
+
 def test_exports_of_etcd_and_consul_are_loaded(shell):
     etcd = {"header": {}, "kvs": [{"key": "eC9h", "value": "/w=="}, {"key": "eC9i"}, {"key": "eC9j", "lease": 7}]}
     consul = [{"key": "x/d", "flags": 4, "value": "OA=="}, {"key": "x/e/", "flags": 0, "value": ""}]

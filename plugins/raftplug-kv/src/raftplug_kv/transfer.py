@@ -47,16 +47,21 @@ Advance = Callable[[int], None]
 @click.command("dump")
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @click.argument("name", default="", metavar="[KEY]")
+@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Dump the keys as of this revision.")
 @request_options(60.0)
-def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) -> None:
+def dump(file: str, name: str, revision: int, target: Target, timeout: float, as_json: bool) -> None:
     """Write all keys to FILE as JSON lines; - is standard output.
 
     With KEY, only the keys with that prefix. Byte keys are read at one revision. Keys with a lease are omitted, with a
     warning. FILE is replaced only when the dump is complete.
 
+    --revision reads the store's history, so `raftplug kv load` can bring back keys that were deleted since. Text keys
+    have no history, and are then omitted, with a warning.
+
     \b
-    Example:
+    Examples:
       raftplug kv dump shop.jsonl
+      raftplug kv dump lost.jsonl cfg/ --revision 1206
     """
     part = Path(f"{file}.part")
     for path in () if file == "-" else (file, part):
@@ -65,9 +70,14 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
     prefix, omitted = name.encode(errors="surrogateescape"), Counter[str]()
     with target.connect() as client, TemporaryFile() as body:
         store, kinds = KV(client, timeout), set[str]()
-        revision, total = store.revision(), store.count(prefix or ALL, prefix_end(prefix))
+        others = _other_items(store, prefix)
+        if revision:
+            others = _without_text_keys(others, omitted)
+        present = store.revision()  # Fails at a group with another state machine.
+        revision = revision or present
+        total = store.count(prefix or ALL, prefix_end(prefix), revision)
         with _progress("dump", total) as advance:
-            items = chain(_byte_keys(store, prefix, revision, omitted, advance), _other_items(store, prefix))
+            items = chain(_byte_keys(store, prefix, revision, omitted, advance), others)
             body.writelines(line.encode() for line in dumps.write(_noting(items, kinds)))
         body.seek(0)
         lines = chain([dumps.header(revision, 1 if kinds <= {"bytes"} else 2).encode()], body)
@@ -113,6 +123,15 @@ def _other_items(store: KV, prefix: bytes) -> Iterator[Item]:
                 yield Item(0, each, b"", "dict")
     except Unsupported as error:
         click.echo(f"warning: text keys, if there are any, are omitted: {error}", err=True)
+
+
+def _without_text_keys(items: Iterable[Item], omitted: Counter[str]) -> Iterator[Item]:
+    """Leave out the text keys, whose present values do not belong in a dump of the past."""
+    for item in items:
+        if item.kind == "text":
+            omitted["text keys, which have no history"] += 1
+        else:
+            yield item
 
 
 def _noting(items: Iterable[Item], kinds: set[str]) -> Iterator[Item]:
