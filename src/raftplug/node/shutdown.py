@@ -126,6 +126,8 @@ class Shutdown:
     def _catch_up(self, driver: Driver, last: int) -> bool:
         """Let a replica apply its log up to the entry `last`.  Return True once it has got as far as it can."""
         raft = driver.raft
+        if raft.transferee is not None and driver.agreement.reports.is_retiring():
+            return False  # `Departure` has just begun this hand-over.  A frozen leader would resign, and so cancel it.
         if driver.replay.deadline() < NEVER:
             # Since its start the replica waits for a leader to confirm entries that it knows to be committed.
             self._loop.mark_ready(driver)

@@ -204,7 +204,12 @@ class Migrations:
 
     def _stop(self, host: Host) -> None:
         self._begin_calls()
+        has_led = host.leads()
         host.stop()
+        if has_led and not self._callers.may_fail and len(self._voters) > 2:
+            before_election_ms = self._stage.plan.settings.election_timeout_ms // 2
+            if not self._stage.wait(before_election_ms, lambda: any(map(Host.leads, self._hosts))):
+                raise self._operator.stalled(f"{host.id} to hand over at its stop")
 
     def _crash(self, host: Host) -> None:
         self._begin_calls()

@@ -86,7 +86,10 @@ def _begin_recipe(program: Program, chance: Random) -> Terms:
     value.is_required = False
     program.version += 1
     program.deleted = None
-    return Terms(f"migrate {program.owner(role).name}.{value.former.name} to {value.name}", must_be_accepted=True)
+    text = f"migrate {program.owner(role).name}.{value.former.name} to {value.name}"
+    # `migrate` reaches a nested value through the pocket, which some methods use without testing the version.
+    is_nested = role not in program.classes["Book"].values
+    return Terms(text, must_be_accepted=True, pauses_calls=is_nested)
 
 
 def _end_recipe(program: Program, chance: Random) -> Terms:
