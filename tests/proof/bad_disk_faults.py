@@ -76,13 +76,13 @@ class BadDisk(contextlib.ExitStack):
         """Note the present content, which a lost write brings back."""
         self._earlier = self._contents()
 
-    def strike(self) -> tuple[str, Path, int]:
+    def strike(self, faults=()) -> tuple[str, Path, int]:
         """Damage one file, and return the name of the fault, the file and the offset."""
         contents = self._contents()
         paths = list(contents)
         weights = [12 if path.suffix == ".db" else 3 if len(contents[path]) > BLOCK else 1 for path in paths]
         while True:
-            fault = self._random.choice((self.flip, self.zero, self.revert, self.truncate, self.fail_read))
+            fault = self._random.choice(faults or (self.flip, self.zero, self.revert, self.truncate, self.fail_read))
             (path,) = self._random.choices(paths, weights)
             # Most of a journal is unused, so choose among the bytes that the fault would change.
             other = self._earlier.get(path, contents[path]) if fault == self.revert else b""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
+import zlib
 from unittest import mock
 
 from raftplug_sqlite.engine import Engine
@@ -11,8 +13,13 @@ from raftplug_sqlite.engine import Engine
 import raftplug
 from raftplug._machine.machine_factory import for_node
 from raftplug.classes import row_file
+from raftplug.errors import StateDamaged
 
 STEPS = 10**6
+SUFFIX = "BAD_DISKS_SUFFIX"
+"""An environment variable whose value keyed objects and files add to each text, so that a replay can differ."""
+MISTAKE = "BAD_DISKS_MISTAKE"
+"""An environment variable that makes the check of files reject them all."""
 
 
 class Load:
@@ -41,12 +48,17 @@ class Kv(Load):
         return dict.fromkeys(keys, "") | dict(read({"op": "texts", "prefix": "", "start": ""})["items"])
 
 
+@raftplug.unchecked
+def _suffix():
+    return os.environ.get(SUFFIX, "")
+
+
 class Note(raftplug.Replicated):
     text = ""
 
     @raftplug.replicated
     def append(self, text):
-        self.text += text
+        self.text += text + _suffix()
         return self.text
 
     def get(self):
@@ -65,6 +77,61 @@ class Keyed(Load):
 
     def get(self, key):
         return {"key": key, "call": ["get"]}
+
+
+class Documents(raftplug.StateMachine):
+    """A plugin with a file for each key.  It has no digest, and its `reset` empties the files in place."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.reset()
+
+    def reset(self):
+        for path in self.directory.iterdir():
+            path.write_bytes(b"")
+        self.checksums = {}
+        return True
+
+    def query(self, key):
+        if key not in self.checksums:
+            return ""
+        data = (self.directory / key).read_bytes()
+        if zlib.crc32(data) != self.checksums[key]:
+            raise StateDamaged(f"{key} has a wrong checksum", self.reset)
+        return data.decode()
+
+    def store(self, key, text):
+        (self.directory / key).write_text(text)
+        self.checksums[key] = zlib.crc32(text.encode())
+        return text
+
+    def apply_transition(self, transition):
+        key, text = transition
+        return self.store(key, self.query(key) + text + _suffix())
+
+    def create_snapshot(self, index, term):
+        return raftplug.Snapshot(index, term, {key: self.query(key) for key in self.checksums})
+
+    def set_snapshot(self, snapshot):
+        self.reset()
+        for key, text in snapshot.data.items():
+            self.store(key, text)
+
+    def verify_state_files(self):
+        if MISTAKE in os.environ:
+            raise StateDamaged("a mistaken finding", self.reset)
+        return [sum(len(self.query(key)) for key in self.checksums)]
+
+
+class Files(Load):
+    def machine(self):
+        return Documents
+
+    def append(self, key, text):
+        return [key, text]
+
+    def get(self, key):
+        return key
 
 
 def _execute(sql, *parameters):

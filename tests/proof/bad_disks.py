@@ -1,4 +1,4 @@
-"""A seeded search: one node's disk damages its files, among calls, backups, restarts and replacements of hosts.
+"""A seeded search: disks damage their files, among calls, backups, restarts and replacements of hosts.
 
     python tests/proof/bad_disks.py --start 0 --seeds 300 --keep-going
 
@@ -8,6 +8,10 @@ The model is a dict.  Every call is answered, no node exits, and no healthy repl
 answer is reported, and a backup that verifies restores the model.  After each fault the group returns to three good
 replicas by itself, and in the end their directories verify.  Only a node that starts on a journal which may have lost a
 vote needs the operator.  A failure prints its seed and acts.
+
+Half of the seeds leave no healthy member: the group has one node, or all nodes have the same fault in their machine's
+files.  Often something hinders the repair too.  The group may then stop, but it changes no acknowledged value, keeps
+the damaged files, and returns once the obstacle is gone.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from click.testing import CliRunner
 
 from bad_disk_faults import BadDisk
+from bad_disk_groups import CASES, damage_all
 from bad_disk_loads import Keyed, Kv, Load, Sql, small_caches
 from raftplug import Settings
 from raftplug.cli import verify
@@ -319,6 +324,8 @@ class Operator:
 
 def search(seed: int, root: Path) -> Counter[str]:
     """Run one seed; returns its faults, and how its acts ended."""
+    if ids := {1: IDS[:1], 2: IDS}.get(seed % 4):
+        return damage_all(seed, root, ids, *CASES[seed // 4 % len(CASES)])
     draw = random.Random(f"setup {seed}")
     load = LOADS[seed % len(LOADS)]()
     victim = draw.choice(IDS)

@@ -1,5 +1,6 @@
 """When a replica with a damaged state retracts its outcomes, empties its machine, and counts as repaired."""
 
+from array import array
 from unittest.mock import Mock
 
 import pytest
@@ -114,6 +115,13 @@ def test_the_retraction_lasts_until_a_proven_state_has_passed_the_old_log(log_en
 
 def test_a_rebuild_goes_on_after_a_restart():
     assert Failing(retracted=3).damage.is_rebuilding() and not Failing().damage.is_rebuilding()
+
+
+def test_files_that_a_start_has_set_aside_retract_the_recorded_outcomes():
+    a = Failing()
+    a.replay.record.append(1, 3, 0, array("I"))
+    a.given({"damage.files.exist": True}).failure.notice_damage_at_start("a bad page")
+    assert a.damage.is_rebuilding() and a.verifier.retracted == 3
 
 
 def test_the_pause_before_a_rebuild_doubles_up_to_a_bound_until_a_repair_has_lasted():

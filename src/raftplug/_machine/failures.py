@@ -14,9 +14,10 @@ element in the process that executed the call, and reaches other processes in a 
 from __future__ import annotations
 
 import dis
+import errno
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, TypeVar, cast
@@ -58,6 +59,8 @@ _SQLITE_STORAGE: Final = {
     26: "file is not a database",
 }
 """SQLite's primary result codes that depend on the host, and their messages."""
+_DENIALS: Final = (errno.EACCES, errno.EPERM, errno.EAGAIN, errno.EBUSY, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_SQLITE_DENIALS: Final = (3, 5, 6, 7)
 _MOST_LOGGED: Final = 1_000
 _logged: set[tuple[str, int, str]] = set()  # The file, line and kind of each bug that was logged.
 
@@ -70,7 +73,7 @@ def is_exhausted(raised: BaseException) -> bool:
     return is_a(raised, OSError) and isinstance(_ERRNO.__get__(raised), int)
 
 
-def _is_of_sqlite_storage(raised: BaseException) -> bool:
+def _is_of_sqlite_storage(raised: BaseException, codes: Collection[int] = _SQLITE_STORAGE) -> bool:
     """Return whether an exception is an error of sqlite3 or apsw that depends on the host.  Neither is imported."""
     for module, attribute in (("sqlite3", "sqlite_errorcode"), ("apsw", "result")):
         base = getattr(sys.modules.get(module), "Error", None)
@@ -78,8 +81,8 @@ def _is_of_sqlite_storage(raised: BaseException) -> bool:
             code = getattr(raised, attribute, None)  # None if a wrapper raised it again, with the message only.
             if type(code) is int:
                 primary_code = code & 0xFF
-                return primary_code in _SQLITE_STORAGE
-            return text_of(raised) in _SQLITE_STORAGE.values()
+                return primary_code in codes
+            return text_of(raised) in map(_SQLITE_STORAGE.get, codes)
     return False
 
 
@@ -102,6 +105,16 @@ def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
 def damage_in(raised: BaseException) -> StateDamaged | None:
     """Return the machine's report of damage, if `raised` is one or has one behind it."""
     return next((cast(StateDamaged, error) for error in _chain(raised) if is_a(error, StateDamaged)), None)
+
+
+def is_denial(raised: BaseException) -> bool:
+    """Whether a lock, a permission or a lack of resources is behind an error.  That says nothing about a file."""
+    for error in _chain(raised):
+        if is_a(error, MemoryError) or (is_a(error, OSError) and _ERRNO.__get__(error) in _DENIALS):
+            return True
+        if _is_of_sqlite_storage(error, _SQLITE_DENIALS):
+            return True
+    return False
 
 
 def _chain(raised: BaseException, outside: BaseException | None = None) -> Iterator[BaseException]:

@@ -4,12 +4,14 @@ One transaction is always open.  It is committed together with a *head*: the enc
 belong to.  A start uses the file only if it is asked for exactly that head, so rows are never paired with the wrong
 index of the log.  The commit of a checkpoint also has a *note*, the replica's own state.  Each commit is synced.
 
-A file that is found damaged (row_checks.py) is deleted at once, so that no later start believes it.
+A file that is found damaged (row_checks.py) is renamed at once, so that no later start believes it.  The replica
+deletes it once it has rebuilt the rows.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -20,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftplug._machine.adapters import StoreOutOfSpace
+from raftplug._machine.failures import is_denial
 from raftplug.classes import changes, row_checks
 from raftplug.classes.changes import Changes
 from raftplug.classes.key_filter import KeyFilter
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 
 FILE: Final = "raftplug-objects.db"
+_SUFFIXES: Final = ("", "-wal", "-shm")
+_SQLITE_CANTOPEN: Final = 14
 _SCHEMA: Final = "CREATE TABLE saved(head, note, row_sum);" + "".join(
     f"CREATE TABLE {table}(key BLOB NOT NULL UNIQUE, due, tag, size, crc, body);"
     f"CREATE INDEX {table}_due ON {table}(due, key) WHERE due IS NOT NULL;"
@@ -91,7 +96,7 @@ class RowFile:
         is_in_use: whether it is open, and has not failed.
         row_sum: the running sum of the rows in the open transaction.  Tables in memory keep none.
         filters: by table, if all its keys are known: in a new file, or in one that the start has read whole.
-        discarded: why `saved` has deleted the file of an earlier run, if it has.
+        discarded: why `saved` has set aside the file of an earlier run, if it has.
     """
 
     def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
@@ -166,9 +171,25 @@ class RowFile:
         return db
 
     def _delete_files(self) -> None:
-        if self.path is not None:
-            for suffix in ("", "-wal", "-shm"):
-                Path(f"{self.path}{suffix}").unlink(missing_ok=True)
+        for file in self._paths():
+            file.unlink(missing_ok=True)
+
+    def _paths(self, ending: str = "") -> list[Path]:
+        return [Path(f"{self.path}{ending}{suffix}") for suffix in _SUFFIXES] if self.path else []
+
+    def damaged_paths(self) -> list[Path]:
+        """Return the names under which a damaged database and its write-ahead log are kept."""
+        return self._paths(".damaged")
+
+    def _set_aside(self) -> None:
+        """Rename the files.  Those of an earlier finding stay instead: these are only their unfinished repair."""
+        if any(kept.exists() for kept in self.damaged_paths()):
+            self._delete_files()
+            return
+        for file, kept in zip(self._paths(), self.damaged_paths(), strict=True):
+            with suppress(FileNotFoundError):
+                file.rename(kept)
+                _logger.warning("%s is kept until its repair has succeeded", kept)
 
     def close(self) -> None:
         """Close the file, and lose what was written since the last commit."""
@@ -219,8 +240,13 @@ class RowFile:
         if self.is_damaged():
             self.check()  # Later errors follow from the first.
         text = f"{self.path or 'a table in memory'}: {cause}"
-        if self._lacks_space(cause):
+        is_intact = False
+        if self._is_denied(cause):
+            self._failure = _denial(text)
+            is_intact = True
+        elif self._lacks_space(cause):
             self._failure = StoreOutOfSpace(text, self._reset_if_room)
+            is_intact = True
         elif self.path is not None and (is_damage(cause) or not self.path.parent.is_dir()):
             self._failure = StateDamaged(text, self._reset)
         else:
@@ -228,8 +254,8 @@ class RowFile:
         self.is_in_use = False
         with self._closing, suppress(OSError):
             # A reader may outlive `close`, and then the path belongs to the next file.
-            if self.is_open() and not isinstance(self._failure, OutOfSpace):
-                self._delete_files()
+            if self.is_open() and not is_intact:
+                self._set_aside()
         raise self._failure
 
     def is_damaged(self) -> bool:
@@ -244,6 +270,16 @@ class RowFile:
             if is_damage(error):
                 self.fail(error)
             raise
+
+    def _is_denied(self, cause: object) -> bool:
+        """Return whether the cause of a failure is a lock, a permission, or a lack of memory or descriptors."""
+        if self.path is None or not isinstance(cause, Exception):
+            return False
+        # SQLite calls a file read-only for a flipped bit in its header too, so ask the system.
+        if is_denial(cause) or any(map(_is_forbidden, [self.path.parent, *self._paths()])):
+            return True
+        cannot_open = getattr(cause, "sqlite_errorcode", 0) & 0xFF == _SQLITE_CANTOPEN
+        return cannot_open and self.path.exists() and not self._lacks_space(cause)
 
     def _lacks_space(self, cause: object) -> bool:
         """Return whether the cause of a failure is a full disk, from which the owner can recover."""
@@ -416,16 +452,21 @@ class RowFile:
     def saved(self) -> tuple[bytes | None, bytes | None]:
         """Return the head and the note that an earlier run has left in the file; None for both after the first use.
 
-        A file that is damaged or cannot be read is deleted.
+        A damaged file is set aside.
+
+        Raises:
+            LocalFailure: the file is locked, or this process may not use it.
         """
         if self.path is None or self.is_open() or not self.path.exists():
             return None, None
         try:
             self._saved = self._saved or self._check_at_start()
         except Exception as error:
+            if self._is_denied(error):
+                raise _denial(f"{self.path}: {error}") from None
             self.discarded = f"{self.path}: {error}"
             _logger.warning("%s; it is rebuilt from the snapshot and the log", self.discarded)
-            self._delete_files()
+            self._set_aside()
             return None, None
         return self._saved.head, self._saved.note
 
@@ -516,6 +557,17 @@ class Batch:
                 self.state = BatchState.LOST
 
 
+def _is_forbidden(path: Path) -> bool:
+    """Return whether a path exists, and this process may not both read and write it."""
+    is_allowed = os.access(path, os.R_OK | os.W_OK, effective_ids=os.access in os.supports_effective_ids)
+    return not is_allowed and os.path.exists(path)
+
+
+def _denial(text: str) -> LocalFailure:
+    remedy = "close any program that has it open, check its permissions and this process's limits"
+    return LocalFailure(f"{text}; the file is kept: {remedy}, and restart this node")
+
+
 def _in_runs(items: list[Any], size_of: Callable[[Any], int]) -> Iterator[list[Any]]:
     """Split items into runs for one statement each.  Their lengths are powers of two, so few statements are needed."""
     first = 0
@@ -556,9 +608,16 @@ def _upsert_statement(table: str, count: int, columns: tuple[str, ...]) -> str:
 
 
 def damage_of(path: Path) -> str | None:
-    """Read the whole file of a store that is not in use, and return what is wrong with it.  Nothing is written."""
+    """Read the whole file of a store that is not in use, and return what is wrong with it.  Nothing is written.
+
+    Raises:
+        LocalFailure: this process may not read it.
+    """
     import sqlite3
 
+    for file in (path, Path(f"{path}-wal")):
+        if file.exists() and not os.access(file, os.R_OK):
+            raise LocalFailure(f"{file} cannot be checked: permission denied")
     # `immutable` would ignore the commits that are still in a write-ahead log.
     mode = "mode=ro&vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
     try:

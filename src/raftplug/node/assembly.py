@@ -22,6 +22,7 @@ from raftplug.errors import Corrupt, InvalidArgument
 from raftplug.identity import facts
 from raftplug.node.deadlines import TimerQueue
 from raftplug.node.group_commit import GroupCommit
+from raftplug.node.machines import directory_of
 from raftplug.node.monitoring.measurements import Measurements
 from raftplug.node.peers.campaigns import Campaigns
 from raftplug.node.peers.clocks import Clocks
@@ -51,6 +52,7 @@ from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView
 from raftplug.replica.members import liveness
 from raftplug.replica.members.cluster_identity import ClusterIdentity
+from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import SnapshotDamaged, Storage, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.storage.rows import without_remedy
@@ -334,6 +336,7 @@ class Parts:
                 node=view,
                 core=loop.core,
                 erase_stored=functools.partial(storage.erase, group),
+                machine_directory=directory_of(storage.path, group) if isinstance(storage, DirectoryStorage) else None,
             )
             driver = self._open_group(group, make)
             if driver.initial_write is not None:

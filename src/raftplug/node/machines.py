@@ -102,7 +102,7 @@ class Machines(dict[str, Any]):
         elif self._root is None:
             raise InvalidArgument(f"{what} needs a directory: give data_dir= instead of storage=")
         else:
-            self._directories[group] = self._root / _directory_name(group)
+            self._directories[group] = directory_of(self._root.parent, group)
 
     @contextmanager
     def opening(self, node_id: Id) -> Iterator[None]:
@@ -165,9 +165,9 @@ class Machines(dict[str, Any]):
             owner.inherit_below(str(self._root))
 
 
-def _directory_name(group: str) -> str:
-    """Return the name of a group's directory.
+def directory_of(data_dir: str | Path, group: str) -> Path:
+    """Return the directory of a group's state machine.
 
-    It has a prefix, since a group may be named "..".  Capitals get a "+", since some file systems ignore case.
+    Its name has a prefix, since a group may be named "..".  Capitals get a "+", since some file systems ignore case.
     """
-    return "group-" + re.sub("(?=[A-Z])", "+", group)
+    return Path(data_dir, "machines", "group-" + re.sub("(?=[A-Z])", "+", group))

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug._base.ids import Id
+from raftplug._machine.failures import is_denial
 from raftplug._util.foreign import described
 from raftplug._util.threads import Clock, Done, Executor, Job
 from raftplug.errors import MalformedMessage, StorageError, Unavailable
@@ -154,7 +155,7 @@ class Scrubber:
         self._submit(partial(self._run_slowly, check), partial(self._on_snapshot_checked, group, snapshot))
 
     def _on_snapshot_checked(self, group: str, snapshot: StoredSnapshot, error: BaseException | None) -> None:
-        if not isinstance(error, StorageError | MalformedMessage):
+        if not isinstance(error, StorageError | MalformedMessage) or is_denial(error):
             self._on_done(error)
             return
         driver = self._drivers.get(group)

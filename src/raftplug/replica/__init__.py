@@ -10,6 +10,7 @@ dispatch.py        passes each request of another process to the part that answe
 replica_status.py  the replica's present status, such as "replaying" or "diverged", and what that permits
 failure.py         stops a replica whose state machine has failed, and resumes it after a full disk or damage
 damage.py          logs and counts the damage that was found in its files, and the repairs
+damaged_files.py   keeps the state machine's damaged files until their repair has succeeded
 file_check.py      has the state machine verify its own files
 skips.py           lets an operator get the group past an entry that stops every replica
 status.py          describes a replica and its problems for `raftplug status`

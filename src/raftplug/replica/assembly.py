@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from raftplug import core as chosen_core
@@ -29,6 +30,7 @@ from raftplug.replica.apply.machine_snapshots import MachineSnapshots
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.apply.results import Results
 from raftplug.replica.damage import Damage
+from raftplug.replica.damaged_files import DamagedDirectory, RenamedFiles
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
 from raftplug.replica.failure import Failure
@@ -66,6 +68,7 @@ def make_driver(
     noop_transition: Any = None,
     core: Any = None,
     erase_stored: Callable[[int], bool] | None = None,
+    machine_directory: Path | None = None,
 ) -> Driver:
     """Return the driver of one replica, with its stored state loaded.
 
@@ -82,6 +85,7 @@ def make_driver(
         noop_transition: the transition that the machine gets for a leader's no-op; None if it gets none.
         core: the compiled or the Python core; None is the one that was chosen for this process.
         erase_stored: `Storage.erase` for this group; None refuses erasures.
+        machine_directory: where the state machine has its files, if it has any.
 
     Raises:
         Corrupt: the stored log or snapshot is damaged.
@@ -105,6 +109,10 @@ def make_driver(
         snapshots=MachineSnapshots,
         pace=core.Pace(environment.clock, half_heartbeat_us, environment.used),
     )
+    if driver.applier.abilities.is_keyed:
+        driver.damage.files = RenamedFiles(driver.applier.machine.store.file.damaged_paths())
+    elif machine_directory is not None:
+        driver.damage.files = DamagedDirectory(machine_directory)
     driver.snapshots = Snapshots(stored=stored, settings=settings, send=driver.send_item, read=read_piece)
     joined = not configuration[0]  # A member that joins a running group starts without any voters.
     recovered = recover(group, configuration, stored, driver.applier, driver.snapshots, core)
@@ -258,6 +266,8 @@ def _add_agreement(driver: Driver, context: Context, identity: Identity, checkpo
 def _add_coordinators(driver: Driver, context: Context, erasure: Erasure) -> None:
     """Add the parts that call most of the others."""
     driver.file_check = FileCheck(context, driver.applier, driver.job, driver.installer)
+    driver.file_check.doubts_finding = driver.compaction.doubts_finding
+    driver.file_check.on_intact = driver.compaction.forget_finding
     driver.execution = context.core.Execution(
         context,
         applier=driver.applier,
@@ -315,6 +325,8 @@ def _load_state(
     reader = None
     if snapshot is not None:
         reader = resume(context, checkpoints, driver.replay, driver.membership) or snapshot
+        if checkpoints.are_kept:
+            driver.failure.notice_damage_at_start(driver.applier.machine.store.file.discarded)
         if reader is snapshot and snapshot.snapshot.index > driver.applier.on_disk:
             check_pieces(snapshot)
     try:

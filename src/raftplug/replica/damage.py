@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftplug.problems import Problem
+from raftplug.replica.damaged_files import DamagedFiles
 
 _logger = logging.getLogger("raftplug")
 STATE: Final = "state"
@@ -24,6 +25,7 @@ class Damage:
 
     Attributes:
         findings, repairs: how many there were since the process started.
+        files: the state machine's damaged files, which are kept until their repair has succeeded.
         is_suspected: whether the state machine's files await a check, because replicas with equal code differ.
             Meanwhile the state is neither passed on nor replaced.
     """
@@ -31,6 +33,7 @@ class Damage:
     def __init__(self, group: str, clock: Callable[[], int]) -> None:
         self.findings = 0
         self.repairs = 0
+        self.files = DamagedFiles()
         self.is_suspected = False
         self._group = group
         self._clock = clock

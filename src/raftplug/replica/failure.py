@@ -120,8 +120,17 @@ class Failure:
         self._retract_at = NEVER
         self._damage_pause_us = 0
         self._log_end_at_reset = self._raft.log.last_index
-        if verifier.retracted:
-            context.damage.found("a restart has interrupted the repair of the state machine's files", STATE)
+        self.notice_damage_at_start()
+
+    def notice_damage_at_start(self, finding: str = "") -> None:
+        """Go on with the repair of files that this start has set aside because of `finding`, or an earlier process."""
+        damage = self._context.damage
+        record = self._replay.record
+        has_damaged_files = damage.files.exist()
+        if has_damaged_files and not record.retracted:
+            record.set_retracted(record.last)  # Or its replay would pass for a healthy voter's.
+        if has_damaged_files or record.retracted:
+            damage.found(finding or "a restart has interrupted the repair of the state machine's files", STATE)
 
     def stop(self, error: BaseException) -> None:
         """Stop the replica because of `error`.
@@ -189,6 +198,7 @@ class Failure:
     def _try_reset(self, reset: Callable[[], bool]) -> bool:
         """Empty a damaged machine.  Its disk may fail for a while longer, which is no reason to stop the node."""
         try:
+            self._context.damage.files.keep()
             return reset()
         except Exception as error:
             _logger.error("group %s: cannot discard the damaged files: %s", self._context.group, described(error))
@@ -316,9 +326,16 @@ class Failure:
         if not self._context.damage.is_rebuilding() or not self._replica_status.may_answer:
             return
         if self._execution.applied >= min(self._log_end_at_reset, self._raft.log.last_index):
+            self._remove_damaged_files()
             self._replay.record.set_retracted(0)
             self._relapse_until = self._raft.now + _RELAPSE_US
             self._context.damage.repaired(STATE)
+
+    def _remove_damaged_files(self) -> None:
+        try:
+            self._context.damage.files.remove()
+        except OSError as error:  # The next start or repair tries again.
+            _logger.error("group %s: cannot remove the damaged files: %s", self._context.group, described(error))
 
 
 def _concerns_whole_node(error: BaseException) -> bool:

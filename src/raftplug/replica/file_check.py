@@ -3,6 +3,8 @@
 That happens for a scrub, at a bounded rate, and at full speed whenever replicas with equal code differ: one of them may
 have a damaged file, and must not be copied.  The machine begins the check in one of its jobs.  The steps run in another
 thread, beside transitions and heartbeats.  What they find goes to `Failure`, like damage that a call has met.
+
+After a scrub's finding, the rebuilt files are checked too.  That tells a bad disk from a mistaken check.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftplug._base.constants import NEVER
 from raftplug._base.statuses import Status
-from raftplug._machine.failures import damage_in
+from raftplug._machine.failures import damage_in, is_denial
 from raftplug._util.foreign import described
 from raftplug._util.threads import run_here
 from raftplug.errors import Unavailable
@@ -51,11 +53,16 @@ class FileCheck:
     Attributes:
         needs_job: whether `Execution` should call `begin` as soon as the machine is idle.
         is_running: whether the machine's code for the check runs now, so that its files must stay.
+        doubts_finding: takes a scrub's finding, and returns whether it must not cause a rebuild.
+        on_intact: called when the files have passed.
     """
 
     def __init__(self, context: Context, applier: Applier, job: MachineJob, installer: Installer) -> None:
         self.needs_job = False
         self.is_running = False
+        self.doubts_finding: Callable[[BaseException], bool] = lambda error: False
+        self.on_intact: Callable[[], None] = lambda: None
+        self._checks_rebuilt_files = False
         self._context = context
         self._damage = context.damage
         self._applier = applier
@@ -114,6 +121,8 @@ class FileCheck:
         self._pass = None
 
     def _is_wanted(self) -> bool:
+        if self._checks_rebuilt_files and not self._damage.is_rebuilding():
+            return True
         return self._damage.is_suspected or self._on_scrubbed is not None
 
     def _is_outdated(self, current: _Pass) -> bool:
@@ -150,16 +159,26 @@ class FileCheck:
             return
         if self._is_of_replaced_files(current):
             self._pass = None  # An error would say nothing about the present files.
-        elif error is not None and damage_in(error) is not None:
+        elif error is not None and self._is_damage(error):
             self._job.stop(error)
             self._end(has_verdict=True)
+            if not current.is_urgent:
+                self._checks_rebuilt_files = self._damage.is_rebuilding()
         elif error is not None:
             _logger.error("group %s: verify_state_files failed: %s", self._context.group, described(error))
             self._end(has_verdict=False)
         elif current.steps is None and not self._is_outdated(current):
+            self.on_intact()
             self._end(has_verdict=True)
 
+    def _is_damage(self, error: BaseException) -> bool:
+        if damage_in(error) is None or is_denial(error):
+            return False
+        return self._damage.is_suspected or not self.doubts_finding(error)  # Replicas that differ confirm a finding.
+
     def _end(self, has_verdict: bool) -> None:
+        if not self._damage.is_rebuilding():
+            self._checks_rebuilt_files = False
         done = self._on_scrubbed
         self._on_scrubbed = None
         self._pass = None

@@ -19,8 +19,6 @@ from raftplug.storage import owner
 
 DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 """The error numbers of a full disk, and of an exhausted quota."""
-SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""The error numbers of a process that lacks descriptors or memory.  They say nothing about the file."""
 
 
 def path_of(given: Any, what: str = "the data directory") -> str:

@@ -12,10 +12,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
+from raftplug._machine.failures import is_denial
 from raftplug._util.foreign import is_interrupt
 from raftplug.storage.damage import Damage
 from raftplug.storage.files import Files
-from raftplug.storage.filesystem import SHORTAGES, os_error, os_errors
+from raftplug.storage.filesystem import os_error, os_errors
 from raftplug.storage.index import LARGE_TABLES, Column, Index, split_place
 from raftplug.storage.opening import name_of
 from raftplug.storage.pairs import Pairs
@@ -65,7 +66,7 @@ class RowReader:
         try:
             return column.numbers[at], self._files.read_at(name_of(pair, lane), offset, length)
         except OSError as error:
-            if error.errno in SHORTAGES or is_interrupt(error):
+            if is_denial(error) or is_interrupt(error):
                 raise
             self._damage.note(pair, f"{name_of(pair, lane)} cannot be read: {error}")
             if is_strict:

@@ -16,11 +16,12 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Final
 
+from raftplug._machine.failures import is_denial
 from raftplug.errors import Corrupt
 from raftplug.storage import snapshot_format
 from raftplug.storage.directory import SCRUBBED_NAME
 from raftplug.storage.disk import DirectoryStorage
-from raftplug.storage.filesystem import SHORTAGES, create, read_hint
+from raftplug.storage.filesystem import create, read_hint
 from raftplug.storage.interface import Storage, StoredSnapshot
 from raftplug.storage.opening import FILE_NAME, FORMAT, name_of
 from raftplug.storage.owner import opened
@@ -45,7 +46,7 @@ def check_journal(storage: DirectoryStorage, report: Callable[[str, str], None])
     """Read the files of an open journal from the disk.  `report` gets the name of each damaged one, and a message.
 
     Raises:
-        OSError: the process lacks descriptors or memory.
+        OSError: the process lacks descriptors, memory or a permission.
     """
     try:
         yield from _check_format(os.path.join(storage.path, FILE_NAME))
@@ -91,7 +92,7 @@ def _read(path: str, size: int) -> Generator[int, None, bytes]:
             parts.append(part)
             yield len(part)
     except OSError as error:
-        if error.errno in SHORTAGES:
+        if is_denial(error):
             raise
         raise Corrupt(f"{path} could not be read ({error.strerror or error})") from None
     return b"".join(parts)

@@ -3,6 +3,7 @@
 import errno
 import sqlite3
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -242,11 +243,33 @@ def test_a_file_in_use_or_a_missing_one_has_nothing_saved(store, tmp_path):
         (sqlite_error(sqlite3.SQLITE_FULL), OutOfSpace),
     ],
 )
-def test_a_failure_has_the_class_of_its_cause_and_only_a_full_disk_keeps_the_file(store, path, cause, kind):
+def test_a_failure_has_the_class_of_its_cause_and_only_damage_sets_the_file_aside(store, path, cause, kind):
     with pytest.raises(kind, match=FILE) as raised:
         store.fail(cause)
     assert isinstance(raised.value, StateDamaged) is (kind is StateDamaged)
-    assert isinstance(raised.value, OutOfSpace) is path.exists() is (kind is OutOfSpace)
+    assert isinstance(raised.value, OutOfSpace) is (kind is OutOfSpace)
+    assert store.file.damaged_paths()[0].exists() is (not path.exists()) is (kind is StateDamaged)
+
+
+def test_a_damaged_file_outlasts_the_failure_of_its_repair_with_its_last_commit(store, path):
+    for file in (store.file, RowFile(path)):
+        file.open()
+        with closing(file), pytest.raises(StateDamaged):
+            file.fail("a row is damaged")
+    assert sorted(path.parent.iterdir()) == store.file.damaged_paths()[:2]
+    with closing(sqlite3.connect(f"{path}.damaged")) as db:
+        assert db.execute("SELECT key FROM objects").fetchall() == [(b"old",)]
+
+
+@cases("code", [sqlite3.SQLITE_BUSY, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY])
+def test_a_start_keeps_a_file_that_is_locked_or_forbidden(store, path, monkeypatch, code):
+    store.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(RowFile, "_connect", Mock(side_effect=sqlite_error(code)))
+        patch.setattr("os.access", Mock(return_value=code != sqlite3.SQLITE_READONLY))
+        with pytest.raises(LocalFailure, match="the file is kept"):
+            RowFile(path).saved()
+    assert RowFile(path).saved()[0] == HEAD
 
 
 @cases("is_in_memory", [False, True])

@@ -4,6 +4,10 @@ from mutants.mutant import Mutant
 
 TESTS = "tests/replica/test_damage.py::test_"
 RULES = "tests/replica/test_damage_rules.py::test_"
+PARTS = "tests/replica/agreement/test_retraction.py::test_"
+REPAIR = "tests/replica/test_harmless_repair.py::test_"
+ROWS = "tests/classes/keyed/test_row_guards.py::test_"
+KEPT = "tests/proof/test_bad_disks.py::test_damaged_files_are_kept_until_their_repair_has_succeeded"
 OVERRULES = (TESTS + "the_healthy_majority_overrules_a_damaged_leaders_seal_and_reports_the_entry",)
 CONDITIONS = (TESTS + "only_a_majority_with_equal_code_overrules_only_retracted_outcomes",)
 RETRACTION = "replica/agreement/retraction.py"
@@ -52,5 +56,101 @@ MUTANTS = (
         "self._reports.ask(self._reports.others())",
         "pass",
         tests=(TESTS + "the_majority_does_not_wait_for_a_disk_that_keeps_failing",),
+    ),
+    Mutant(
+        "rebuilt voters overrule a seal",
+        "replica/agreement/sealer.py",
+        "Sealer._is_seal_overruled",
+        "not has_healthy_voter",
+        "False",
+        tests=(PARTS + "only_a_voter_that_has_retracted_nothing_overrules_a_seal",),
+    ),
+    Mutant(
+        "a reproduced seal is overruled",
+        "replica/agreement/sealer.py",
+        "Sealer._is_seal_overruled",
+        "report.proven >= own.index",
+        "False",
+        tests=(PARTS + "a_seal_that_a_healthy_member_has_reproduced_is_not_overruled",),
+    ),
+    Mutant(
+        "a replay overrules an unsealed answer",
+        "replica/agreement/verifier.py",
+        "Verifier.differ_from_record",
+        "elif awaits_seal",
+        "elif False",
+        tests=(PARTS + "a_replay_that_differs_from_an_unsealed_retracted_outcome_awaits_a_seal_or_a_copy",),
+    ),
+    Mutant(
+        "a replay overrules an answer without a digest",
+        "replica/agreement/verifier.py",
+        "Verifier.differ_from_record",
+        " or contradicts_seal",
+        "",
+        tests=(PARTS + "a_retracted_outcome_does_not_yield_to_a_seal_that_has_other_results_than_the_replay",),
+    ),
+    Mutant(
+        "a rebuilt leader seals its own replay",
+        "replica/agreement/verifier.py",
+        "Verifier._verify",
+        "entry > seals.waived",
+        "False",
+        tests=(PARTS + "a_rebuilt_leader_does_not_seal_a_replay_that_differs_from_its_answers",),
+    ),
+    Mutant(
+        "a reset deletes the last copy",
+        "replica/failure.py",
+        "Failure._try_reset",
+        "self._context.damage.files.keep()",
+        "pass",
+        tests=(KEPT,),
+    ),
+    Mutant(
+        "damaged files stay for ever",
+        "replica/failure.py",
+        "Failure.watch_rebuild",
+        "self._remove_damaged_files()",
+        "pass",
+        tests=(KEPT,),
+    ),
+    Mutant(
+        "damaged rows are deleted at once",
+        "classes/row_file.py",
+        "RowFile.fail",
+        "self._set_aside()",
+        "self._delete_files()",
+        tests=(ROWS + "a_damaged_file_outlasts_the_failure_of_its_repair_with_its_last_commit",),
+    ),
+    Mutant(
+        "a lock is damage",
+        "classes/row_file.py",
+        "RowFile.saved",
+        "self._is_denied(error)",
+        "False",
+        tests=(ROWS + "a_start_keeps_a_file_that_is_locked_or_forbidden",),
+    ),
+    Mutant(
+        "an erasure overlooks a damaged file",
+        "replica/snapshots/erasure.py",
+        "Erasure.advance",
+        "self._damage.files.exist()",
+        "False",
+        tests=(REPAIR + "an_erasure_is_not_confirmed_while_a_damaged_file_is_kept",),
+    ),
+    Mutant(
+        "a mistaken check rebuilds for ever",
+        "replica/snapshots/compaction.py",
+        "Compaction.doubts_finding",
+        "self._snapshot_at_finding == self._raft.snapshot_index",
+        "False",
+        tests=(REPAIR + "a_finding_that_returns_is_a_failed_snapshot",),
+    ),
+    Mutant(
+        "new damage passes for a mistaken check",
+        "replica/file_check.py",
+        "FileCheck._end_step",
+        "self.on_intact()",
+        "pass",
+        tests=(REPAIR + "new_damage_after_a_repair_is_repaired_too",),
     ),
 )

@@ -13,7 +13,7 @@ from raftplug.replica.agreement.reports import Report
 from raftplug.replica.damage import STATE
 from raftplug.replica.snapshots.install import Unreadable
 from raftplug.storage.snapshot_transfer import from_fields
-from support.lone_replica import OTHER, OWN, REPORT, START, Replica, snapshot
+from support.lone_replica import FIXED, LEADS, OTHER, OWN, REPORT, START, Replica, snapshot
 
 cases = pytest.mark.parametrize
 HAS_FILES, SUSPECTED = {"applier.abilities.verifies_files": True}, {"context.damage.is_suspected": True}
@@ -105,9 +105,40 @@ def test_the_code_is_not_blamed_for_a_difference_from_retracted_outcomes(retract
 
 @cases(("retracted", "needed", "entries"), [(1, OWN, None), (2, None, [2, 2])])
 def test_a_recorded_outcome_binds_a_replay_unless_it_is_retracted(retracted, needed, entries):
-    a = Replica("grant t").given({"replay.record.retracted": retracted})
+    a = Replica("grant t seal:2").given({"replay.record.retracted": retracted})
     a.verifier.differ_from_record(2)
     assert (a.verifier.needed_code, doubted(a), a.replay.forget_outcomes.called) == (needed, entries, not needed)
+
+
+@cases(("code", "needed"), [(OWN, None), (FIXED, FIXED)])
+def test_a_replay_that_differs_from_an_unsealed_retracted_outcome_awaits_a_seal_or_a_copy(code, needed):
+    a = Replica("grant t", code).given({"replay.record.retracted": 2})
+    a.verifier.differ_from_record(2)
+    assert (a.verifier.is_proven, a.verifier.needed_code, a.replay.forget_outcomes.called) == (False, needed, False)
+
+
+def test_a_retracted_outcome_does_not_yield_to_a_seal_that_has_other_results_than_the_replay():
+    a = Replica("grant t").given({"replay.record.retracted": 2}).write("seal:2", sums=[12345]).apply()
+    assert a.verifier.is_proven
+    a.verifier.differ_from_record(2)
+    assert a.verifier.needed_code == OWN
+
+
+def test_a_rebuilt_leader_does_not_seal_a_replay_that_differs_from_its_answers():
+    a = Replica("grant t").given({"replay.record.retracted": 2, "replay.first_difference": 2} | LEADS)
+    a.verifier.update()
+    assert a.verifier.needed_code == OWN
+
+
+@cases(("own", "other", "waives"), [(0, 2, True), (2, 0, True), (2, 2, False)])
+def test_only_a_voter_that_has_retracted_nothing_overrules_a_seal(own, other, waives):
+    a = Replica("revoke t").given({"replay.record.retracted": own}).differ(OWN)
+    assert (a.hear("b", divergence=differs_at(2), retracted=other).lead() == "waive") == waives
+
+
+def test_a_seal_that_a_healthy_member_has_reproduced_is_not_overruled():
+    a = Replica("revoke t").differ(OWN).hear("b", divergence=differs_at(2), retracted=2)
+    assert a.hear("c", proven=2).lead() != "waive"
 
 
 @cases("retracted", [0, 2])
@@ -133,9 +164,9 @@ def test_only_an_intact_leader_among_most_voters_with_a_state_overrules_a_seal(c
 
 
 @cases("retracted", [1, 2])
-def test_a_sole_member_that_differs_stops_unless_it_has_retracted_the_outcome(retracted):
+def test_a_sole_member_that_differs_stops_even_if_it_has_retracted_the_outcome(retracted):
     a = Replica("revoke t", members="a").given({"replay.record.retracted": retracted}).differ(OWN)
-    assert a.turn().stop.called == (retracted < 2)
+    assert a.turn().stop.called and not doubted(a)
     assert a.agreement.problem.code == "code_needed"
 
 

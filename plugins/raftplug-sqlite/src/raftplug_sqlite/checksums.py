@@ -67,7 +67,7 @@ class Ledger:
     def look_for_missing_files(self) -> None:
         for name, file in self.files.copy().items():
             # Another thread may create or delete the file meanwhile, so it must be expected both before and after.
-            if file.size and not os.path.exists(file.path) and file.size and name in self.files:
+            if file.size and _is_missing(file.path) and file.size and name in self.files:
                 self.damage = self.damage or f"{file.path} is missing"
 
     def __enter__(self) -> None:
@@ -81,6 +81,15 @@ class Ledger:
             return
         if self.damage:
             raise StateDamaged(self.damage, self._reset) from error
+
+
+def _is_missing(path: Path) -> bool:
+    """Unlike `os.path.exists`, it does not take a forbidden directory for an empty one."""
+    try:
+        path.stat()
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False
 
 
 class Checksums:

@@ -27,7 +27,6 @@ from raftplug.replica.agreement.departure import Departure
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.resync import Resync
-from raftplug.replica.agreement.retraction import is_explained
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
@@ -244,8 +243,7 @@ class Agreement:
 
         if self.problem is None:
             return
-        is_retracted = divergence is not None and is_explained(divergence, verifier.retracted)
-        if (self._context.settings.accept_changed_outcomes or is_retracted) and not self.reports.others():
+        if self._context.settings.accept_changed_outcomes and not self.reports.others():
             return  # The only member is about to waive the outcomes.
         if self._is_beyond_help(divergence):
             if not self._compaction.is_at_work():  # A snapshot that is under way becomes durable first.

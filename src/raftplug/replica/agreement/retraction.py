@@ -8,6 +8,9 @@ So a replica that finds its files damaged *retracts* the outcomes that it has co
 of the voters differs from a seal of those outcomes, with equal code and all in the same way, the leader waives the seal
 as it would for `accept_changed_outcomes`.  Both conditions are needed.  Without damage, the majority may merely run in
 a changed environment.  And replicas that contradict each other have code that is not deterministic.
+
+That majority must include a voter that has retracted nothing.  A rebuilt replica has only replayed the log, in today's
+environment, and its damage may have touched no answer at all.  So it can confirm a healthy voter, but not replace one.
 """
 
 from __future__ import annotations

@@ -518,6 +518,14 @@ class Sealer:
         retracted = max([self._verifier.retracted, *(report.retracted for report in reports.values())])
         differing = [id for id in voters if id in reports and reports[id].divergence]
         others = [Divergence(id, *reports[id].divergence) for id in differing]
+        healthy = [report for report in reports.values() if not report.retracted]
+        if any(report.proven >= own.index and not report.divergence for report in healthy):
+            return False  # A member without damage has the sealed outcomes, so the damage has not caused them.
+        has_healthy_voter = not self._verifier.retracted or any(
+            is_explained(other, retracted) and not reports[other.replica].retracted for other in others
+        )
+        if not has_healthy_voter:
+            return False
         return is_explained(own, retracted) and is_overruled([own, *others], len(voters), retracted)
 
     def _has_yielded_in_vain(self, now: int) -> bool:

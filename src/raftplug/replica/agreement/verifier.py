@@ -115,6 +115,7 @@ class Verifier:
         self._last_proven = 0  # While the state is not proven: the last index at which it was.
         self._own_seal = 0  # The last index that this code has both sealed and, in this process, executed.
         self._waived = 0  # The position of the last WAIVE entry that has taken effect here.
+        self._varied_through = 0  # The last seal that the state has passed although its results were others.
         self._drains_to = 0  # At a stop, the entries up to there are executed although their seal is not committed.
         # Position and term of each REVOKE entry that was in the log at the start: see `has_grant`.
         self._stored_revocations = [
@@ -186,6 +187,7 @@ class Verifier:
                 raise MalformedMessage("a snapshot whose checksums of outcomes cannot be read") from None
         self.seals.rewind(index)
         self._waived = 0
+        self._varied_through = 0
 
         # A machine with its own disk may be ahead of the snapshot.  It does not execute those entries again, so their
         # outcomes are unknown, and a difference that was found among them still holds.
@@ -346,12 +348,22 @@ class Verifier:
             self._context.damage.doubt(min(self.trail.verified + 1, divergence.index), retracted)
 
     def differ_from_record(self, index: int) -> None:
-        """Handle a replayed entry whose outcome is not the recorded one.  The record counts unless it is retracted."""
-        if index <= self.retracted:
+        """Handle a replayed entry whose outcome is not the recorded one.
+
+        Even a retracted outcome may be right, and the replay wrong.  So it yields only to a seal or a waiver.
+        """
+        trail = self.trail
+        contradicts_seal = self.seals.waived < index <= self._varied_through
+        awaits_seal = trail.verified < min(index, trail.changed)
+        # The outcomes of a stable machine are sealed only after many entries.
+        is_copy_sooner = self.code.id == STABLE and not self.seals.pending and self._applier.abilities.snapshots
+        if index > self.retracted or contradicts_seal or (awaits_seal and is_copy_sooner):
+            self.differ(index, index, self.code)
+        elif awaits_seal:
+            self.mark_unproven(index)
+        else:
             self._context.damage.doubt(index, self.retracted)
             self._replay.forget_outcomes()
-        else:
-            self.differ(index, index, self.code)
 
     def drain(self) -> None:
         """Rule Drain: before a stop, execute all that this code has sealed in the log, committed or not.
@@ -414,6 +426,11 @@ class Verifier:
             seal = seals.pending[0]
             if seal.sums.index <= trail.verified or self._matches(seal):
                 seals.pending.popleft()
+        if self.retracted and self._raft.role == LEADER and self.needed_code is None and not seals.pending:
+            # Rule Retract: a rebuilt leader would seal its replay, and so overrule its own answers.
+            entry = self._replay.first_difference(trail.verified + 1, trail.results)
+            if entry > seals.waived:
+                self.differ(entry, entry, self.code)
         if self.needed_code is None and max(trail.changed, seals.waived) <= trail.verified:
             self.is_proven = True
 
@@ -456,6 +473,8 @@ class Verifier:
             self.differ(entry or first, entry or sealed.index, seal.code, _digest_of(own), _digest_of(sealed))
             return False
 
+        if other_results:
+            self._varied_through = sealed.index
         if other_results and self.variation is None:
             self.variation = f"equal code gave other results in {entries_named(first, sealed.index)}"
             text = "group %s: %s, so the state machine is not deterministic; see the setting strict_outcomes"
@@ -500,7 +519,8 @@ class Verifier:
         entry = f"entry {last}" if first == last else f"an entry from {first} to {last}"
         cause = f"{entry} has another outcome with {author.label} {other}"
         self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edit))
-        self.notice_retraction(self.retracted)
+        if len(self._raft.configuration.members()) > 1:  # Else nobody can tell whether answer or replay is wrong.
+            self.notice_retraction(self.retracted)
         self._replica_status.change(
             Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state")
         )

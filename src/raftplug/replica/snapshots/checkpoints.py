@@ -41,7 +41,6 @@ The others hold only for the code that made the checkpoint.
 """
 
 _NOTE: Final = Struct("<QQI8s")  # The head of a note: index, term, the log's checksum, and the id of the code.
-_DAMAGED_PART: Final = "file of objects"
 _DELAY_US: Final = 250_000  # From an entry to its checkpoint.  A replay takes no longer, whatever the entries cost.
 _LEAST_DELAY_FACTOR: Final = 2
 _BUSY_DELAY_FACTOR: Final = 16
@@ -128,10 +127,6 @@ class Checkpoints:
         if not self.are_kept:
             return None
         found = self._applier.machine.last_checkpoint()
-        if discarded := self._applier.machine.store.file.discarded:
-            # Without the file this is an ordinary start, so nothing is left to repair.
-            self._context.damage.found(discarded, _DAMAGED_PART)
-            self._context.damage.repaired(_DAMAGED_PART)
         if found is None:
             return None
         note, state = found

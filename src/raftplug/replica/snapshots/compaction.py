@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from raftplug._base.constants import NEVER
 from raftplug._base.statuses import Status
+from raftplug._machine.failures import damage_in, is_denial
 from raftplug._util.foreign import described
 from raftplug.errors import ChangeRefused, InvalidArgument, OutOfSpace
 from raftplug.replica.apply import results
@@ -125,6 +126,7 @@ class Compaction:
         # Failures of the state machine.
         self._retry = Retry()
         self._failure_text = ""
+        self._snapshot_at_finding: int | None = None  # Its index when a check last found damage: see `doubts_finding`.
 
         # Room on the disk.
         self._expected_size: int | None = 0  # Of the snapshot in the making; None if that is a dry run to measure it.
@@ -444,7 +446,7 @@ class Compaction:
                     kind, machine = applier.capture(index, term)
                 stream = contents(configuration, applier.sessions.snapshot(), kind, machine, agreement)
             except Exception as error:
-                if results.is_exhausted(error):
+                if results.is_exhausted(error) and not self._is_finding(error):
                     raise
                 return error  # Raising it would stop the replica, which can well go on without this snapshot.
             self._job.pace.did(_CAPTURE_WEIGHT)
@@ -457,7 +459,7 @@ class Compaction:
         self.is_capturing = False
         self._start_writer(index)
         if isinstance(stream, Exception):
-            self._fail(stream)
+            self._on_error(stream)
             return
         # While the job ran, a leader's snapshot may have come, or the state may have turned out to be wrong.
         last = self._raft.snapshot_index
@@ -490,12 +492,18 @@ class Compaction:
             return
         if isinstance(error, OutOfSpace) or (isinstance(error, OSError) and error.errno in NO_SPACE):
             self._give_up("a snapshot", described(error))  # The iterator has changed nothing of the state.
-        elif results.is_exhausted(error) or not isinstance(error, Exception):
+        else:
+            self._on_error(error)
+
+    def _on_error(self, error: BaseException) -> None:
+        """Stop the replica for an error of its state machine, or go on without this snapshot."""
+        stops = results.is_exhausted(error) or not isinstance(error, Exception)
+        if stops and not self.doubts_finding(error):
             self._job.stop(results.stopping(self._group, self._applier.machine, error))
         else:
             self._fail(error)
 
-    def _fail(self, error: Exception) -> None:
+    def _fail(self, error: BaseException) -> None:
         """Abandon the attempt, and plan the next.  The log stays as it is: that costs space, and nothing else."""
         text = described(error)
         if not self.failed or text != self._failure_text:
@@ -506,6 +514,31 @@ class Compaction:
         self._store.abandon_making()
         self.want(self._retry.index)  # Only a snapshot ends the problem, also if the log no longer calls for one.
         self._touch()
+
+    # -- findings of damage ------------------------------------------------------------------------------------------
+
+    def _is_finding(self, error: BaseException) -> bool:
+        """Return whether an error reports damage with which the machine could go on.  Keyed objects cannot."""
+        return not self._checkpoints.are_kept and damage_in(error) is not None
+
+    def doubts_finding(self, error: BaseException) -> bool:
+        """Note the error of a snapshot or a scrub.  Return whether it is a finding that must not cause a rebuild.
+
+        If rebuilt files fail before they have ever passed, the check itself is probably wrong.  It then fails on all
+        members at the same entry, and their endless rebuilds would cost the quorum.
+        """
+        if not self._is_finding(error) or not self._replica_status.may_vote:
+            return False
+        if is_denial(error) or self._snapshot_at_finding == self._raft.snapshot_index:
+            if self._applier.abilities.snapshots and self._settings.snapshot_entries:
+                self.want(self._raft.snapshot_index + 1)  # Its attempts repeat the check, and `status` shows them.
+            return True
+        self._snapshot_at_finding = self._raft.snapshot_index
+        return False
+
+    def forget_finding(self) -> None:
+        """Note that the files have passed a check, so that the next finding is new damage."""
+        self._snapshot_at_finding = None
 
     # -- room on the disk --------------------------------------------------------------------------------------------
 

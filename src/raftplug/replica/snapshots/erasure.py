@@ -43,6 +43,7 @@ class Erasure:
     ) -> None:
         self._raft = context.raft
         self._replica_status = context.replica_status
+        self._damage = context.damage
         self._applier = applier
         self._snapshots = snapshots
         self._installer = installer
@@ -65,6 +66,8 @@ class Erasure:
             raise InvalidArgument("its replica has stopped: `raftplug status` says why")
         if applied < index or not self._installer.is_idle():
             return "it is catching up"
+        if self._damage.files.exist():
+            return "it keeps a damaged file of its objects until that is repaired: its node's log names the file"
         _, snapshot = self._compaction.ask(index, applied)
         if snapshot is None:
             return "it is making a snapshot"

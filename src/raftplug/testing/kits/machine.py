@@ -25,7 +25,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from itertools import accumulate, pairwise, product
 from random import Random
@@ -38,7 +38,7 @@ from raftplug._machine.apply_context import Topic
 from raftplug._machine.state_machine import Wait
 from raftplug._util.faults import noting_place
 from raftplug._util.foreign import short
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, StateDamaged
 from raftplug.testing.kits import Check, CheckFailed, Seen
 from raftplug.testing.kits.factory import Factory
 from raftplug.testing.kits.history import History, examples, has_example_queries, mistakes, shown, write
@@ -92,6 +92,7 @@ def checks(
         ("a snapshot replaces the whole state", kit.snapshot_replaces, able.snapshots),
         ("a snapshot does not change afterwards", kit.snapshot_is_frozen, able.snapshots),
         ("a restart gives the same state", kit.restarts, "directory" in factory.asked),
+        ("intact files pass their check", kit.intact_files_pass, able.verifies_files and not able.tracks),
         ("a refused transition changes nothing", kit.refused_transitions, True),
         ("a query changes nothing", kit.queries_change_nothing, able.has_query),
         ("no list or dict is shared with the state", kit.nothing_is_shared, True),
@@ -292,6 +293,24 @@ class _Kit:
                 what = f"after {'a snapshot install and ' if installs else ''}{end}"
                 self._compare(what, replica.replay(entries[place:]), replica.state(self._asked), place)
 
+    def intact_files_pass(self) -> None:
+        """Run `verify_state_files` as a node does: transitions are applied between the call and its steps."""
+        entries = self._log.entries
+        replica = Replica(self._make)
+        for low, high in pairwise([0, *self._places(), len(entries)]):
+            with _finding_nothing(f"after {low} entries"):
+                steps = iter(replica.machine.verify_state_files())
+                next(steps, None)  # A generator begins only now.
+            replica.replay(entries[low:high])
+            with _finding_nothing(f"after {high} entries"):
+                list(replica.machine.verify_state_files())
+            with _finding_nothing("while transitions changed or deleted them"):
+                list(steps)
+        if self.able.snapshots:
+            with _finding_nothing("after a snapshot was restored"):
+                restored = self._restored(replica, len(entries), Replica(self._make))
+                list(restored.machine.verify_state_files())
+
     def refused_transitions(self) -> None:
         random, before = Random(self._seed), self._all_of(Replica(self._make))
         for replica, _, entry in self._steps():
@@ -424,6 +443,14 @@ class _Kit:
                     f"after one late tick in place of two {found}; "
                     "the state must not depend on how many ticks there were"
                 )
+
+
+@contextmanager
+def _finding_nothing(when: str) -> Iterator[None]:
+    try:
+        yield
+    except (StateDamaged, OSError) as error:
+        raise CheckFailed(f"verify_state_files fails on intact files {when}: {error}") from error
 
 
 class _Spy:
