@@ -71,6 +71,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last backup of {{ $value }} groups is older than max_backup_age_ms"
+      - alert: RaftplugArchiveFailing
+        expr: max by (job, node, code) (raftplug_problem{code=~"archive_failed|archive_gap"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}: {{ $labels.code }}, so a restore to a point in time may fail; see raftplug status"
       - alert: RaftplugDamageFound # The second line covers damage that was found before a process's first scrape.
         expr: >-
           increase(raftplug_damage_found_total[6h]) > 0
@@ -96,7 +102,7 @@ groups:
             code!~"voter_dead|voter_unreachable",
             code!~"disk_full|disk_stuck|disk_read_only|diverged|entries_lost|group_failed|machine_differs|code_needed",
             code!~"connections_refused|redis_unreachable|redis_error|address_unreachable|service_down|certificate_expired",
-            code!~"disk_nearly_full|certificate_expiring|reload_failed|backup_old|group_waiting"
+            code!~"disk_nearly_full|certificate_expiring|reload_failed|backup_old|group_waiting|archive_failed|archive_gap"
           } == 1
         for: 5m
         labels: {severity: warning}

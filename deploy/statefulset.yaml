@@ -11,6 +11,7 @@ data:
     bootstrap = true
     auto_join = true
     data_dir = "/var/lib/raftplug/data"
+    archive_dir = "/var/lib/raftplug/archive"  # It must be pruned: see docs/archive.md.
     redis_file = "redis.url"
     key_file = "cluster.key"
     log_format = "json"

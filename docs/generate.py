@@ -197,11 +197,12 @@ def settings() -> Iterator[str]:
     yield paragraph("""`raftplug node` reads settings from the table `[raftplug]` of the TOML file given by `--config`,
         and from the environment, which takes precedence. Both accept units, such as `"500ms"`, `"10s"` and `"4MB"`.
         In Python, pass `settings=Settings(…)` or `Settings.load(file)`. Use the same values on every node, except
-        `lead_reluctance`. `lease_ms`, `accept_changed_outcomes` and `strict_outcomes` affect safety.""")
+        `lead_reluctance` and `archive_dir`. `lease_ms`, `accept_changed_outcomes` and `strict_outcomes`
+        affect safety.""")
     yield "A variable is `RAFTPLUG_` and the setting's name in capitals, such as `RAFTPLUG_ELECTION_TIMEOUT_MS`."
     yield "See [Failover](../failover.md#timeouts-and-lock-ttls) for how to choose timeouts."
     for name, value in asdict(Settings()).items():
-        yield f"## {name}\n\nDefault: {amount(value, name)}."
+        yield f"## {name}\n\nDefault: {'none' if value == '' else amount(value, name)}."
         yield paragraph(text_of(find(f"raftplug.Settings.{name}")))
 
 

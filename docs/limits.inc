@@ -14,6 +14,8 @@
 | log since the last snapshot | see [`snapshot_entries`](settings.md#snapshot_entries) | a snapshot begins |
 | log behind a snapshot | `keep_entries`, 16 MiB | a follower gets the snapshot |
 | log kept for a follower that fetches a snapshot | its size, at least 64 MiB | it fetches the newer one |
+| entries that wait for the [archive](../archive.md#when-the-archive-fails) | 64 MiB per node, beside the log | a snapshot leaves a gap: `archive_gap` |
+| wait for the archive | 2 s per group for a requested snapshot or a backup; 5 s at a stop | they go on without it |
 
 The log has no bound in bytes if `snapshot_entries` is set, or while a state machine's snapshots fail.
 

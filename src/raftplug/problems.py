@@ -167,6 +167,14 @@ CODES: Final = {
         "The group's last backup is older than max_backup_age_ms, or there was none in that time.",
         "Run `raftplug backup`, and find out why the scheduled one fails.",
     ),
+    "archive_failed": _Code(
+        "The node cannot write to archive_dir, which is full, inaccessible or does not answer. Writes go on.",
+        "Free space with `raftplug prune`, or repair the directory; the node tries again automatically.",
+    ),
+    "archive_gap": _Code(
+        "The archive was so far behind that the node compacted entries without archiving them.",
+        "Repair the archive, then run `raftplug backup`: a restore passes the gap only with another node's copy.",
+    ),
     "quota_reached": _Code(
         "The state is at or close to its quota, so writes that add data are refused.",
         "Delete data, or raise max_state_bytes on every node.",

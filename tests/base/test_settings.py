@@ -15,7 +15,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from support.processes import Running, invoke, raftplug, refused, succeeded
 from support.processes import server as server
 
-FIELDS = [field.name for field in dataclasses.fields(Settings)]
+FIELDS = [field.name for field in dataclasses.fields(Settings) if isinstance(field.default, int)]
 
 
 @pytest.fixture

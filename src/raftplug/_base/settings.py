@@ -176,6 +176,9 @@ class Settings:
     migration_wait_ms: int = 30_000
     """Longest time for which calls wait for a member without the new version of a class, once `migrate` is pending and
     no voter runs the old code. The version then takes effect without that member, and cannot be rolled back."""
+    archive_dir: str | os.PathLike[str] = ""
+    """Directory to which a node copies committed entries, for a restore to a point in time; empty disables the archive.
+    Nodes can share a directory, or each have one. See docs/archive.md."""
 
     @classmethod
     def load(
@@ -205,8 +208,12 @@ class Settings:
 
     def validate(self) -> Settings:
         """Return self, or raise InvalidArgument that names the first invalid field."""
+        if not isinstance(self.archive_dir, str | os.PathLike) or "\0" in os.fsdecode(self.archive_dir):
+            raise InvalidArgument(f"settings: archive_dir must be a path, or empty, not {short(self.archive_dir)}")
         for field in fields(self):
             value = getattr(self, field.name)
+            if field.name == "archive_dir":
+                continue
             if field.name in _BOOLEAN and type(value) is bool:
                 continue
             if type(value) not in (int, Default) or not 0 <= value <= MOST:
@@ -315,7 +322,13 @@ def _merged(kind: type[Settings], sources: Iterable[Iterable[tuple[str, Any, str
 
 def _from_table(file: str | os.PathLike[str], table: Mapping[str, Any]) -> Iterator[tuple[str, Any, str]]:
     """Name, value and origin of each setting in a file."""
-    return ((name, value, os.fspath(file)) for name, value in table.items() if name not in OPTIONS)
+    for name, value in table.items():
+        if name == "archive_dir" and isinstance(value, str):
+            with contextlib.suppress(InvalidArgument):  # `_merged` reports it.
+                path = _directory(value)
+                value = path and os.path.join(os.path.dirname(os.path.abspath(file)), path)
+        if name not in OPTIONS:
+            yield name, value, os.fspath(file)
 
 
 def read_table(file: str | os.PathLike[str], *, warn: bool = True, refuse: Refuse = throw) -> dict[str, Any]:
@@ -367,10 +380,14 @@ def _from_variables(environ: Mapping[str, str], refuse: Refuse) -> Iterator[tupl
         if not variable.startswith(_VARIABLE):
             continue
         name = variable.removeprefix(_VARIABLE).lower()
+        if name == "archive_dir" and not text.strip():
+            continue  # It counts as unset.
         if name in _NAMES or name in _RENAMED:
             yield name, text, variable
             continue
         for near in get_close_matches(name, _NAMES, 1, _NEAR):
+            if near == "archive_dir":
+                continue  # Any text is a path, so this may be another program's.  `raftplug node` warns of it.
             try:
                 _value(near, text)
             except InvalidArgument:
@@ -378,10 +395,23 @@ def _from_variables(environ: Mapping[str, str], refuse: Refuse) -> Iterator[tupl
             refuse(InvalidArgument(f"settings: unknown variable {variable}; did you mean {_VARIABLE}{near.upper()}?"))
 
 
+def _directory(text: str) -> str:
+    """The path that a text means; empty for a word such as "off"."""
+    try:
+        is_on = reading.boolean(text)
+    except InvalidArgument:
+        return os.path.expanduser(text.strip())
+    if is_on:
+        raise InvalidArgument(f"expected the path of a directory, not {short(text)}")
+    return ""
+
+
 def _value(name: str, given: Any) -> Any:
     """The number that a string or a boolean means for the setting `name`.  Other types are left to `validate`."""
     if not isinstance(given, str | bool):
         return given
+    if name == "archive_dir":
+        return _directory(str(given))
     text, unit = str(given), name.rpartition("_")[2]
     if name in _BOOLEAN and not text.strip().isdecimal():
         return int(reading.boolean(text))

@@ -66,7 +66,7 @@ class Clock:
         now_us: monotonic time, µs; None stands for the core's function.
         monotonic, sleep: as in `time`.
         boottime: as `monotonic`, but it also counts while the machine is suspended, where the system can tell.
-        wall_ms: wall-clock time, ms since 1970.
+        wall_ms, wall_us: wall-clock time since 1970.
         event, bell, queue: make a `threading.Event`, a `Bell` and a `queue.SimpleQueue`.
     """
 
@@ -76,6 +76,7 @@ class Clock:
         self.monotonic: Callable[[], float] = time.monotonic
         self.boottime: Callable[[], float] = time.monotonic if boot is None else partial(time.clock_gettime, boot)
         self.wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+        self.wall_us: Callable[[], int] = lambda: time.time_ns() // 1000
         # Looked up at each call: gevent may replace these after raftplug was imported.
         self.sleep: Callable[[float], object] = lambda seconds: time.sleep(seconds)
         self.event: Callable[[], threading.Event] = lambda: threading.Event()

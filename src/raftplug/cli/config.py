@@ -11,5 +11,5 @@ from raftplug.client.config import Config as Config
 
 def without_deployment(environ: Mapping[str, str]) -> dict[str, str]:
     """The environment for a throwaway node, which must not take on the configuration of a real one."""
-    dropped = {CONFIG_VARIABLE, *VARIABLES.values()} - {VARIABLES["redis"], VARIABLES["core"]}
+    dropped = {CONFIG_VARIABLE, "RAFTPLUG_ARCHIVE_DIR", *VARIABLES.values()} - {VARIABLES["redis"], VARIABLES["core"]}
     return {name: value for name, value in environ.items() if name not in dropped}

@@ -279,6 +279,10 @@ def _run_node(
     from raftplug.plugins import default
 
     settings = Settings.load()
+    if settings.archive_dir:
+        config = options.configuration()
+        config.id = id
+        settings = replace(settings, archive_dir=config.archive_dir())
     if no_repair:
         settings = replace(settings, repair_log=0)
     if accept_changed_outcomes:

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 from raftplug import reading, urls
 from raftplug._base.ids import check_group, parse_id
-from raftplug._base.settings import OPTIONS, Refuse, read_table, throw
+from raftplug._base.settings import OPTIONS, Refuse, Settings, read_table, throw
 from raftplug._util.foreign import short
 from raftplug.client.config_paths import Anchor, Kind
 from raftplug.errors import InvalidArgument
@@ -127,6 +127,14 @@ class Config:
         groups = self.group_names()
         return "default" if "default" in groups else groups[0]
 
+    def archive_dir(self) -> str:
+        """The setting `archive_dir`, with each `${...}` replaced; empty if the archive is off."""
+        path = os.fspath(Settings.load(self._file, self._environ).archive_dir)
+        if "${" not in path or self._environ.get("RAFTPLUG_ARCHIVE_DIR", "").strip():
+            return path
+        with self._naming("archive_dir"):
+            return self._anchor.path(self._expand(self.table["archive_dir"], "archive_dir"))
+
     def group_names(self) -> list[str]:
         """The configured groups, without their machines."""
         return [each.partition("=")[0] for each in self.get("groups")] if self.has("groups") else []
@@ -158,7 +166,7 @@ class Config:
 
     def misspelt(self) -> Iterator[str]:
         """A warning for each variable that resembles a known one.  It may belong to another program."""
-        known = [*OPTIONS, "config", "cluster_key"]
+        known = [*OPTIONS, "config", "cluster_key", "archive_dir"]
         for variable in self._environ:
             name = variable.removeprefix("RAFTPLUG_").lower()
             if variable.startswith("RAFTPLUG_") and name not in known:
@@ -235,9 +243,9 @@ class Config:
                 raise InvalidArgument("${ is not closed; write $${ for these two characters")
             value = self._referred(found[1], option)
             is_data = "?" in text[: found.start()] or re.match(r"[^/]*@", _REFERENCE.sub("", text[found.end() :]))
-            return quote(os.fsencode(value), "") if OPTIONS[option] == "urls" and is_data else value
+            return quote(os.fsencode(value), "") if OPTIONS.get(option) == "urls" and is_data else value
 
-        for name in _BARE.findall(text) if OPTIONS[option] != "urls" else ():  # A password may contain anything.
+        for name in _BARE.findall(text) if OPTIONS.get(option) != "urls" else ():  # A password may contain anything.
             if name in ("id", "hostname") or name in self._environ:
                 self._warnings[f"{self.origin(option)}: ${name} is taken literally; did you mean ${{{name}}}?"] = None
         return _REFERENCE.sub(replace, text)

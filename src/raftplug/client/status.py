@@ -262,6 +262,9 @@ def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[
     match row:
         case {"damage": {"findings": int(findings), "repairs": int(repairs)}}:
             found["damage"] = {"findings": findings, "repairs": repairs}
+    match row:
+        case {"archive": {"directory": str(directory), "lag_ms": int(lag_ms), "dropped": int(dropped)}}:
+            found["archive"] = {"directory": directory, "lag_ms": lag_ms, "dropped": dropped}
     for each in row["certificates"] if isinstance(row.get("certificates"), list) else ():
         match each:
             case {"file": str(file), "expires": int(expires)}:

@@ -31,6 +31,7 @@ trust/              which received frames are delivered
 peers/              which nodes are alive, and who succeeds a lost leader
 registry/           what the cluster knows of its nodes and groups
 start/              bootstrapping a cluster, joining one, and recovering from a lost quorum
+archiving/          copies committed entries to `archive_dir`
 monitoring/         events, health and measurements
 """
 

@@ -17,7 +17,7 @@ from raftplug import codec
 from raftplug._base.ids import Id, group_number
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import subject_of
-from raftplug._util.threads import Executor, run_here
+from raftplug._util.threads import Done, Executor, Job, run_here
 from raftplug.errors import Corrupt, InvalidArgument
 from raftplug.identity import facts
 from raftplug.node.deadlines import TimerQueue
@@ -106,7 +106,7 @@ class Parts:
     """The parts of a node's loop, connected to each other and to the loop.
 
     Args:
-        loop: has its `id`, `cluster` and `core`.  Its methods are not called before `open_groups`.
+        loop: has its `id`, `cluster`, `core` and `archiver`.  Its methods are not called before `open_groups`.
         storage, settings, executors, clock, wall_ms, generator, keys: see `NodeLoop`.
         leaders: the leader of each group; the loop keeps it current.
 
@@ -201,14 +201,15 @@ class Parts:
         core = loop.core
         cluster = loop.cluster
         clock = self._clock
+        commit_here = self._executors.commit_here
         self.timer_queue: TimerQueue = core.TimerQueue()
         self.commit: GroupCommit = core.GroupCommit(
             self._storage,
             self.incarnations,
             core.Durations(),
             clock=clock,
-            executor=self._executors.commit,
-            executor_here=self._executors.commit_here,
+            executor=self._stamping(self._executors.commit),
+            executor_here=None if commit_here is None else self._stamping(commit_here),
             committed=lambda error: loop.call(None, turn.committed, error, False),
         )
         self.announcements = Announcements(
@@ -237,6 +238,18 @@ class Parts:
         self.lanes = Lanes(
             self.outbox, nonce, self._timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress, room
         )
+
+    def _stamping(self, executor: Executor) -> Executor:
+        """Wrap an executor of commits so that the archive, if there is one, learns when each entry is written."""
+        archiver = self._loop.archiver
+        if archiver is None:
+            return executor
+
+        def run_commit(job: Job, done: Done) -> None:
+            archiver.stamp(self.commit.writes)
+            executor(job, done)
+
+        return run_commit
 
     def _make_peer_monitoring(self, leaders: dict[str, Id | None]) -> None:
         """Create the parts that watch the other nodes and their clocks, and that replace lost leaders."""
@@ -338,6 +351,8 @@ class Parts:
                 erase_stored=functools.partial(storage.erase, group),
                 machine_directory=directory_of(storage.path, group) if isinstance(storage, DirectoryStorage) else None,
             )
+            if loop.archiver is not None:
+                make = functools.partial(loop.archiver.open_group, make)
             driver = self._open_group(group, make)
             if driver.initial_write is not None:
                 initial_writes.append(driver.initial_write)
@@ -390,6 +405,7 @@ class Parts:
             groups=registry.groups,
             time_to_log=self.timekeeper.time_to_log,
             has_wrong_clock=self.timekeeper.has_wrong_clock,
+            archiver=loop.archiver,
         )
 
     def _make_environment(self, group: str, is_watched: Callable[[], bool], outcomes: Outcomes) -> Environment:

@@ -45,6 +45,7 @@ from raftplug.errors import (
     StorageFailed,
 )
 from raftplug.node import offline
+from raftplug.node.archiving.archiver import Archiver
 from raftplug.node.assembly import Executors as Executors
 from raftplug.node.assembly import Parts
 from raftplug.node.disk_speed import DiskSpeed
@@ -119,6 +120,7 @@ class NodeLoop:
         is_watched: whether an observer wants to know of every transition.
         keys: of the cluster: the first signs, all verify; none for frames without a signature.
         declared: what the node's configuration says about its cluster.
+        make_archiver: creates the part that writes to `archive_dir`; None without one.
 
     Raises:
         WrongDirectory: a group has another machine, or the cluster another name.
@@ -145,6 +147,7 @@ class NodeLoop:
         is_watched: Callable[[], bool] = lambda: False,
         keys: Sequence[Key] = (),
         declared: Declared | None = None,
+        make_archiver: Callable[[NodeLoop], Archiver] | None = None,
     ) -> None:
         declared = declared or Declared()
         self._identity = storage.identity
@@ -155,6 +158,7 @@ class NodeLoop:
         """The rows of a group's services, for `status`."""
         self.scrubber: Scrubber | None = None
         """Set by `Startup` if the storage is a data directory."""
+        self.archiver = None if make_archiver is None else make_archiver(self)
         self.machine_names = {
             group: declared.plugins.get(group) or type_name(machine) for group, machine in machines.items()
         }
@@ -399,6 +403,11 @@ class NodeLoop:
         self._turn.run_all_calls()
         self._outcomes.close()
 
+    def close_archive(self) -> None:
+        """Archive the last entries, after `close`.  That may take some seconds."""
+        if self.archiver is not None:
+            self.archiver.close()
+
     def visit_due(self, now: int) -> None:
         """Have this turn visit the groups whose deadline has come."""
         for group in self._timer_queue.take(now, self._deadline_of):
@@ -525,6 +534,8 @@ class NodeLoop:
         self._slow_leader.tick(now, self._peers.heard)
         if self.scrubber is not None:
             self.scrubber.tick(self._peers.heard)
+        if self.archiver is not None:
+            self.archiver.tick()
         if self.after_heartbeat:
             self._run_after_heartbeat()
         self.joining.tick(now, self._commit.state == IDLE)
@@ -776,6 +787,9 @@ class NodeLoop:
         node_problems += self.health.problems(now)
         node_problems += self._disk_speed.problems()
         node_problems += self._timekeeper.problems(group)
+        if self.archiver is not None:
+            node_fields["archive"] = self.archiver.plain(group, now)
+            node_problems += self.archiver.problems(group, now)
 
         driver = self.drivers.get(group)
         members = driver.requester.nodes if driver else ()

@@ -96,4 +96,5 @@ class Runtime:
         """Return when a group has work next, µs.  A virtual clock may skip the time until then."""
         if self.loop is None or self.loop.calls.closed:
             return NEVER
-        return min((driver.idle_until() for driver in self.loop.drivers.values()), default=NEVER)
+        archive_at = NEVER if self.loop.archiver is None else self.loop.archiver.due()
+        return min([archive_at, *(driver.idle_until() for driver in self.loop.drivers.values())])

@@ -20,8 +20,10 @@ from raftplug import core as chosen_core
 from raftplug._base.ids import Id, listed
 from raftplug._util.reporters import Reporter
 from raftplug._util.threads import Worker
-from raftplug.errors import MachineFailed
+from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.identity.verdicts import Join, Restart
+from raftplug.node.archiving.archiver import Archiver
+from raftplug.node.archiving.writer import ArchiveWriter
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
@@ -36,6 +38,7 @@ from raftplug.node.teardown import Teardown
 from raftplug.problems import Problem
 from raftplug.replica.apply.pace import used_by_thread
 from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.filesystem import path_of
 from raftplug.storage.interface import Storage
 from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster
@@ -234,6 +237,7 @@ class Startup:
             is_watched=runtime.events.is_watched,
             keys=plan.keys,
             declared=plan.declared,
+            make_archiver=self._make_archiver if runtime.settings.archive_dir else None,
         )
 
         joining = loop.joining
@@ -268,6 +272,16 @@ class Startup:
             )
         return loop
 
+    def _make_archiver(self, loop: NodeLoop) -> Archiver:
+        """Create the archiver.  It does not touch the archive yet, whose disk must not hold up a start."""
+        settings = self._runtime.settings
+        directory = path_of(settings.archive_dir, "archive_dir")
+        if "${" in directory:
+            raise InvalidArgument(f"archive_dir is {directory}: only commands replace ${{...}}, and only in their file")
+        name = self._storage.identity.directory_id[:8].hex()
+        writer = ArchiveWriter(directory, name, self._plan.data_dir, settings.min_free_disk_bytes)
+        return Archiver(loop, writer, self._runtime.clock)
+
     # ---------------------------------------------- in the thread that has the loop
 
     def _run_turns(self) -> None:
@@ -294,6 +308,7 @@ class Startup:
         old_loop = self._loop
         _logger.warning("%s has no data, and joins the cluster that it has found", runtime.id)
         old_loop.close()
+        old_loop.close_archive()
         if old_loop.cluster_id is not None:
             runtime.machines.renew(runtime.id)  # They may have applied entries of the cluster that is given up.
         no_members = codec.encode(chosen_core.Configuration(()).plain())

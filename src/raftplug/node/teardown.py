@@ -168,6 +168,7 @@ class Teardown:
             store_worker.stop,  # Before the storage is closed: a commit may be under way.
             loop.leave,
             loop.cluster.close,
+            loop.close_archive,
             storage.close,
             runtime.events.close,
         )

@@ -92,6 +92,13 @@ class Groups(Protocol):
     ) -> Description: ...
 
 
+class Archiving(Protocol):
+    """What snapshots need of the node's archive, which `raftplug.node.archiving.archiver` implements."""
+
+    def deletable(self, name: str, index: int) -> int: ...
+    def flush(self, name: str, index: int) -> bool: ...
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeView:
     """What a node knows about itself and its peers, for all of its replicas.  Only the loop's thread uses it.
@@ -119,6 +126,7 @@ class NodeView:
         time_to_log: returns the wall clock for a group's leader, µs, or None while it may be wrong.  None if nodes do
             not compare their clocks.
         has_wrong_clock: returns whether most voters of a group contradict the wall clock of another node.
+        archiver: None without `archive_dir`.
     """
 
     directory_id: bytes | None = None
@@ -139,6 +147,7 @@ class NodeView:
     groups: Groups | None = None
     time_to_log: Callable[[str], int | None] | None = None
     has_wrong_clock: Callable[[str, Id], bool] = lambda group, id: False
+    archiver: Archiving | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -13,6 +13,7 @@ Beside them:
     snapshot_format, snapshot_transfer   the bytes of a snapshot, and how another process fetches them.
     outcomes, outcome_file               what came of the applied entries.
     scrub                                searches for damage.
+    archive/                             copies of committed entries, outside the data directory.
     place, residence, bookmark           hints for the next start.
     filesystem, owner                    helpers for paths and errors, and for root's work in a user's directory.
 """

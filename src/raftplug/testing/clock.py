@@ -73,6 +73,7 @@ class VirtualClock(Clock):
         self.now_us = lambda: self._now_us
         self.monotonic = self.boottime = lambda: self._now_us / 1e6
         self.wall_ms = lambda: (self._epoch_us + self._now_us) // 1000
+        self.wall_us = lambda: self._epoch_us + self._now_us
         self.sleep = lambda seconds: self.wait(lambda: False, seconds)
         self.event = self.bell = lambda: _Event(self)
         self.queue = lambda: _Queue(self)

@@ -65,6 +65,7 @@ METRICS: Final = {
     "build_info": "1, with the labels `version` and `core`.",
     "disk_free_bytes": "Free space on the disk of the data directory.",
     "disk_total_bytes": "Size of the disk of the data directory.",
+    "archive_lag_seconds": "How long the oldest committed entry has waited for the archive; only with archive_dir.",
     "scrub_timestamp_seconds": "Unix time at which the node last completed a scrub of its files; 0 if it never has.",
     "scrub_interval_seconds": "The node's scrub_interval_ms, in seconds; 0 if it does not scrub.",
     "certificate_expiry_timestamp_seconds": "Unix time at which the certificate in a `file` expires.",
@@ -159,6 +160,8 @@ class _Scrape(Collector):
         self.add(group, "build_info", 1, version=row["version"], core=row["core"])
         for name, size in (row["disk"] or {}).items():
             self.add(group, f"disk_{name}_bytes", size)
+        if archive := row.get("archive"):
+            self.add(group, "archive_lag_seconds", archive["lag_ms"] / 1000)
         if scrub := row["scrub"]:
             self.add(group, "scrub_timestamp_seconds", (scrub["last_ms"] or 0) / 1000)
             self.add(group, "scrub_interval_seconds", scrub["interval_ms"] / 1000)

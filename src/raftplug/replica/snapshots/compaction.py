@@ -100,6 +100,7 @@ class Compaction:
         self._replica_status = context.replica_status
         self._settings = context.settings
         self._touch = context.touch
+        self._archiver = context.node.archiver
         self._applier = applier
         self._job = job
         self._store = store
@@ -199,6 +200,8 @@ class Compaction:
             raise ChangeRefused("this replica has applied nothing yet")
         current = None if self._store.is_damaged else self._store.current
         if current is not None and current.index >= least and self._replica_status.may_save:
+            if self._archiver is not None and not self._archiver.flush(self._group, current.index):
+                return [least, None]  # Whoever asks after a mistake will read the archive next.
             return [least, [*snapshot_transfer.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
             self._request_for_client(least)
@@ -646,10 +649,11 @@ class Compaction:
 
     def deletable(self, index: int) -> int:
         """Return the index up to which the log on the disk may be deleted, given a snapshot at `index`."""
+        archived = index if self._archiver is None else self._archiver.deletable(self._group, index)
         if not self._steps.is_urgent:
-            return index
+            return archived
         # The snapshot of a stop leaves the last entries on the disk, or `raftplug log` would have nothing to show.
-        return index - min(self._entries_to_keep(index), self._settings.keep_entries)
+        return min(archived, index - min(self._entries_to_keep(index), self._settings.keep_entries))
 
     def _entries_to_keep(self, index: int) -> int:
         """Return how many of the entries that a new snapshot at `index` covers stay in memory."""

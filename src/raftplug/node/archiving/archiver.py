@@ -1,0 +1,252 @@
+"""Decides when a node archives its committed entries, and reports when it cannot.
+
+Once a heartbeat, new committed entries are copied from each busy group's log to its *backlog*.  Another thread writes a
+backlog when it is old or large, at a snapshot, and at the stop.  None of this visits a group or sends a message, so an
+idle cluster rests.
+
+Neither writes nor snapshots wait for the archive.  Instead, a snapshot leaves the backlog's entries in the data
+directory, where the next start finds them after a crash.  The backlogs are bounded.  Once they are full, further
+entries wait in the log, and those that a snapshot then compacts are a *gap* in this node's copy.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug._base.constants import NEVER
+from raftplug._util.foreign import text_of
+from raftplug._util.threads import Clock, Worker
+from raftplug.node.archiving.backlog import Backlog, runs_below_snapshot
+from raftplug.node.archiving.writer import FILE_BYTES, ArchiveWriter
+from raftplug.problems import Problem
+from raftplug.storage.interface import StoredGroup, Write
+from raftplug.wire.description import description_of
+
+if TYPE_CHECKING:
+    from raftplug.core import Driver
+    from raftplug.node.loop import NodeLoop
+
+_logger = logging.getLogger("raftplug")
+_BACKLOG_BYTES: Final = 64 << 20  # Of all groups together.
+_DELAY_US: Final = 9_000_000  # Entries wait so long to share a file.
+_RETRY_US: Final = 2_000_000
+_STUCK_US: Final = 20_000_000  # A write that takes longer is reported.
+_CLIENT_WAIT_US: Final = 2_000_000  # The longest that the archive delays a requested snapshot or a backup.
+_STOP_WAIT_S: Final = 5
+
+
+@dataclass(slots=True)
+class _Group:
+    """How far one group's archiving has got.  Times are monotonic µs, or NEVER.
+
+    Attributes:
+        waiting_since: when the oldest entry of the backlog was copied, or a little earlier.
+        due_at: when the next write begins.
+        writing_since: when the write that is under way began.
+        awaited_since: since when a client waits for a write.
+        error: why the last write has failed; empty if it has not.
+        overflow: a snapshot at this index has found the backlogs full.
+        dropped, dropped_ms: how many entries were compacted for that reason, and the Unix time of the last ones.
+    """
+
+    driver: Driver
+    backlog: Backlog
+    waiting_since: int = NEVER
+    due_at: int = NEVER
+    writing_since: int = NEVER
+    awaited_since: int = NEVER
+    error: str = ""
+    overflow: int = 0
+    dropped: int = 0
+    dropped_ms: int = 0
+
+
+class Archiver:
+    """Archives all groups of a node.  Only the thread that has the loop calls it.
+
+    Args:
+        loop: the node's.
+        writer: is called in a thread of its own.
+        clock: the source of that thread, and of the entries' times.
+    """
+
+    def __init__(self, loop: NodeLoop, writer: ArchiveWriter, clock: Clock) -> None:
+        self._loop = loop
+        self._writer = writer
+        self._wall_us = clock.wall_us
+        self._worker = Worker(f"raftplug-archive-{loop.id}", may_wait=False, clock=clock)
+        self._groups: dict[str, _Group] = {}
+        self._busy: dict[str, _Group] = {}  # Those with entries that are not archived, so that idle ones cost nothing.
+        self._size = 0  # Of all backlogs.
+
+    def open_group(self, make: Callable[..., Driver], stored: StoredGroup) -> Driver:
+        """Return the driver that `make` creates from `stored`, and begin to archive its group."""
+        runs = runs_below_snapshot(stored, self._wall_us())  # First, since the driver consumes the stored log.
+        driver = make(stored=stored)
+        group = _Group(driver, Backlog(driver.raft, runs, self._wall_us()))
+        self._groups[driver.group] = self._busy[driver.group] = group
+        self._size += group.backlog.size
+        return driver
+
+    def stamp(self, writes: Iterable[tuple[Driver, Write]]) -> None:
+        """Record the time of the entries in a commit that begins now."""
+        for _, write in writes:
+            if write.first:
+                group = self._busy[write.group] = self._groups[write.group]
+                group.backlog.stamp(write.first, self._wall_us())
+
+    def tick(self) -> None:
+        """Copy new entries, and begin the writes that are due.  Call it once a heartbeat."""
+        self._worker.tend()
+        for name, group in list(self._busy.items()):
+            self._advance(group)
+            if group.backlog.first_unarchived() > group.driver.raft.log.last_index:
+                del self._busy[name]
+
+    def due(self) -> int:
+        """Return when the next write begins, µs."""
+        return min((group.due_at for group in self._busy.values()), default=NEVER)
+
+    def deletable(self, name: str, index: int) -> int:
+        """Return up to where a group's stored log may be deleted, now that it has a snapshot at `index`."""
+        group = self._groups[name]
+        self._copy_committed(group)
+        self._advance(group, is_urgent=True)
+        if group.backlog.copied < index:
+            group.overflow = index
+            return index
+        # The last archived entry stays too: a file begins with the checksum of the entry before it.
+        return max(0, min(index, group.backlog.first_unarchived() - 2))
+
+    def flush(self, name: str, index: int) -> bool:
+        """Archive a group's entries up to `index` for a client that polls.  Return whether it should stop waiting."""
+        group = self._groups[name]
+        if group.backlog.first_unarchived() > index:
+            group.awaited_since = NEVER
+            return True
+        self._advance(group, is_urgent=True)
+        group.awaited_since = min(group.awaited_since, self._loop.now)
+        return bool(group.error) or self._loop.now - group.awaited_since >= _CLIENT_WAIT_US
+
+    def close(self) -> None:
+        """Write what is left, within a bounded time.  Call it after the loop is closed."""
+        for name, group in self._groups.items():
+            self._copy_committed(group)
+            if self._can_write(group):
+                self._submit(group, partial(_log_failure, name))
+        if not self._worker.stop(_STOP_WAIT_S):
+            text = "the archive %s is still busy after %d s: the next start writes the rest"
+            _logger.error(text, self._writer.directory, _STOP_WAIT_S)
+
+    # ---------------------------------------------------------------- writing
+
+    def _advance(self, group: _Group, is_urgent: bool = False) -> None:
+        """Copy a group's new entries, and begin a write if one is due."""
+        raft = group.driver.raft
+        now = self._loop.now
+        self._copy(group, min(raft.commit, raft.stable))  # Later ones may have no stamp yet.
+        if not self._can_write(group):
+            return
+        group.waiting_since = min(group.waiting_since, now)
+        is_large = group.backlog.size >= FILE_BYTES or 2 * self._size >= _BACKLOG_BYTES
+        if not group.error:  # Otherwise the next attempt has its time.
+            group.due_at = min(group.due_at, now if is_urgent or is_large else now + _DELAY_US)
+        if now >= group.due_at and group.writing_since == NEVER:
+            group.writing_since = now
+            group.due_at = NEVER
+            self._submit(group, partial(self._loop.call, None, self._on_written, group, group.backlog.runs[-1].last))
+
+    def _copy_committed(self, group: _Group) -> None:
+        """Copy all committed entries, also those that the other members have stored before this one."""
+        raft = group.driver.raft
+        if raft.commit > raft.stable:
+            group.backlog.stamp(raft.stable + 1, self._wall_us())
+        self._copy(group, raft.commit)
+
+    def _copy(self, group: _Group, last: int) -> None:
+        """Copy the entries up to `last` to the backlog, as far as there is room."""
+        backlog = group.backlog
+        if group.driver.is_witness:  # It is not meant to keep the group's data.
+            backlog.skip_to(last)
+            self._release(group, last)
+            return
+        compacted = group.driver.raft.log.base_index
+        if compacted > backlog.copied:
+            # Without an overflow, the leader has sent a snapshot in place of these entries, and archives them itself.
+            if group.overflow > backlog.copied:
+                self._report_gap(group, backlog.copied + 1, compacted)
+            backlog.skip_to(compacted)
+        of_others = self._size - backlog.size
+        backlog.copy(last, _BACKLOG_BYTES - of_others)
+        self._size = of_others + backlog.size
+
+    def _release(self, group: _Group, last: int) -> None:
+        of_others = self._size - group.backlog.size
+        group.backlog.release(last)
+        self._size = of_others + group.backlog.size
+
+    def _can_write(self, group: _Group) -> bool:
+        # A joining node does not know at once which cluster it is in, nor whether it is a witness.
+        return bool(group.backlog.runs) and self._loop.cluster_id is not None and group.driver.is_witness is False
+
+    def _submit(self, group: _Group, done: Callable[[BaseException | None], None]) -> None:
+        cluster = self._loop.cluster_id
+        assert cluster is not None
+        self._worker.submit(partial(self._writer.write, cluster, group.driver.group, list(group.backlog.runs)), done)
+
+    def _on_written(self, group: _Group, last: int, error: BaseException | None) -> None:
+        if self._loop.calls.closed:
+            return  # This may be the archive's thread.  `close` submits the backlog again.
+        began = group.writing_since
+        group.writing_since = NEVER
+        if error is not None:
+            if text_of(error) != group.error:
+                _log_failure(group.driver.group, error)
+            group.error = text_of(error) or type(error).__name__
+            group.due_at = self._loop.now + _RETRY_US
+            return
+        if group.error:
+            _logger.warning("group %s: the archive works again", group.driver.group)
+        group.error = ""
+        self._release(group, last)
+        if group.backlog.runs:
+            group.waiting_since = began
+        else:
+            group.waiting_since = group.due_at = group.awaited_since = NEVER
+        self._advance(group)
+
+    # -------------------------------------------------------------- reporting
+
+    def _report_gap(self, group: _Group, first: int, last: int) -> None:
+        group.dropped += last - first + 1
+        group.dropped_ms = self._wall_us() // 1000
+        text = "group %s: the archive is too far behind, so the entries %d to %d were compacted without being archived"
+        _logger.error(text, group.driver.group, first, last)
+
+    def plain(self, name: str, now: int) -> dict[str, Any]:
+        """Return the field "archive" of a group's status."""
+        group = self._groups[name]
+        lag_ms = max(0, now - group.waiting_since) // 1000
+        return {"directory": self._writer.directory, "lag_ms": lag_ms, "dropped": group.dropped}
+
+    def problems(self, name: str, now: int) -> list[Problem]:
+        """Return the problems of a group's archive."""
+        group = self._groups[name]
+        problems = []
+        if now - group.writing_since >= _STUCK_US:
+            text = f"the archive {self._writer.directory} has not answered for {(now - group.writing_since) // 10**6} s"
+            problems.append(Problem("archive_failed", text))
+        elif group.error:
+            problems.append(Problem("archive_failed", f"entries are not archived: {group.error}"))
+        if group.dropped_ms > description_of(group.driver.raft.configuration).backup_ms:
+            problems.append(Problem("archive_gap", f"{group.dropped:,} entries were compacted without being archived"))
+        return problems
+
+
+def _log_failure(group: str, error: BaseException | None) -> None:
+    if error is not None:
+        _logger.error("group %s: entries are not archived: %s", group, text_of(error))

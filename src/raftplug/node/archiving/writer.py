@@ -1,0 +1,102 @@
+"""Writes a node's runs of entries as files.  Every call may block for as long as the archive's disk does."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftplug.errors import DiskFull
+from raftplug.node.archiving.backlog import size_of
+from raftplug.storage import filesystem
+from raftplug.storage.archive.files import Contents, files_in, write_file
+from raftplug.storage.log_blocks import split_block
+
+_logger = logging.getLogger("raftplug")
+FILE_BYTES: Final = 4 << 20
+"""A file ends with the run that makes it this large."""
+
+
+class ArchiveWriter:
+    """Adds one node's files to an archive.  Only the archive's thread calls it.
+
+    Args:
+        directory: the archive.
+        name: hexadecimal; it tells the files of this data directory from all others.
+        data_dir: the node's, if it has one.
+        reserve_bytes: stay free if both are on one file system, but at most a tenth of that.
+    """
+
+    def __init__(self, directory: str, name: str, data_dir: str | None, reserve_bytes: int) -> None:
+        self.directory = directory
+        self._name = name
+        self._data_dir = data_dir
+        self._reserve_bytes = reserve_bytes
+        self._last: dict[str, int] = {}  # By group: the last index in this node's files.
+
+    def write(self, cluster: bytes, group: str, runs: Iterable[Contents]) -> None:
+        """Make the runs durable, in order, except for entries that an earlier attempt or process has written.
+
+        Raises:
+            StorageError, ArchiveError: the archive is full, or cannot be written or listed.
+        """
+        if group not in self._last:
+            files = files_in(os.path.join(self.directory, cluster.hex()), cluster, group)
+            own = (file.last for file in files if file.path.endswith(f"-{self._name}.log"))
+            self._last[group] = max(own, default=0)
+        for contents in _as_files(_after(self._last[group], runs)):
+            with filesystem.os_errors(self.directory, "written"):
+                self._require_room(len(contents.block))
+                write_file(self.directory, cluster, group, self._name, contents)
+            if 0 < self._last[group] < contents.first - 1:
+                text = "group %s: this node has not archived the entries %d to %d: a restore needs another node's copy"
+                _logger.warning(text, group, self._last[group] + 1, contents.first - 1)
+            self._last[group] = contents.last
+
+    def _require_room(self, size: int) -> None:
+        """Keep the archive from filling the disk of the log, which would stop writes."""
+        if self._data_dir is None:
+            return
+        missing = filesystem.missing(self.directory)
+        existing = os.path.dirname(missing[0]) if missing else self.directory
+        if os.stat(existing).st_dev != os.stat(self._data_dir).st_dev:
+            return
+        disk = shutil.disk_usage(existing)
+        reserve = min(self._reserve_bytes, disk.total // 10)
+        if reserve and disk.free - size < reserve:
+            raise DiskFull(f"{self.directory} is full: the last {reserve >> 20:,} MiB are left to the data directory")
+
+
+def _after(last: int, runs: Iterable[Contents]) -> Iterator[Contents]:
+    """Yield the runs without the entries up to `last`."""
+    for run in runs:
+        if run.first > last:
+            yield run
+        elif run.last > last:
+            _, end, _, checksum = list(split_block(run.block, run.first))[last - run.first]
+            _, wall_us, source = max(stamp for stamp in run.stamps if stamp[0] <= last + 1)
+            later = (stamp for stamp in run.stamps if stamp[0] > last + 1)
+            yield Contents(last + 1, run.last, checksum, run.block[end:], [(last + 1, wall_us, source), *later])
+
+
+def _as_files(runs: Iterable[Contents]) -> Iterator[Contents]:
+    """Join consecutive runs into the contents of files."""
+    batch: list[Contents] = []
+    size = 0
+    for run in runs:
+        if batch and (size >= FILE_BYTES or run.first != batch[-1].last + 1):
+            yield _joined(batch)
+            batch = []
+            size = 0
+        batch.append(run)
+        size += size_of(run)
+    if batch:
+        yield _joined(batch)
+
+
+def _joined(runs: list[Contents]) -> Contents:
+    block = b"".join(run.block for run in runs)
+    stamps = [stamp for run in runs for stamp in run.stamps]
+    return Contents(runs[0].first, runs[-1].last, runs[0].checksum_before, block, stamps)

@@ -1,0 +1,239 @@
+"""Nodes with `archive_dir`."""
+
+import contextlib
+import errno
+import io
+import os
+import shutil
+from itertools import pairwise
+
+import pytest
+
+from raftplug import Node, Settings, Snapshot, StateMachine
+from raftplug._util.threads import here
+from raftplug.client.config import Config
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.node.archiving import archiver, writer
+from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.testing import VirtualCluster
+
+
+class Counter(StateMachine):
+    """It has no logged time."""
+
+    count = 0
+
+    def apply_transition(self, transition):
+        self.count += 1
+
+    def create_snapshot(self, index, term):
+        return Snapshot(index, term, b"%d" % self.count)
+
+    def set_snapshot(self, snapshot):
+        self.count = int(snapshot.data)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def cluster(folder):
+    settings = Settings(archive_dir=folder, snapshot_entries=20, keep_entries=2, max_backup_age_ms=600_000)
+    with VirtualCluster(Counter, settings) as cluster:
+        cluster.leader()
+        yield cluster
+
+
+@contextlib.contextmanager
+def broken(how):
+    repaired = here.clock.event()
+
+    def write_file(*_):
+        if how == "hangs":
+            repaired.wait()
+        raise OSError(errno.ENOSPC, "full")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(writer, "write_file", write_file)
+        try:
+            yield
+        finally:
+            repaired.set()
+            here.clock.sleep(0.01)  # The threads of stopped nodes fail and end, as they would with their processes.
+
+
+def write(cluster, numbers):
+    for number in numbers:
+        cluster.client.propose(f"call #{number}")
+
+
+def calls(folder):
+    reader = ArchiveReader([folder])
+    (id,) = reader.clusters()
+    return [entry for entry in reader.entries(id, "default", 0, 0) if b"call #" in entry.payload]
+
+
+def archived(folder):
+    return [int(entry.payload.rpartition(b"#")[2]) for entry in calls(folder)]
+
+
+def problems(cluster):
+    codes = (code for node in cluster.nodes.values() for code in node.status()["problem_codes"])
+    return {code for code in codes if code.startswith("archive")}
+
+
+def test_each_entry_is_archived_soon_with_a_time_between_its_call_and_its_answer(cluster, folder):
+    times = [here.clock.wall_us()]
+    for number in range(50):
+        write(cluster, [number])
+        times.append(here.clock.wall_us())
+    cluster.sleep(10)
+    for entry, (called, answered) in zip(calls(folder), pairwise(times), strict=True):
+        assert called <= entry.time_us < answered and not entry.is_late
+    assert os.name != "posix" or not any(path.stat().st_mode & 0o077 for path in [folder, *folder.rglob("*")])
+
+
+def test_an_idle_cluster_archives_without_waking_a_group_and_then_writes_nothing(cluster, folder):
+    write(cluster, [0])
+    cluster.sleep(5)
+    drivers = [node._runtime.loop.drivers["default"] for node in cluster.nodes.values()]
+    turns = [driver.turns for driver in drivers]
+    cluster.sleep(10)
+    assert archived(folder) == [0]
+    files = set(folder.rglob("*"))
+    cluster.sleep(10)
+    assert set(folder.rglob("*")) == files
+    assert [driver.turns for driver in drivers] == turns
+
+
+def test_a_backup_and_a_stop_complete_the_archive(cluster, folder):
+    write(cluster, [0])
+    cluster.client.backup(io.BytesIO())
+    assert archived(folder) == [0]
+    write(cluster, [1])
+    cluster.nodes.pop(cluster.leader()).stop()
+    assert archived(folder) == [0, 1]
+
+
+def test_an_entry_that_was_never_committed_is_not_archived(cluster, folder):
+    write(cluster, [0])
+    leader = cluster.leader()
+    followers = set(cluster.nodes) - {leader}
+    for id in followers:
+        cluster.kill(id)
+    with pytest.raises(RaftplugError):
+        cluster.nodes[leader].propose("call #99", timeout=12).result()
+    cluster.kill(leader)
+    for id in followers:
+        cluster.restart(id)
+    write(cluster, [1])
+    cluster.restart(leader)
+    cluster.sleep(12)
+    assert archived(folder) == [0, 1]
+
+
+def test_a_node_goes_on_archiving_after_it_has_installed_a_snapshot(cluster, folder):
+    write(cluster, [0])
+    leader = cluster.leader()
+    cluster.kill(leader)
+    write(cluster, range(1, 60))
+    cluster.restart(leader)
+    cluster.sleep(2)
+    write(cluster, [60])
+    cluster.sleep(10)
+    assert archived(folder) == list(range(61))
+    ends = [int(path.name.split("-")[1]) for path in folder.rglob("*.log")]
+    assert ends.count(max(ends)) == 3
+    assert not problems(cluster)
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs a data directory")
+@pytest.mark.parametrize("action", ["add", "witness"])
+def test_a_new_member_archives_unless_it_is_a_witness(cluster, tmp_path, action):
+    write(cluster, [0])
+    own = tmp_path / "own"
+    options = {"url": cluster.url, "data_dir": tmp_path / "n4", "settings": Settings(archive_dir=own)}
+    with Node("n4", peers=list(cluster.nodes), join=True, state_machine=Counter(), **options):
+        cluster.client.change_members(action, "n4")
+        cluster.sleep(1)
+        write(cluster, [1])
+        cluster.sleep(10)
+    if action == "witness":
+        assert not own.exists()
+    else:
+        assert archived(own) == [0, 1]
+        assert calls(own)[0].is_late
+
+
+@pytest.mark.parametrize("how", ["full", "hangs"])
+def test_a_broken_archive_stops_nothing_and_catches_up(cluster, folder, how):
+    with broken(how):
+        write(cluster, range(50))
+        cluster.client.backup(io.BytesIO())
+        cluster.sleep(21)
+        assert problems(cluster) == {"archive_failed"}
+        assert all(row["archive"]["lag_ms"] > 20_000 for row in cluster.client.status()["nodes"])
+    cluster.sleep(3)
+    assert archived(folder) == list(range(50))
+    assert not problems(cluster)
+
+
+@pytest.mark.parametrize("how", ["full", "hangs"])
+@pytest.mark.parametrize("before", [0, 30])
+def test_unarchived_entries_outlast_snapshots_and_restarts(cluster, folder, how, before):
+    write(cluster, range(before))
+    cluster.sleep(10)
+    with broken(how):
+        write(cluster, range(before, 70))
+        for id in list(cluster.nodes):
+            cluster.restart(id)
+        write(cluster, range(70, 100))
+        for id in list(cluster.nodes):
+            cluster.nodes.pop(id).stop()
+    for id in ("n1", "n2", "n3"):
+        cluster.restart(id)
+    cluster.sleep(12)
+    assert archived(folder) == list(range(100))
+    assert [entry.is_late for entry in calls(folder)] == [number >= before for number in range(100)]
+
+
+def test_a_full_backlog_bounds_memory_and_log_and_its_gap_is_reported_until_a_backup(cluster, folder, monkeypatch):
+    monkeypatch.setattr(archiver, "_BACKLOG_BYTES", 2_000)
+    with broken("hangs"):
+        write(cluster, range(150))
+        cluster.sleep(1)
+        for node in cluster.nodes.values():
+            assert node._runtime.loop.archiver._size < 10_000
+            assert node._runtime.storage.load("default").first > 100
+    cluster.sleep(15)
+    assert problems(cluster) == {"archive_gap"}
+    reader = ArchiveReader([folder])
+    (_, (_, last)) = reader.ranges(*reader.clusters(), "default")
+    assert last > 150
+    cluster.client.record_backup()
+    cluster.wait_until(lambda: not problems(cluster))
+
+
+@pytest.mark.skipif(os.name != "posix", reason="the nodes have no data directory")
+def test_the_archive_leaves_the_end_of_a_shared_disk_to_the_log(cluster, folder, monkeypatch):
+    usage = shutil.disk_usage(folder.parent)._replace(total=100 << 30, free=3 << 30)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    write(cluster, range(30))
+    cluster.sleep(1)
+    assert problems(cluster) == {"archive_failed"}
+    assert not folder.exists()
+
+
+def test_the_setting_is_read_like_other_paths(tmp_path):
+    file = tmp_path / "raftplug.toml"
+    file.write_text('[raftplug]\narchive_dir = "old"')
+    assert Settings.load(file, {"RAFTPLUG_ARCHIVE_DIR": ""}).archive_dir == str(tmp_path / "old")
+    assert Settings.load(file, {"RAFTPLUG_ARCHIVE_DIR": "off"}) == Settings()
+    assert Settings.load(environ={"RAFTPLUG_ARCHIVE_DIRS": "of another program"}) == Settings()
+    file.write_text('[raftplug]\nid = "n1"\narchive_dir = "${id}"')
+    assert Config(str(file), {}).archive_dir() == str(tmp_path / "n1")
+    for invalid in (True, 5, "a\0"):
+        with pytest.raises(InvalidArgument, match="archive_dir"):
+            Settings.load(environ={}, archive_dir=invalid)
