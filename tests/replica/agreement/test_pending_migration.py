@@ -174,6 +174,7 @@ def test_a_rollback_works_while_calls_wait(wallets):
 @pytest.mark.parametrize(("kind", "ids"), [(Euros, ["n2"]), (Cents, IDS)])
 def test_after_a_failed_migration_calls_wait_for_a_rollback_or_for_corrected_code(wallets, kind, ids):
     wallets.roll_out(Broken, *IDS)
+    wallets.forget_clients()  # A call to a process that has since restarted would end in OutcomeUnknown.
     with pytest.raises(QueryFailed, match="UpgradePending"):
         wallets.euros()
     with pytest.raises(Unavailable, match="typo"):
