@@ -8,7 +8,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import AbstractContextManager, contextmanager, redirect_stdout
 from dataclasses import asdict
 from itertools import islice
 from time import monotonic
@@ -98,7 +98,7 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
     try:
         with groups_in(sys.stdin.buffer if file == "-" else file) as found, redirect_stdout(sys.stderr):
             backups = chosen_groups(found, list(named) or None)
-            names = {each.group: named.get(each.group) or machine or _plugin_of(each) for each in backups}
+            names = {each.group: named.get(each.group) or machine or plugin_of(each) for each in backups}
             given = options.machine_options(pairs, next(iter(named or names)))
             if unknown := given.keys() - names.keys():
                 raise InvalidArgument(
@@ -122,15 +122,19 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
         raise click.exceptions.Exit(1)
 
 
-@contextmanager
-def _progress(backup: Backup) -> Iterator[Progress]:
-    """Show a bar in a terminal.  Elsewhere, as in the log of a deployment, print a line every few seconds."""
+def _progress(backup: Backup) -> AbstractContextManager[Progress]:
     from raftplug.rehearsal.replica import has_keyed_objects
     from raftplug.storage.interface import PLAIN
 
     reader = backup.reader()
     title = f"rehearsal of {backup.group}"
     unit = "objects" if reader.kind != PLAIN and has_keyed_objects(reader) else "steps"
+    return steady_progress(title, unit)
+
+
+@contextmanager
+def steady_progress(title: str, unit: str) -> Iterator[Progress]:
+    """Show a bar in a terminal.  Elsewhere, as in the log of a deployment, print a line every few seconds."""
     shown_at = monotonic()
 
     def print_line(done: int, total: int) -> None:
@@ -143,7 +147,8 @@ def _progress(backup: Backup) -> Iterator[Progress]:
         yield draw_bar if sys.stderr.isatty() else print_line
 
 
-def _plugin_of(backup: Backup) -> str:
+def plugin_of(backup: Backup) -> str:
+    """Return the installed state machine that a backup names, or raise InvalidArgument."""
     from raftplug.rehearsal.replica import recorded
 
     name = recorded(backup)

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import shlex
 import sys
+from contextlib import ExitStack
+from datetime import datetime
 from pathlib import Path
 
 import click
 
 from raftplug._base.ids import Id, listed
+from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument
+
+
+def _machines_by_group(ctx: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    parts = (each.partition("=") for each in values)
+    return {options.GROUP.convert(name, parameter, ctx): machine for name, _, machine in parts}
 
 
 @click.command("restore")
@@ -34,10 +42,60 @@ from raftplug.errors import InvalidArgument
     metavar="DIR",
     help="Data directory to create. It must be empty or not exist.",
 )
-@options.only_groups("Restore only this group; repeatable. Default: all groups in the backup.")
+@click.option(
+    "--group",
+    "only",
+    multiple=True,
+    callback=_machines_by_group,
+    metavar="NAME[=MACHINE]",
+    help="Restore only this group; repeatable. Default: all groups in the backup.",
+)
+@click.option(
+    "--archive",
+    "archives",
+    type=options.NamedPath(exists=True, file_okay=False),
+    multiple=True,
+    metavar="DIR",
+    help="Replay the entries in this archive_dir onto the backup. Repeat it for the archives of several nodes.",
+)
+@click.option(
+    "--before",
+    metavar="INDEX|TIME",
+    help="End the replay before this entry of one group, or before a time such as 14:05 or 2026-03-01T14:05:30+01:00. "
+    "A time without a zone is local. Default: the archive's end.",
+)
+@click.option(
+    "--machine",
+    metavar="MACHINE",
+    help="State machine for the replay: an installed one, or MODULE:CLASS. Default: the configured one, or else the "
+    "one that the backup names.",
+)
+@click.option(
+    "--machine-option",
+    "pairs",
+    multiple=True,
+    metavar="[GROUP:]NAME=VALUE",
+    help="Option for a state machine in the replay, besides the configured ones. Repeatable.",
+)
+@click.option(
+    "--save",
+    type=options.NamedPath(dir_okay=False),
+    metavar="FILE",
+    help="Also write the replayed state as a backup, which the other hosts restore without the archive.",
+)
 @options.as_json
 def command(
-    id: Id, peers: tuple[Id, ...], files: tuple[str, ...], data_dir: Path, only: tuple[str, ...], as_json: bool
+    id: Id,
+    peers: tuple[Id, ...],
+    files: tuple[str, ...],
+    data_dir: Path,
+    only: dict[str, str],
+    archives: tuple[str, ...],
+    before: str | None,
+    machine: str | None,
+    pairs: tuple[str, ...],
+    save: str | None,
+    as_json: bool,
 ) -> None:
     """Create a node's data directory from a backup.
 
@@ -49,25 +107,59 @@ def command(
     The restored cluster has a new cluster ID, and a client stays with the first cluster that it found. Therefore
     restart every client that was running before the restore.
 
+    With --archive, the entries after the backup are executed again, and their outcomes are compared with the original
+    ones. If that needs other code, the command stops and names it: repeat it with that code, and it goes on. All hosts
+    must reach the same entries, so replay on one with --save, and restore that file on the others.
+
     \b
     Example (repeat for n2 and n3):
       raftplug restore accounts.backup --id n1 --peers n1,n2,n3 --data-dir n1
       raftplug node --id n1 --redis redis://localhost:6379 --group accounts --machine kv --data-dir n1
+
+    \b
+    The state before 14:05 today, as a cluster of one node:
+      raftplug restore all.backup --archive archive --before 14:05 --id past --peers past --data-dir past
     """
     from raftplug._base.settings import Settings
-    from raftplug.client.restore import restore
+    from raftplug.client.restore import checked_directory, restore
 
     sources = [sys.stdin.buffer if file == "-" else file for file in files]
-    with output.progress(f"restore of {id}") as progress:
+    if not archives and (before is not None or machine or pairs or save or any(only.values())):
+        raise InvalidArgument("--before, --save and the choice of a machine apply to a replay: add --archive DIR")
+    point = None if before is None else parse_point(before)
+    reached = {}
+    with ExitStack() as stack:
+        if archives:
+            from raftplug.cli.replay import replayed
+
+            directory = checked_directory(data_dir, id, peers)
+            replay = replayed(
+                sources,
+                directory,
+                archives=archives,
+                before=point,
+                groups=only,
+                machine=machine,
+                pairs=pairs,
+                save=save,
+            )
+            path, spans = stack.enter_context(replay)
+            sources = [path]
+            for span in spans:
+                count = span.target - span.backup.snapshot.index
+                time = shown_time(span.time_us)
+                reached[span.backup.group] = {"file": span.backup.path, "time": time, "replayed": count}
+        progress = stack.enter_context(output.progress(f"restore of {id}"))
         restored = restore(
-            sources, data_dir, id=id, peers=peers, group=only or None, settings=Settings.load(), progress=progress
+            sources, data_dir, id=id, peers=peers, group=list(only) or None, settings=Settings.load(), progress=progress
         )
+    shown_point = shown_time(microseconds(point)) if isinstance(point, datetime) else point
     if (old := set(map(str, restored.old_voters))) and old != set(map(str, peers)):
         output.note(
             f"warning: the backup's voters are {listed(old)}, but the new cluster's are {listed(map(str, peers))}; "
             f"if that is not intended, remove {data_dir} and restore with the same --peers on every host"
         )
-    groups = list(restored.groups)
+    groups = [each | reached.get(each["group"], {}) for each in restored.groups]
     if lacking := _configured_groups().difference(each["group"] for each in groups):
         output.note(
             f"warning: these configured groups were not restored, and would start empty: {listed(lacking)}; "
@@ -75,11 +167,20 @@ def command(
         )
     if as_json:
         node = {"node": id, "data_dir": str(data_dir), "cluster": restored.cluster.hex()}
-        output.emit_json({**node, **groups[0], "groups": groups})
+        asked = {"before": shown_point} if archives else {}
+        output.emit_json({**node, **asked, **groups[0], "groups": groups})
     else:
         members = ", ".join(map(str, peers))
+        if isinstance(point, datetime):
+            click.echo(f"restored the state before {shown_point}")
         for each in groups:
-            click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}")
+            when = f" at {each['time']}, {each['replayed']:,} replayed" if archives else ""
+            click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}{when}")
+        if archives and len(peers) > 1:
+            others = (
+                f"restore {shlex.quote(save)} without --archive" if save else "the replay must reach the same entries"
+            )
+            click.echo(f"on the other hosts, {others}")
         names = " ".join(f"--group {each['group']}" for each in groups)
         click.echo(f"start it: raftplug node --id {id} {names} --data-dir {shlex.quote(str(data_dir))} …")
 

@@ -151,8 +151,8 @@ class StreamWriter:
         self._size_modulo = size_modulo
         self.written = 0
 
-    def begin_group(self, group: str, snapshot: StoredSnapshot, following: int) -> None:
-        """Write the head of a group after which so many others follow."""
+    def begin_group(self, group: str, snapshot: StoredSnapshot, following: int, **fields: Any) -> None:
+        """Write the head of a group after which so many others follow.  `fields` are added to it."""
         self._snapshot, self.written = snapshot, 0
         self._hasher = snapshot_format.digest(snapshot.index, snapshot.term, snapshot.checksum)
         head = {
@@ -163,6 +163,7 @@ class StreamWriter:
             "size": snapshot.size,
             "digest": snapshot.digest,
             "made_at_ms": time.time_ns() // 1_000_000,
+            **fields,
         }
         if self._size_modulo is not None:
             head["padding"] = bytes(256)  # From this length on, its own prefix has a fixed size.
@@ -270,6 +271,7 @@ class Backup:
         snapshot: the description of the snapshot; its pieces are parts of the file, its slot has no meaning.
         made_at_ms: when it was made, by the wall clock of the client that wrote it, milliseconds.
         following: how many groups follow it in the file.
+        replayed_on: if it was made by replaying an archive, the digest of the backup at the start; else empty.
         machine: the name of the group's state machine, after `verify`; None if the backup does not tell.
 
     Raises:
@@ -311,6 +313,7 @@ class Backup:
         self.group: str = head["group"]
         self.made_at_ms: int = head["made_at_ms"]
         self.following: int = head.get("following", 0)
+        self.replayed_on: bytes = head.get("replayed_on", b"")
         if previous is not None and self.following != previous.following - 1:
             raise MalformedMessage(f"{self.path} is damaged: a group is missing after {previous.group!r}")
         count = -(-head["size"] // _PART_BYTES)

@@ -13,7 +13,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, Final, cast
 
 import msgpack
@@ -85,32 +85,14 @@ def restore(
         InvalidArgument: an argument is invalid, or the directory is not empty.
         StorageError: the file cannot be read, or the directory cannot be written.
     """
-    system.require_posix()
     voters = check_ids(peers)
-    if check_id(id) not in voters or len(set(voters)) != len(voters):
-        raise InvalidArgument(
-            f"name every node of the new cluster once in peers=, {id!r} among them. Use the same peers= on every host, "
-            "and repeat the restore on hosts that were restored with another list: each list makes a separate cluster"
-        )
-    directory = path_of(data_dir)
-    with os_errors(directory, "read"):
-        owner.refuse_planted(directory)
-        if os.path.lexists(directory):
-            if not os.path.isdir(directory):
-                raise InvalidArgument(f"{directory} is not a directory: give a path that does not exist yet")
-            if os.listdir(directory):
-                raise InvalidArgument(f"{directory} is not empty: give a path that does not exist yet")
-            if os.path.ismount(directory):
-                raise InvalidArgument(f"{directory} is a mount point: give a directory in it")
-        directory = os.path.realpath(directory)
+    directory = checked_directory(data_dir, id, voters)
     with contextlib.ExitStack() as stack:
-        found: list[Backup] = []
-        for each in file if isinstance(file, list | tuple) else [cast(File, file)]:
-            name = name_of(each, "read")
-            found += verified(seekable(each, name, directory, stack), name, progress)
+        files = file if isinstance(file, list | tuple) else [cast(File, file)]
+        found = open_all(files, directory, stack, progress)
         backups = chosen_groups(found, [group] if isinstance(group, str) else group)
         configuration = core.Configuration(voters).plain()
-        ids = sorted(restored_cluster(backup.group, voters, backup.snapshot) for backup in backups)
+        ids = sorted(restored_cluster(backup.group, voters, _as_on_every_host(backup)) for backup in backups)
         uuid = ids[0] if len(ids) == 1 else hashlib.blake2b(b"".join(ids), digest_size=16).digest()
         piece_bytes = settings_of(settings).snapshot_piece_bytes
         term = int((time.time() - _TERMS_FROM_S) * _TERMS_PER_S)
@@ -130,6 +112,36 @@ def restore(
             storage.commit([Write(backup.group, max(backup.snapshot.term, term), None) for backup in backups], [])
         old_voters = frozenset(voter for each in originals for voter in each.voters)
         return Restored(directory, uuid, made[0], tuple(backup.describe() for backup in backups), old_voters)
+
+
+def checked_directory(data_dir: str | os.PathLike[str], id: Id, voters: Sequence[Id]) -> str:
+    """Return the real path of the directory to make.  Raises as `restore` does if these arguments are invalid."""
+    system.require_posix()
+    if check_id(id) not in voters or len(set(voters)) != len(voters):
+        raise InvalidArgument(
+            f"name every node of the new cluster once in peers=, {id!r} among them. Use the same peers= on every host, "
+            "and repeat the restore on hosts that were restored with another list: each list makes a separate cluster"
+        )
+    directory = path_of(data_dir)
+    with os_errors(directory, "read"):
+        owner.refuse_planted(directory)
+        if os.path.lexists(directory):
+            if not os.path.isdir(directory):
+                raise InvalidArgument(f"{directory} is not a directory: give a path that does not exist yet")
+            if os.listdir(directory):
+                raise InvalidArgument(f"{directory} is not empty: give a path that does not exist yet")
+            if os.path.ismount(directory):
+                raise InvalidArgument(f"{directory} is a mount point: give a directory in it")
+        return os.path.realpath(directory)
+
+
+def open_all(files: Sequence[File], directory: str, stack: contextlib.ExitStack, progress: Progress) -> list[Backup]:
+    """Verify backups, and return their groups, which are readable until `stack` closes."""
+    found: list[Backup] = []
+    for each in files:
+        name = name_of(each, "read")
+        found += verified(seekable(each, name, directory, stack), name, progress)
+    return found
 
 
 def seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:
@@ -249,6 +261,19 @@ def _batches(making: SnapshotBuilder) -> Iterator[list[Piece]]:
             yield held
             held = []
     yield held
+
+
+def _as_on_every_host(backup: Backup) -> StoredSnapshot:
+    """Return a backup's snapshot, with a digest that all hosts share.
+
+    Two replays give equal states, but not always equal bytes.  So their start and their last entry identify them.
+    """
+    snapshot = backup.snapshot
+    if not backup.replayed_on:
+        return snapshot
+    hasher = snapshot_format.digest(snapshot.index, snapshot.term, snapshot.checksum)
+    hasher.update(backup.replayed_on)
+    return replace(snapshot, digest=hasher.digest())
 
 
 def restored_cluster(group: str, voters: Sequence[Id], snapshot: StoredSnapshot) -> bytes:

@@ -69,6 +69,11 @@ def explained(prefix: str = "") -> Iterator[None]:
 class LocalReplica:
     """A new state machine for a group of a backup.  A `Replicated` class is keyed if the group is.
 
+    Args:
+        scratch: where to make the machine's directory; None is the temporary directory.
+        is_inspected: whether keyed objects are only looked at, one by one, instead of being run as on a node.
+        clock: monotonic time, µs.
+
     Attributes:
         machine: as a replica drives it.
 
@@ -76,8 +81,19 @@ class LocalReplica:
         InvalidArgument: the machine cannot be made, or would write to its real storage.
     """
 
-    def __init__(self, machine: Machine, backup: Backup, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        backup: Backup,
+        options: Mapping[str, Any],
+        *,
+        scratch: str | None = None,
+        is_inspected: bool = True,
+        clock: Callable[[], int] = lambda: 0,
+    ) -> None:
         self._backup = backup
+        self._scratch = scratch
+        self._is_inspected = is_inspected
         if isinstance(machine, str):
             machine = default().machine_factory(machine)
         elif isinstance(machine, type) and issubclass(machine, Replicated) and has_keyed_objects(backup.reader()):
@@ -90,7 +106,7 @@ class LocalReplica:
                 group=backup.group,
                 machine=made,
                 settings=Settings(),
-                clock=lambda: 0,
+                clock=clock,
                 core=core,
                 results=Results(),
                 snapshots=MachineSnapshots,
@@ -103,12 +119,12 @@ class LocalReplica:
         asked = machine_factory.asked(factory)
         offered: dict[str, Any] = {"node_id": "rehearsal", "group": self._backup.group, "options": dict(options)}
         if "directory" in asked:
-            offered["directory"] = Path(tempfile.mkdtemp(prefix="raftplug-"))
+            offered["directory"] = Path(tempfile.mkdtemp(prefix="raftplug-", dir=self._scratch))
             stack.callback(shutil.rmtree, offered["directory"], ignore_errors=True)
         else:
             _refuse_own_storage(factory)
         made = machine_factory.make(factory, "the state machine", "the factory", **offered)
-        if isinstance(made, KeyedMachine) and "directory" in asked:
+        if self._is_inspected and isinstance(made, KeyedMachine) and "directory" in asked:
             made.close()
             made = InspectedMachine.around(type(made.subject), (), {})
             made.open(offered["directory"], {"cache_objects": 1, "cache_bytes": 1})
@@ -152,13 +168,25 @@ class LocalReplica:
         """Write a snapshot to an empty file."""
         place = self.applier.applied, self._backup.snapshot.term
         parts = snapshot_format.contents([], self.applier.sessions.snapshot(), *self.applier.capture(*place))
-        making = SnapshotBuilder(*place, 0, 0, parts, _PIECE_BYTES)
-        file.writelines(piece.data for piece in making.step(lambda: False))
-        file.flush()
-        return Reader(making.made(), lambda number: system.read_at(file.fileno(), _PIECE_BYTES, number * _PIECE_BYTES))
+        return write_snapshot(file, *place, 0, parts)
 
     def digest(self) -> bytes | None:
         return self.machine.digest() if self.applier.abilities.has_digest else None
+
+
+def write_snapshot(file: IO[bytes], index: int, term: int, checksum: int, parts: Iterator[bytes]) -> Reader:
+    """Append the bytes of the snapshot at an entry to a file."""
+    start = file.seek(0, os.SEEK_END)
+    making = SnapshotBuilder(index, term, checksum, 0, parts, _PIECE_BYTES)
+    file.writelines(piece.data for piece in making.step(lambda: False))
+    file.flush()
+    made = making.made()
+
+    def read(number: int) -> bytes:
+        offset = number * _PIECE_BYTES
+        return system.read_at(file.fileno(), min(_PIECE_BYTES, made.size - offset), start + offset)
+
+    return Reader(made, read)
 
 
 def has_keyed_objects(reader: Reader) -> bool:

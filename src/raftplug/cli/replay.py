@@ -1,0 +1,106 @@
+"""The part of `raftplug restore` that replays an archive: its choice of machines, its progress and its warnings."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
+from typing import Any
+
+from raftplug._base.settings import Settings
+from raftplug._util.points import Point
+from raftplug.cli import options, output
+from raftplug.cli.rehearse import plugin_of, steady_progress
+from raftplug.client.backup import Backup, File
+from raftplug.client.restore import chosen_groups, open_all
+from raftplug.errors import InvalidArgument
+from raftplug.rehearsal.point_in_time import PROGRESS_SUFFIX, PointInTime
+from raftplug.rehearsal.span import Span
+from raftplug.storage.archive.reader import ArchiveReader
+
+
+@contextmanager
+def replayed(
+    files: Sequence[File],
+    directory: str,
+    *,
+    archives: Sequence[str],
+    before: Point | None,
+    groups: Mapping[str, str],
+    machine: str | None,
+    pairs: Sequence[str],
+    save: str | None,
+) -> Iterator[tuple[str, list[Span]]]:
+    """Yield the path of a backup of the replayed states, and how far each group has got.  The block restores it.
+
+    `groups` has the chosen groups, each with its machine or "".  `pairs` are the values of --machine-option.
+    """
+    if save is not None:
+        _check_new_file(save, directory)
+    damage: dict[str, None] = {}
+    archive = ArchiveReader(archives, on_damage=lambda error: damage.setdefault(str(error)))
+    with ExitStack() as stack:
+        with output.progress("check of the backup") as progress:
+            backups = chosen_groups(open_all(files, directory, stack, progress), list(groups) or None)
+        given = options.machine_options(pairs, next(iter(groups), backups[0].group))
+        if unknown := given.keys() - {each.group for each in backups}:
+            raise InvalidArgument(f"machine options for unknown group {min(unknown)!r}: name a group that is restored")
+
+        def machine_of(backup: Backup) -> tuple[str, dict[str, Any]]:
+            group = backup.group
+            name = groups.get(group) or machine or _configured_machine(group) or plugin_of(backup)
+            return name, _configured_options(group, name) | given.get(group, {})
+
+        run = PointInTime(
+            directory,
+            stack,
+            machine_of=machine_of,
+            accepts_changes=Settings.load().accept_changed_outcomes,
+            progress=functools.partial(steady_progress, unit="entries"),
+            warn=lambda text: output.note(f"warning: {text}"),
+        )
+        run.survey(backups, archive, before)
+        for text in damage:
+            output.note(f"warning: {text}; the replay does not need that file")
+        with redirect_stdout(sys.stderr):  # A machine may print.
+            run.replay()
+        path = save or os.path.join(run.scratch, "replayed.backup")
+        run.write(path)
+        try:
+            yield path, run.spans
+        except BaseException:
+            with suppress(OSError):
+                os.unlink(path)
+            raise
+        run.remove_progress()
+
+
+def _check_new_file(path: str, directory: str) -> None:
+    """Refuse an unusable --save before the replay, which may take long."""
+    real = os.path.realpath(path)
+    if os.path.lexists(path):
+        raise InvalidArgument(f"{path} already exists: give --save another name")
+    if path == "-" or real in (directory, directory + PROGRESS_SUFFIX) or os.path.dirname(real) == directory:
+        raise InvalidArgument(f"{path} cannot hold the backup: give --save a file of its own, outside of {directory}")
+    if not os.access(os.path.dirname(real), os.W_OK):
+        raise InvalidArgument(f"{path} cannot be written: give --save a file in an existing, writable directory")
+
+
+def _configured_machine(group: str) -> str:
+    """Return the machine that a node would run for a group; empty if the configuration does not tell."""
+    config = options.configuration()
+    for each in config.get("groups") if config.has("groups") else ["default"]:
+        name, _, machine = each.partition("=")
+        if name == group:
+            return str(machine or (config.get("machine") if config.has("machine") else ""))
+    return ""
+
+
+def _configured_options(group: str, machine: str) -> dict[str, Any]:
+    """Return the options that a node would give to a group's machine."""
+    config = options.configuration()
+    pairs = config.get("machine_options") if config.has("machine_options") else ()
+    by_group = options.machine_options(pairs, next(iter(config.group_names()), "default"))
+    return config.options_of(group, machine) | config.anchored_options(machine, by_group.get(group, {}))

@@ -1,0 +1,235 @@
+"""Replays an archive onto a backup.  The result is another backup, which is then restored like any other.
+
+So a restore to a point in time has the same guarantees: a new cluster id, a new epoch, and a directory that appears
+only when it is complete.  Handing the entries to a node instead would need them all in its memory, and would report
+wrong code only at its start.
+
+One process has only one version of a class.  If the entries need several, each run leaves its states in a *progress
+file* beside the data directory, and the next run goes on from there.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from datetime import datetime
+from typing import Any, Final
+
+from raftplug._base.ids import listed
+from raftplug._util.points import Point, microseconds, shown_time
+from raftplug.client.backup import Backup, Progress, StreamWriter, ignore
+from raftplug.client.new_file import NewFile
+from raftplug.client.restore import open_all
+from raftplug.errors import InvalidArgument, MachineFailed
+from raftplug.rehearsal.replayer import Replayer
+from raftplug.rehearsal.replica import LocalReplica, Machine
+from raftplug.rehearsal.seal_check import NotReproduced
+from raftplug.rehearsal.span import Span
+from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.filesystem import missing, os_errors
+from raftplug.storage.snapshot_format import Reader
+
+PROGRESS_SUFFIX: Final = ".replay"
+
+
+class PointInTime:
+    """One run of a replay: call `survey`, `replay` and `write`, and `remove_progress` after the restore.
+
+    Args:
+        directory: the data directory to be made.  Scratch files lie on its disk, since /tmp may be memory.
+        stack: removes the scratch files when it closes.
+        machine_of: returns a group's state machine and its options.
+        accepts_changes: the setting `accept_changed_outcomes`.
+        progress: shows a step with the given title, which counts entries.
+        warn: gets each warning.
+
+    Attributes:
+        scratch: the directory of the scratch files.
+        spans: how far each group gets.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        stack: ExitStack,
+        *,
+        machine_of: Callable[[Backup], tuple[Machine, Mapping[str, Any]]],
+        accepts_changes: bool,
+        progress: Callable[[str], AbstractContextManager[Progress]],
+        warn: Callable[[str], None],
+    ) -> None:
+        with os_errors(f"a scratch directory next to {directory}", "made"):
+            above = os.path.dirname([*missing(directory), directory][0])
+            self.scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-replay-", dir=above))
+            self._snapshots = tempfile.TemporaryFile(dir=self.scratch)  # noqa: SIM115
+        stack.callback(self._close_snapshots)
+        self.spans: list[Span] = []
+        self._stack = stack
+        self._machine_of = machine_of
+        self._accepts_changes = accepts_changes
+        self._progress = progress
+        self._warn = warn
+        self._progress_path = directory + PROGRESS_SUFFIX
+        self._states: dict[str, Reader] = {}  # The furthest state of each group.
+
+    def _close_snapshots(self) -> None:
+        with suppress(OSError):  # After a full disk, closing repeats the write that failed.
+            self._snapshots.close()
+
+    def survey(self, backups: Sequence[Backup], archive: ArchiveReader, before: Point | None) -> None:
+        """Find each group's entries before a point; None is the archive's end.
+
+        Raises:
+            InvalidArgument: the backup and the archive do not cover that point.
+            ArchiveError: the archive is of another cluster, or lacks a good copy of an entry.
+        """
+        if isinstance(before, int) and len(backups) > 1:
+            groups = listed(each.group for each in backups)
+            raise InvalidArgument(
+                f"each group has its own indexes: choose one of {groups} with --group, or give a time"
+            )
+        for number, backup in enumerate(backups):
+            span = Span(archive, backup, os.path.join(self.scratch, f"{number}.seals"))
+            with self._progress(f"archive of {backup.group}") as progress, os_errors(self.scratch, "written"):
+                span.survey(before, progress)
+            self.spans.append(span)
+        if before is not None:
+            self._check_end(before)
+
+    def _check_end(self, before: Point) -> None:
+        """Refuse a point beyond the archive's end, since the entries up to it may merely be missing."""
+        newest = max(self.spans, key=lambda span: span.time_us)
+        if isinstance(before, datetime):
+            point = shown_time(microseconds(before))
+            short = [span for span in self.spans if not span.is_cut]
+        else:
+            point = f"entry {before}"
+            short = [span for span in self.spans if span.target < before - 1]
+        if len(short) == len(self.spans):
+            raise InvalidArgument(
+                f"{point} is beyond the archive's end, which is entry {newest.target} of group "
+                f"{newest.backup.group!r} at {shown_time(newest.time_us)}: have running nodes archive their newest "
+                "entries with `raftplug snapshot`, or omit --before to restore up to that end"
+            )
+        if short:  # An idle group logs nothing, so it must not keep the others from being restored.
+            groups = listed(span.backup.group for span in short)
+            self._warn(f"the archive of these groups ends before {point}, as is normal if they were idle: {groups}")
+
+    def replay(self) -> None:
+        """Execute the entries.
+
+        Raises:
+            MachineFailed: a machine has failed, or other code is needed.
+        """
+        starts = self._starts()
+        self._states = {group: start.reader() for group, start in starts.items()}
+        machines = {span: self._machine_of(span.backup) for span in self.spans if self._index_of(span) < span.target}
+        for span, machine in machines.items():
+            start = starts[span.backup.group]
+            try:
+                with self._replayer(span, start, *machine) as replayer:
+                    self._advance(replayer, span, span.target)
+            except NotReproduced as stop:
+                text = _explanation(stop, replayer, span)
+                if not (replayer.check.is_own(stop.code) or self._accepts_changes):
+                    # A machine cannot undo entries.  One more replay costs less than a snapshot at each seal would.
+                    if replayer.check.own_seal > start.snapshot.index:
+                        with self._replayer(span, start, *machine) as again, suppress(NotReproduced):
+                            self._advance(again, span, replayer.check.own_seal)
+                    text += self._save_progress()
+                raise MachineFailed(text) from None
+            if replayer.check.doubt is not None:
+                self._warn(
+                    f"group {span.backup.group}: accept_changed_outcomes is set, and the state after entry "
+                    f"{replayer.check.confirmed} may differ from what callers were told"
+                )
+
+    def _index_of(self, span: Span) -> int:
+        return self._states[span.backup.group].snapshot.index
+
+    @contextmanager
+    def _replayer(self, span: Span, start: Backup, machine: Machine, options: Mapping[str, Any]) -> Iterator[Replayer]:
+        replica = LocalReplica(
+            machine, start, options, scratch=self.scratch, is_inspected=False, clock=lambda: time.monotonic_ns() // 1000
+        )
+        with closing(replica):
+            yield Replayer(replica, span, start.reader(), self._accepts_changes)
+
+    def _advance(self, replayer: Replayer, span: Span, target: int) -> None:
+        with self._progress(f"replay of {span.backup.group}") as progress:
+            self._states[span.backup.group] = replayer.run(target, self._snapshots, progress)
+
+    def write(self, path: str) -> None:
+        """Write the states as a backup."""
+        new = NewFile(path)
+        try:
+            with os_errors(path, "written"):
+                writer = StreamWriter(new.open(), path)
+                for done, span in enumerate(self.spans, 1):
+                    state = self._states[span.backup.group]
+                    fields = {"made_at_ms": span.time_us // 1000, "replayed_on": span.backup.snapshot.digest}
+                    writer.begin_group(span.backup.group, state.snapshot, len(self.spans) - done, **fields)
+                    for piece in state.pieces():
+                        writer.write(piece)
+                    writer.end_group()
+                new.complete()
+                new.rename()
+        finally:
+            new.abandon()
+
+    # -- the progress file -------------------------------------------------------------------------------------------
+
+    def _starts(self) -> dict[str, Backup]:
+        """Return the state to begin each group with: an earlier run's if that is on the way, else the backup's."""
+        path = self._progress_path
+        starts = {span.backup.group: span.backup for span in self.spans}
+        if not os.path.lexists(path):
+            return starts
+        is_own = os.lstat(path).st_uid == os.geteuid()  # In a shared directory, anybody could have put a state there.
+        saved = open_all([path], path, self._stack, ignore) if is_own else []
+        targets = {(span.backup.group, span.backup.snapshot.digest): span.target for span in self.spans}
+        related = [state for state in saved if (state.group, state.replayed_on) in targets]
+        if not related:
+            raise InvalidArgument(f"{path} is not from your earlier replay onto this backup: move it away")
+        for state in related:
+            if state.snapshot.index <= targets[state.group, state.replayed_on]:
+                starts[state.group] = state
+        return starts
+
+    def _save_progress(self) -> str:
+        """Write the progress file, if there is any progress.  Return a sentence about it for the error."""
+        if all(self._index_of(span) == span.backup.snapshot.index for span in self.spans):
+            return ""
+        with os_errors(self._progress_path, "written"):
+            os.makedirs(os.path.dirname(self._progress_path), 0o700, exist_ok=True)
+        self.write(self._progress_path)
+        return f" The replay will go on from {self._progress_path}."
+
+    def remove_progress(self) -> None:
+        """Remove the progress file, if there is one."""
+        with suppress(OSError):
+            os.unlink(self._progress_path)
+
+
+def _explanation(stop: NotReproduced, replayer: Replayer, span: Span) -> str:
+    """Return the error for a replay that has stopped, with the ways to go on."""
+    group = span.backup.group
+    if replayer.check.is_own(stop.code):
+        text = (
+            f"group {group}: {stop}, although this is the same code, {stop.code.label}. Repeat the command with the "
+            "nodes' machine options and environment, or set accept_changed_outcomes to give up the original outcomes."
+        )
+    else:
+        text = (
+            f"group {group} needs the code {stop.code.label}, and this is {replayer.code.label}: {stop}. Repeat the "
+            "same command with that code."
+        )
+    if span.waived > replayer.check.confirmed:
+        text += (
+            f" The group gave up earlier outcomes at entry {span.waived}; if no code gets past it, start from a newer "
+            "backup."
+        )
+    return f"{text} To end before the entries in question, use --before {replayer.check.confirmed + 1}."

@@ -1,0 +1,141 @@
+"""`Replayer`: executes the archived entries of one group with a replica's `Applier`, a few at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import IO, Final
+
+from raftplug._base.constants import JOB_ENTRIES, NEVER
+from raftplug._machine.fingerprint import STABLE, Code, identity_of
+from raftplug.client.backup import Progress
+from raftplug.errors import MachineFailed
+from raftplug.rehearsal.replica import LocalReplica, explained, write_snapshot
+from raftplug.rehearsal.seal_check import NotReproduced, SealCheck
+from raftplug.rehearsal.span import Span
+from raftplug.replica.apply.replay import entries_named
+from raftplug.replica.apply.results import is_exhausted
+from raftplug.storage import snapshot_format
+from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError
+from raftplug.storage.snapshot_format import Reader
+
+_JOB_BYTES: Final = 1 << 20
+
+
+class Replayer:
+    """Take a new state machine from a snapshot to a later entry.
+
+    Args:
+        replica: has the machine.
+        span: has the entries.
+        start: the snapshot, which no machine has read yet.
+        accepts_changes: see `SealCheck`.
+
+    Attributes:
+        code: that of the machine.
+        check: says how far the outcomes are the original ones.
+    """
+
+    def __init__(self, replica: LocalReplica, span: Span, start: Reader, accepts_changes: bool) -> None:
+        identity = identity_of(replica.machine)
+        self.code = identity.code
+        self.check = SealCheck(span, start, identity, accepts_changes)
+        self._replica = replica
+        self._applier = replica.applier
+        self._span = span
+        self._start = start
+        self._entries = span.entries(start.snapshot)
+        self._skipped = span.skipped()
+        self._applier.checksums.has_orders = self.code.id != STABLE
+        self._applier.schemas.code = self.code.id
+
+    def run(self, target: int, file: IO[bytes], progress: Progress) -> Reader:
+        """Replay up to the entry `target`, and append a snapshot of that state to a file.
+
+        Raises:
+            NotReproduced: this code does not give the original state.
+            MachineFailed: the machine has failed, although it has the original code.
+        """
+        applier = self._applier
+        base = self._start.snapshot.index
+        with self._blaming(self.check.start_author, f"the state at entry {base} cannot be loaded"):
+            applier.load(self._start)
+        while applier.applied < target:
+            last = self._run_job(target)
+            progress(applier.applied - base, target - base)
+        snapshot = self._save(last, file)
+
+        # The seal that covers the target may cover later entries too, so it takes those to compare with it.
+        changed = applier.changed
+        while changed > self.check.trail.verified and self.check.next_seal is not None:
+            self._run_job(NEVER)
+        self.check.finish(changed)
+        return snapshot
+
+    def _run_job(self, end: int) -> ArchivedEntry:
+        """Execute some entries, at most up to the index `end`, and return the last."""
+        applier = self._applier
+        check = self.check
+        first = applier.applied + 1
+        entries = self._take(min(end, check.limit(), first + JOB_ENTRIES - 1))
+        last = entries[-1]
+        self._prepare(first, last.index)
+        with self._blaming(check.author(first), "the state machine stopped"):
+            applier.apply(first, [(each.kind, each.term, each.payload) for each in entries], NEVER, False, False)
+        if applier.is_sealed:
+            check.trail.append(applier.checksums.values, applier.checksums.orders, applier.changed, applier.digest)
+            check.trail.digests.update(applier.digests)
+        applier.digests.clear()
+        applier.take_touched()  # No query waits for these topics, and they would pile up.
+        if last.index == check.limit():
+            # A class with the untracked state of an early release has an empty digest.
+            check.reach_limit(tracks_changes=applier.abilities.tracks and bool(self._replica.digest()))
+            if not applier.is_sealed:
+                applier.set_sealed(True)
+        return last
+
+    def _take(self, end: int) -> list[ArchivedEntry]:
+        """Read the entries of the next job.  A skipped entry has a job of its own."""
+        entries = []
+        size = 0
+        for entry in self._entries:
+            entries.append(entry)
+            size += len(entry.data)
+            is_at_skip = entry.index in self._skipped or entry.index + 1 in self._skipped
+            if entry.index >= end or size >= _JOB_BYTES or is_at_skip:
+                return entries
+        raise ArchiveError("files were removed from the archive during the replay: restore from a copy of it")
+
+    def _prepare(self, first: int, last: int) -> None:
+        """Tell the applier what a replica's `Execution` tells it before a job."""
+        applier = self._applier
+        seal = self.check.next_seal
+        applier.skipped = first if first in self._skipped else 0
+        if applier.abilities.tracks:
+            applier.is_checked = applier.is_sealed and seal is not None
+            applier.schemas.author = self.check.schema_author(first)
+            applier.machine.is_author = applier.schemas.author == self.code.id
+        else:
+            # A checked job ends with a digest, which may read the whole state.  Take only those that the leader took.
+            applier.is_checked = seal is not None and seal.sums.index == last and seal.sums.digest >= 0
+
+    def _save(self, last: ArchivedEntry, file: IO[bytes]) -> Reader:
+        applier = self._applier
+        with explained(f"group {self._span.backup.group}: the state at entry {last.index} cannot be saved: "):
+            kind, state = applier.capture(last.index, last.term)
+            sessions = applier.sessions.snapshot()
+            parts = snapshot_format.contents(self._span.configuration, sessions, kind, state, self.check.plain())
+            return write_snapshot(file, last.index, last.term, last.checksum, parts)
+
+    @contextmanager
+    def _blaming(self, author: Code, what: str) -> Iterator[None]:
+        """Explain a failure of the machine.  If other code did the same work without one, ask for that code."""
+        try:
+            with explained():
+                yield
+        except MachineFailed as error:
+            running = self._applier.running()
+            text = f"{what} at {entries_named(*running)}: {error}" if running else f"{what}: {error}"
+            if self.check.is_own(author) or is_exhausted(error.__cause__ or error):
+                raise MachineFailed(f"group {self._span.backup.group}: {text}") from error
+            raise self.check.doubt or NotReproduced(author, text) from error

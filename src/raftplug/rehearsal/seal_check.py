@@ -1,0 +1,172 @@
+"""Decides whether a replay has reproduced the outcomes that the group had: see docs/internals/agreement.md.
+
+It uses a replica's `Seals` and `Trail`, but is stricter than its `Verifier`.  A replica may give a state the benefit of
+the doubt, since a later digest would expose it, and another member has the right one.  A replay gets no such chance.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftplug import core
+from raftplug._base.constants import NEVER, SEAL
+from raftplug._machine.fingerprint import STABLE, Code
+from raftplug._machine.identity import Identity
+from raftplug.rehearsal.span import Span
+from raftplug.replica.agreement.entries import Seal, Sums, are_unequal
+from raftplug.replica.agreement.seals import NO_CODE, Seals
+from raftplug.replica.apply.replay import entries_named
+from raftplug.storage.snapshot_format import Reader
+
+
+class NotReproduced(Exception):
+    """The replay cannot show that it has the outcomes which `code` decided.  The text says why."""
+
+    def __init__(self, code: Code, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class SealCheck:
+    """Compare the outcomes of a replay with the archived seals.
+
+    Args:
+        span: has the seals.
+        start: the snapshot that the replay begins with.
+        identity: names the code that replays.
+        accepts_changes: whether the operator has given up the original outcomes.
+
+    Attributes:
+        trail: the caller adds each job's checksums to it.
+        confirmed: the last index at which the state is known to be the original one.
+        own_seal: the last such index that this code has sealed.  The next code has once taken over that very state.
+        doubt: why the state after `confirmed` may be another; None if nothing suggests that.
+    """
+
+    def __init__(self, span: Span, start: Reader, identity: Identity, accepts_changes: bool) -> None:
+        index = start.snapshot.index
+        self.trail = core.Trail(identity.code.id != STABLE)
+        self.confirmed = index
+        self.own_seal = index
+        self.doubt: NotReproduced | None = None
+        self._span = span
+        self._identity = identity
+        self._accepts_changes = accepts_changes
+        self._unread = (each for each in span.seal_entries() if each[0] > index)
+        self._window = core.Log()  # It holds the one entry that `Seals` reads next.
+        self._seals = Seals(self._window, identity.read)
+        if start.agreement is not None:
+            _, id, label, checksums, seals, *_ = start.agreement
+            self.trail.load(index, checksums)
+            self._seals.load(seals)
+            self._seals.code = identity.read(id, label)
+        self.start_author = self._seals.code
+        self._read_next_seal()
+
+    def plain(self) -> list[Any] | None:
+        """Return what a snapshot of the present state keeps, in the form of `Verifier.plain`."""
+        if not self.trail.verified:
+            return None
+        return [True, *self._identity.code.plain(), self.trail.plain(), self._seals.plain()]
+
+    @property
+    def next_seal(self) -> Seal | None:
+        """The seal that covers the next entry; None if the archive ends before it."""
+        return self._seals.pending[0] if self._seals.pending else None
+
+    def _read_next_seal(self) -> None:
+        while not self._seals.pending and (found := next(self._unread, None)):
+            position, payload = found
+            self._window.reset(position - 1, 0, 0)
+            self._window.append(1, SEAL, payload)
+            self._seals.scan(position, self.trail.verified)
+
+    def limit(self) -> int:
+        """Return the entry at which the next job must end, at the latest."""
+        if not self.trail.verified:
+            return self._seals.first or NEVER  # The checksums begin at the group's first SEAL entry.
+        return NEVER if self.next_seal is None else self.next_seal.sums.index
+
+    def author(self, index: int) -> Code:
+        """Return the code that decided an entry after the last matched seal, as far as the archive tells."""
+        if self.next_seal is not None:
+            return self.next_seal.code
+        grant = self._seals.grant
+        return grant.code if index < grant.end else self._seals.code
+
+    def schema_author(self, index: int) -> bytes:
+        """Rule Author: return the id of the code whose schema takes effect at an entry; empty if any may."""
+        author = self.author(index).id
+        is_given_up = index < self._seals.waived or (self.doubt is not None and index < self._span.waived)
+        return b"" if author == STABLE or is_given_up else author
+
+    def is_own(self, code: Code) -> bool:
+        """Return whether the replaying code is that one, or promises the same outcomes with any code."""
+        return code == NO_CODE or self._identity.code.id in (code.id, STABLE)
+
+    def reach_limit(self, tracks_changes: bool) -> None:
+        """Compare the state at `limit` with its seal, and read the next one.
+
+        `tracks_changes` says that the checksum of each outcome covers its changes of the state.
+
+        Raises:
+            NotReproduced: they differ.
+        """
+        if not self.trail.verified:
+            self.trail.begin(self._seals.first)
+            return
+        seal = self._seals.pending.popleft()
+        sealed = seal.sums
+        own = Sums(*self.trail.sums_at(sealed.index))
+        entries = entries_named(self.trail.verified + 1, sealed.index)
+        if self._differs(own, seal):
+            if self.doubt is None and self._follows_waiver(seal):
+                self.own_seal = 0  # That code did not take over this state: it executed the earlier entries anew.
+            self._suspect(seal.code, f"the outcome of {entries} differs from the original one")
+            if sealed.index >= self._span.waived:  # Else the group has given it up, and a later seal decides.
+                self._refuse_doubt()
+            self.trail.accept(sealed.index, own.results, own.orders)
+        else:
+            if self._shows_state(own, seal, tracks_changes):
+                self.doubt = None
+            elif not self.is_own(seal.code):
+                self._suspect(seal.code, f"it decided {entries}, and no digest shows that other code has that state")
+            self.trail.accept(sealed.index, sealed.results, sealed.orders)
+        if self.doubt is None:
+            self.confirmed = min(sealed.index, self._span.target)
+            if self.is_own(seal.code) and sealed.index <= self._span.target:
+                self.own_seal = sealed.index
+        self._read_next_seal()
+
+    def _follows_waiver(self, seal: Seal) -> bool:
+        return bool(self.trail.verified < self._span.waived <= seal.sums.index)
+
+    def _differs(self, own: Sums, seal: Seal) -> bool:
+        sealed = seal.sums
+        order_counts = not (self.is_own(seal.code) or self._seals.is_unordered)
+        other_order = order_counts and are_unequal(own.orders, sealed.orders)
+        return other_order or are_unequal(own.results, sealed.results) or are_unequal(own.digest, sealed.digest)
+
+    def _shows_state(self, own: Sums, seal: Seal, tracks_changes: bool) -> bool:
+        """Return whether a matching seal vouches for the state, whichever code executed the entries before it."""
+        sealed = seal.sums
+        if tracks_changes and min(own.results, sealed.results) >= 0:
+            return True
+        if self._follows_waiver(seal) and self.is_own(seal.code):
+            return True  # The leader, too, executed the waived entries with this code.
+        # A digest beyond the target says nothing: the mistake that follows may have erased the difference.
+        return min(own.digest, sealed.digest) > 0 and sealed.index <= self._span.target
+
+    def finish(self, changed: int) -> None:
+        """Raise NotReproduced unless the target's state, whose last change is the entry `changed`, is the original."""
+        if changed > self.trail.verified and not self.is_own(author := self.author(changed)):
+            self._suspect(author, f"it decided entry {changed}, and the archive ends before the seal of that entry")
+        self._refuse_doubt()
+
+    def _suspect(self, code: Code, text: str) -> None:
+        # The first doubt may be the cause of all others.
+        self.doubt = self.doubt or NotReproduced(code, text)
+
+    def _refuse_doubt(self) -> None:
+        if self.doubt is not None and not self._accepts_changes:
+            raise self.doubt

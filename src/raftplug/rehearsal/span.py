@@ -1,0 +1,156 @@
+"""Finds the archived entries that take one group from a backup to a point, before any of them is executed.
+
+This first pass reports a gap or a damaged file before the slow work begins.  It also collects what the log says about
+an entry only later: that it was skipped, and the seal of its outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import IO
+
+import msgpack
+
+from raftplug import core
+from raftplug._base.constants import CONFIGURATION, NOOP, SEAL, SESSION_TRANSITION, TRANSITION
+from raftplug._base.protocol import FENCES
+from raftplug._util.points import Point, microseconds, shown_time
+from raftplug.client.backup import Backup, Progress
+from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.replica.agreement.entries import Act, Seal
+from raftplug.replica.skips import SKIP, decision_in
+from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError, ArchiveReader
+from raftplug.storage.interface import StoredSnapshot
+
+_PROGRESS_ENTRIES = 4_096
+
+
+class Span:
+    """The entries of one group between a backup and a point.  The attributes are valid after `survey`.
+
+    Args:
+        seals_path: a scratch file for the SEAL entries, which may be too many for memory.
+
+    Attributes:
+        target: the last entry that the restored state contains.
+        time_us: when that was logged; if it is the backup's own last entry, when the backup was made.
+        configuration: the members there, as plain data.
+        is_cut: whether the archive has an entry beyond the point.
+        waived: the position of the last WAIVE entry that concerns the span; 0 if there is none.
+    """
+
+    def __init__(self, archive: ArchiveReader, backup: Backup, seals_path: str) -> None:
+        self.backup = backup
+        self.target = backup.snapshot.index
+        self.time_us = 1000 * backup.made_at_ms
+        self.configuration = backup.reader().configuration
+        self.is_cut = False
+        self.waived = 0
+        self._archive = archive
+        self._cluster = self._find_cluster()
+        self._seals_path = seals_path
+        self._verdicts: dict[int, bytes] = {}
+        self._changed = 0  # The last entry up to the target that needs a seal.
+        self._sealed = 0
+
+    def _find_cluster(self) -> bytes:
+        cluster: bytes = core.Configuration.from_plain(self.configuration).cluster_id
+        found = self._archive.clusters()
+        if not found:
+            raise ArchiveError("the archive is empty: name the nodes' archive_dir, or restore without --archive")
+        if not cluster and len(found) == 1:
+            return found[0]  # The backup is older than the cluster's id.  The entries' checksums still tie them to it.
+        if cluster not in found:
+            raise ArchiveError(
+                f"the archive is of another cluster ({', '.join(each.hex() for each in found)}) than "
+                f"{self.backup.path} ({cluster.hex() or 'unknown'}): a restore or a recovery begins a new cluster, so "
+                "use a backup and an archive of the same one"
+            )
+        return cluster
+
+    def entries(self, after: StoredSnapshot) -> Iterator[ArchivedEntry]:
+        """Yield the entries that follow a snapshot, also beyond the target."""
+        return self._archive.entries(self._cluster, self.backup.group, after.index, after.checksum)
+
+    def seal_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Yield position and payload of the SEAL entries, up to the one that covers the target."""
+        with open(self._seals_path, "rb") as file:
+            yield from msgpack.Unpacker(file, use_list=False)
+
+    def skipped(self) -> set[int]:
+        """Return the entries that the group has agreed not to execute."""
+        return {index for index, verdict in self._verdicts.items() if verdict == SKIP}
+
+    def survey(self, before: Point | None, progress: Progress) -> None:
+        """Read the archive up to the point `before`, and on to the seal that covers it.
+
+        Raises:
+            InvalidArgument: the point is before the backup, or is a time that the archive cannot place.
+            ArchiveError: an entry is missing or damaged.
+        """
+        before_index = before if isinstance(before, int) else None
+        before_us = microseconds(before) if isinstance(before, datetime) else None
+        self._refuse_point_before_backup(before_index, before_us)
+        base = self.target
+        end = max((last for _, last in self._archive.ranges(self._cluster, self.backup.group)), default=base)
+        may_be_earlier = before_us is not None  # Whether the excluded entries so far may precede the point after all.
+        with open(self._seals_path, "wb") as seals:
+            for entry in self.entries(self.backup.snapshot):
+                self.is_cut |= entry.index == before_index or (before_us is not None and entry.time_us >= before_us)
+                if not self.is_cut:
+                    self._include(entry)
+                elif not entry.is_late:
+                    may_be_earlier = False
+                elif may_be_earlier and entry.kind in (TRANSITION, SESSION_TRANSITION):
+                    raise self._unknown_time(entry)
+                self._note_decision(entry, seals)
+                # Stop as early as possible: a gap or damage further on does not matter.
+                has_target = self.is_cut or entry.index + 1 == before_index
+                if has_target and self._sealed >= self._changed and not may_be_earlier:
+                    break
+                if entry.index % _PROGRESS_ENTRIES == 0:
+                    progress(entry.index - base, max(end, entry.index) - base)
+
+    def _refuse_point_before_backup(self, index: int | None, time_us: int | None) -> None:
+        # The host that made the backup may have a slow clock, so the leader's last logged time counts too.
+        made_us = max(self.time_us, self.backup.reader().sessions.tick.wall_us)
+        if (index is not None and index <= self.target) or (time_us is not None and time_us < made_us):
+            point = f"entry {index}" if time_us is None else shown_time(time_us)
+            raise InvalidArgument(
+                f"{point} is before the backup: {self.backup.path} has group {self.backup.group!r} up to entry "
+                f"{self.target}, as of {shown_time(made_us)}; use an older backup"
+            )
+
+    def _unknown_time(self, entry: ArchivedEntry) -> InvalidArgument:
+        return InvalidArgument(
+            f"entry {entry.index} of group {self.backup.group!r} was archived without its exact time, and is from "
+            f"between {shown_time(self.time_us)} and {shown_time(entry.time_us)}: add another node's archive, or "
+            "give --before a time outside that period, or an index from `raftplug log`"
+        )
+
+    def _include(self, entry: ArchivedEntry) -> None:
+        self.target = entry.index
+        self.time_us = entry.time_us
+        payload = entry.payload
+        if core.may_change(entry.kind, payload):
+            self._changed = entry.index
+        elif entry.kind == CONFIGURATION and payload not in FENCES:
+            self.configuration = core.Configuration.decode(payload).plain()
+
+    def _note_decision(self, entry: ArchivedEntry, seals: IO[bytes]) -> None:
+        """Keep what an entry says about earlier ones."""
+        if entry.kind == NOOP and (decision := decision_in(entry.payload)):
+            verdict, index = decision
+            if index < entry.index:
+                self._verdicts.setdefault(index, verdict)  # Only the first decision counts.
+        elif entry.kind == SEAL:
+            try:
+                seal = Seal.decode(entry.payload)
+            except MalformedMessage:
+                return  # Every replica has ignored it too.
+            seals.write(msgpack.packb([entry.index, entry.payload]))
+            if seal.act is Act.SEAL:
+                self._sealed = max(self._sealed, seal.sums.index)
+            elif seal.act is Act.WAIVE and self._sealed < self._changed:
+                self.waived = entry.index
