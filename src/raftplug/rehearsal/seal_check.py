@@ -62,6 +62,11 @@ class SealCheck:
             self._seals.code = identity.read(id, label)
         self.start_author = self._seals.code
         self._read_next_seal()
+        # The snapshot may precede the seal of its own last entries.  Those are not replayed, so they need no code.
+        while (seal := self.next_seal) is not None and seal.sums.index <= index:
+            self._seals.pending.popleft()
+            self.trail.accept(seal.sums.index, seal.sums.results, seal.sums.orders)
+            self._read_next_seal()
 
     def plain(self) -> list[Any] | None:
         """Return what a snapshot of the present state keeps, in the form of `Verifier.plain`."""
