@@ -66,6 +66,24 @@ def test_a_refactored_program_answers_like_plain_python(seed: int, edit: str) ->
     assert any(" refactoring " in line and edit in line for line in report.trace), "choose a seed that has this edit"
 
 
+@pytest.mark.slow_cases
+@pytest.mark.parametrize(
+    ("seed", "rollout"),
+    [
+        (2, "by the manual"),
+        (83, "by the manual"),  # The only member gets a call while it stops.
+        (22, "with crashes"),
+        (18, "after rollback"),
+        (29, "after bug"),
+        (13, "without member"),
+    ],
+)
+def test_no_method_runs_on_the_state_of_another_version(seed: int, rollout: str) -> None:
+    report = Deployment(seed, scenario="migrations", keep_trace=True).run()
+    assert report.violation is None, f"raftplug sim --deployments --scenario migrations --seed {seed}"
+    assert any(" upgrade " in line and rollout in line for line in report.trace), "choose a seed with this rollout"
+
+
 @pytest.mark.parametrize(
     ("scenario", "finding"), [("edits", "whole states"), ("twins", "twins: "), ("twins", "early timer")]
 )

@@ -1,0 +1,78 @@
+"""Mutants of the rule Migrate: new code runs on a state that is not migrated, or calls fail in a rollout."""
+
+from mutants.mutant import Mutant
+
+MUTANTS = (
+    Mutant(
+        "migrate: no step counts as pending",
+        "classes/machine.py",
+        "",
+        "return self._pending_steps.exist_for(version)",
+        "return False",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: new code decides the calls that it inherits",
+        "classes/machine.py",
+        "",
+        "if self._withholds_methods() or ",
+        "if ",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: new code answers queries",
+        "classes/machine.py",
+        "",
+        "raise NotMigrated(str(self._pending(name)))",
+        "return",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: a leader with new code takes calls",
+        "replica/agreement/sealer.py",
+        "Sealer._restrict_for_migration",
+        "else:\n            leadership.open_term = 0",
+        "else:\n            return False",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: the last old leader stops before its state is copied",
+        "replica/agreement/departure.py",
+        "Departure",
+        "return not self._has_passed_on_state()",
+        "return False",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: the wait for a member never ends",
+        "replica/agreement/migration.py",
+        "Migration.wait",
+        "now > self._ends_at",
+        "False",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: no member is waited for",
+        "replica/agreement/migration.py",
+        "Migration.wait",
+        "now + self._wait_us",
+        "now",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: a stop cancels the hand-over of the old code",
+        "node/shutdown.py",
+        "Shutdown._catch_up",
+        "raft.transferee is not None",
+        "False",
+        deployments="migrations",
+    ),
+    Mutant(
+        "migrate: a stopping leader leaves calls to the new code",
+        "node/shutdown.py",
+        "Shutdown._has_left",
+        "driver.agreement.sealer.close()",
+        "pass",
+        deployments="migrations",
+    ),
+)
