@@ -21,6 +21,11 @@ round rolls out an edit that changes every write's outcome, the same code again,
     edit_ms, same_ms      the longest time without an acknowledged write, in each rollout and the second after it
     strict_us, same_us    the median latency of a lone write afterwards
     copies                how often a replica copied a state
+
+With `--records N --migrate`, each round rolls out a version whose `migrate` converts every record to another unit:
+
+    slowest_ms            the longest wait of a write in each rollout
+    last_restart_ms       the time from the last node's SIGTERM until it is ready
 """
 
 from __future__ import annotations
@@ -69,10 +74,17 @@ class Ledger(raftplug.Replicated):
     def deposit(self, name):
         self.accounts[name]["balance"] += %d
         return self.accounts[name]["balance"]
-
+%s
 @raftplug.hookimpl
 def raftplug_state_machines():
     return {"ledger": Ledger}
+"""
+MIGRATE = """
+    version = %d
+
+    def migrate(self, old_version):
+        for account in self.accounts.values():
+            account["balance"] = account["balance"] // old_version * (old_version + 1)
 """
 DEPOSIT = ["deposit", "a0"]
 
@@ -171,14 +183,14 @@ def measure(rounds: int, writers: int, directory: Path) -> dict[str, Any]:
     }
 
 
-def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool = False) -> str:
-    """Start a node whose deposits add that amount, and return its URL."""
+def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool = False, migrates: bool = False) -> str:
+    """Start a node whose deposits add that amount, and return its URL.  If it `migrates`, that is also its version."""
     site = cluster.directory / f"site-{amount}"
     if not (info := site / "ledger-1.dist-info").exists():
         info.mkdir(parents=True)
         (info / "METADATA").write_text("Name: ledger\nVersion: 1\n")
         (info / "entry_points.txt").write_text("[raftplug]\nledger = ledger\n")
-        (site / "ledger.py").write_text(LEDGER % amount)
+        (site / "ledger.py").write_text(LEDGER % (amount, MIGRATE % amount if migrates else ""))
     with socket.create_server(("127.0.0.1", 0)) as free:
         url = f"http://127.0.0.1:{free.getsockname()[1]}"
     options = "--bootstrap", "--peers", ",".join(IDS), "--serve", url
@@ -220,16 +232,52 @@ def edits(rounds: int, writers: int, directory: Path, records: int) -> dict[str,
         return {**found, "copies": sum(nodes.log(id).count("has copied the state") for id in IDS)}
 
 
+def migrations(rounds: int, writers: int, directory: Path, records: int) -> dict[str, Any]:
+    """The figures of `rounds` rollouts of a `migrate`.  Each deposit must be converted exactly once."""
+    found: dict[str, list[Any]] = defaultdict(list)
+    deposits = 0
+    with EmbeddedServer(real=True) as server, NodeProcesses("ledger", (), url=server.url, directory=directory) as nodes:
+        for url in [start_ledger(nodes, id, 1) for id in IDS]:
+            wait_until_ready(nodes, url)
+        nodes.client.propose(["fill", records], PATIENCE_S)
+        for version in range(2, rounds + 2):
+            since = time.monotonic()
+            load = Load(nodes.client, writers, DEPOSIT)
+            try:
+                for id in IDS:
+                    stopped_at = time.monotonic()
+                    if code := nodes.nodes[id].end(signal.SIGTERM):
+                        raise click.ClickException(f"{id} ended with {code}")
+                    wait_until_ready(nodes, start_ledger(nodes, id, version, migrates=True))
+                found["last_restart_ms"].append(round(1000 * (time.monotonic() - stopped_at)))
+                time.sleep(1)
+            finally:
+                load.end()
+            found["slowest_ms"].append(round(load.longest_ms(since, time.monotonic())[1]))
+            found["errors"] += load.errors
+            balance = nodes.client.propose(DEPOSIT, PATIENCE_S)
+            deposits += len(load.writes) + 1
+            if balance != deposits * version:
+                raise click.ClickException(f"{deposits} deposits of {version} give {balance}; errors: {load.errors}")
+    return {**found, "writes": deposits}
+
+
 @click.command()
 @click.option("--rounds", type=click.IntRange(1), default=10, show_default=True, help="Each node so many times.")
 @click.option("--writers", type=click.IntRange(1), default=4, show_default=True)
 @click.option("--records", type=click.IntRange(1), help="Edit a Replicated class with so many records.")
+@click.option("--migrate", is_flag=True, help="Roll out versions of that class with a migrate.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
-def main(rounds: int, writers: int, records: int | None, file: Path | None) -> None:
+def main(rounds: int, writers: int, records: int | None, migrate: bool, file: Path | None) -> None:
     """Measure what a rolling restart costs."""
     directory = Path(tempfile.mkdtemp(prefix="raftplug-rolling-"))
     try:
-        figures = edits(rounds, writers, directory, records) if records else measure(rounds, writers, directory)
+        if migrate:
+            figures = migrations(rounds, writers, directory, records or 1)
+        elif records:
+            figures = edits(rounds, writers, directory, records)
+        else:
+            figures = measure(rounds, writers, directory)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     click.echo(json.dumps(figures))
