@@ -153,9 +153,7 @@ class Host(SimulatedHost):
         elif how == "wait":
             self.call(self.driver().wait, codec.encode(request), future, deadline)
         else:
-            query = (
-                request if callable(request) else partial(_query, codec.encode(request))
-            )
+            query = request if callable(request) else partial(_query, codec.encode(request))
             self.call(self.driver().read, query, future, deadline, how)
         self.wake()
         return future
