@@ -247,12 +247,14 @@ CODES: Final = {
     ),
     "code_needed": _Code(
         "The installed code cannot reproduce an outcome that callers may know, and no running member has that state.",
-        "Start any other member that is down. Else start this node with the named code, stop it cleanly once it "
+        "Start any other member that is down, with the code that it last ran. "
+        "Else start this node with the named code, stop it cleanly once it "
         "serves or stops again, and install the new code again; a machine without snapshots must keep the old behavior "
         "for logged entries. To give up those outcomes instead, start once with the setting accept_changed_outcomes.",
     ),
     "migration_failed": _Code(
-        "The migration of a `Replicated` class raised, so the group stays at the earlier version, and calls may wait.",
+        "The migration of a `Replicated` class raised, so the group stays at the earlier version. "
+        "Calls and reads wait, unless the class serves both versions, or only single keyed objects have failed.",
         "Deploy a corrected migrate, or the earlier version. If a stored value is at fault, correct it with "
         "`raftplug objects set`, and the group tries again. `raftplug rehearse` names the keyed objects that fail.",
     ),

@@ -140,6 +140,13 @@ def test_a_value_from_which_a_secret_may_be_computed_is_hidden(before, after):
     assert "4711" not in repr(changes(before, after))
 
 
+def test_a_wiped_secret_shows_as_none():
+    plan = Plan()
+    plan.compare(None, Instance("A", {"pin": Secret("4711")}), Instance("A", {"pin": None}))
+    (change,) = plan.changes()
+    assert (change.before.example, change.after.example) == ("**********", None)
+
+
 def test_an_unchanged_secret_hides_no_other_value():
     found = changes({"pin": Secret("4711"), "name": "old"}, {"pin": Secret("4711"), "name": "new"})
     assert found["changed name"].after.example == "new"

@@ -21,6 +21,10 @@ class MigrationFailed(Exception):
     """An adapter's `upgraded` failed and changed nothing: the machine goes on at its earlier version."""
 
 
+AFTER_FAILED_MIGRATION = "; if the migration has failed, roll one node back, or see `raftplug status`"
+"""Ends the refusal of a read that a rollback would answer, too."""
+
+
 class NotMigrated(Exception):
     """An adapter's code cannot answer a query before its migration.  A member with the earlier code can.
 

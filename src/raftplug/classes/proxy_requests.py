@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 from raftplug import codec, core
 from raftplug._base.constants import LINEARIZABLE
-from raftplug._machine.adapters import driven, subject_of
+from raftplug._machine.adapters import AFTER_FAILED_MIGRATION, driven, subject_of
 from raftplug._util import reloads, threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import legacy
@@ -48,6 +48,7 @@ from raftplug.errors import (
     QueryFailed,
     QuotaExceeded,
     TransitionFailed,
+    Unavailable,
     UpgradePending,
 )
 from raftplug.facade import Steps
@@ -55,6 +56,8 @@ from raftplug.outcomes import was_executed
 from raftplug.typed.client import TypedClient
 from raftplug.typed.earlier import tolerant
 from raftplug.typed.types import ATOMS
+
+_ROLLBACK_POLL_S = 1.0
 
 message_in_progress: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
 """The id of the outbox message that this thread or task has received last, until it acknowledges that."""
@@ -247,16 +250,33 @@ class Calls:
     ) -> Steps[Any]:
         """Run a request.  If it needs a version of the class or of raftplug, repeat it once that is in effect."""
         time_left = self.countdown(timeout)
-        try:
-            return (yield from steps(request, timeout))
-        except InvalidTransition:
-            _blame_argument(request)
-            raise
-        except (TransitionFailed, QueryFailed) as error:
-            if not (yield from self._await_upgrade(error, time_left)):
-                explain_refusal(error)
+        while True:
+            try:
+                return (yield from steps(request, timeout))
+            except InvalidTransition:
+                _blame_argument(request)
                 raise
+            except (TransitionFailed, QueryFailed) as error:
+                if not (yield from self._pause_for_rollback(error, time_left())):
+                    if (yield from self._await_upgrade(error, time_left)):
+                        break
+                    explain_refusal(error)
+                    raise
+            timeout = time_left()
         return (yield from steps(request, time_left()))
+
+    def _pause_for_rollback(self, error: TransitionFailed | QueryFailed, seconds_left: float | None) -> Steps[bool]:
+        """If a failed migration has refused a read, wait briefly.  Return whether to ask again.
+
+        A rollback changes nothing in the state, so no query can wait for it.
+        """
+        if error.kind != UpgradePending.__name__ or not error.message.endswith(AFTER_FAILED_MIGRATION):
+            return False
+        if seconds_left is not None and seconds_left < 2 * _ROLLBACK_POLL_S:
+            return False  # A read without time would hide the reason.
+        with suppress(Unavailable, QueryFailed):  # Nodes restart meanwhile.  Only the read's own answer counts.
+            yield from self.client.waiting(self.addressed({VERSION: _version_needed(error.message)}), _ROLLBACK_POLL_S)
+        return True
 
     def _await_upgrade(
         self, error: TransitionFailed | QueryFailed, time_left: Callable[[], float | None]

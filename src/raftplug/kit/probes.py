@@ -68,7 +68,8 @@ async def unready(node: Node, group: str, timeout: float, row: dict[str, Any] | 
         if row.get("voters") == [] and not row.get("waiting"):  # The group may well work without this node.
             codes = ", ".join(dict.fromkeys(each.code for each in problems_in(row))) or "it is catching up"
             return f"this node does not know the group's members yet ({codes}): see `raftplug status`"
-        if row["obstacle"] and row["obstacle"]["code"] != "no_leader":  # An election may end during the read.
+        # An election may end during the read.  A failed migration needs a rollout, which an unready node would stall.
+        if row["obstacle"] and row["obstacle"]["code"] not in ("no_leader", "migration_failed"):
             return f"{row['obstacle']['text']}: see `raftplug status`"
         level: Any = "stale" if is_at_rest(row) and not row["obstacle"] else "linearizable"
         # The loop ends the read at its timeout, with the precise reason.  The extra second is for a loop that hangs.

@@ -37,7 +37,7 @@ def counted(side: Side | None, value: Any, examples: Examples, is_secret: bool) 
     if value is ABSENT:
         return None
     if side is None:
-        side = Side(example=HIDDEN if is_secret else examples.of(value))
+        side = Side(example=HIDDEN if is_secret and value is not None else examples.of(value))
     name = type_of(value)
     side.types[name] = side.types.get(name, 0) + 1
     if name in _NUMBERS and type(value) is not Instance and not is_secret:

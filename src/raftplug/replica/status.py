@@ -20,6 +20,7 @@ from raftplug._base.constants import FOLLOWER, LEADER, LIMIT, ROLE_NAMES
 from raftplug._base.ids import Id
 from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.agreement.divergences import Divergence
+from raftplug.replica.agreement.migration import FAILURE_REMEDY
 from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
@@ -183,10 +184,14 @@ def _agreement_problems(driver: Driver) -> Iterator[Problem]:
     yield from driver.agreement.vote.problems()
     if driver.agreement.problem is not None:
         yield driver.agreement.problem
+    verifier = driver.agreement.verifier
     if driver.applier.ticks.failed_migration is not None:
-        yield Problem("migration_failed", driver.applier.ticks.failed_migration)
-    if driver.agreement.verifier.migration is not None:
-        yield from driver.agreement.verifier.migration.problems()
+        stops_calls = verifier.migration is not None and verifier.migration.is_pending()
+        remedy = FAILURE_REMEDY if stops_calls else None
+        yield Problem("migration_failed", driver.applier.ticks.failed_migration, remedy)
+    # Without the agreed state, neither time nor a member with the new code lets this leader migrate.
+    if verifier.migration is not None and verifier.needed_code is None:
+        yield from verifier.migration.problems()
 
 
 def _recovery_problems(driver: Driver) -> Iterator[Problem]:
@@ -284,7 +289,8 @@ def _obstacle(driver: Driver, missing: set[Id], codes: Codes) -> Problem | None:
     obstacle = judge(voters, leader, missing, codes)
     # During a change of members, the outgoing voters need a quorum too.
     obstacle = obstacle or judge(raft.configuration.outgoing or voters, leader, missing, codes)
-    return obstacle or _lack_of_state(driver, missing)
+    migration = driver.agreement.verifier.migration
+    return obstacle or _lack_of_state(driver, missing) or (migration.obstacle() if migration else None)
 
 
 def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:

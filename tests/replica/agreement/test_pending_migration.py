@@ -1,5 +1,8 @@
 """While a `migrate` is pending, the new code decides no call and no timer, and the group keeps serving."""
 
+import runpy
+from textwrap import indent
+
 import pytest
 
 import raftplug
@@ -43,6 +46,17 @@ class Cents(Euros):
 
     def euros(self):
         return self.balance / 100
+
+
+class CentsWithTimer(Cents):
+    @replicated
+    def deposit(self, euros):
+        if logged.version() >= 2:
+            logged.call_later(900, self._remind)
+        self.balance += 100 * euros
+
+    def _remind(self):
+        pass
 
 
 class Broken(Cents):
@@ -106,7 +120,7 @@ def wallets(request, tmp_path):
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("kind", [Cents, Mills])
+@pytest.mark.parametrize("kind", [Cents, Mills, CentsWithTimer])
 def test_calls_timers_and_reads_keep_their_values_through_a_rollout(wallets, kind):
     wallets.roll_out(kind, "n1", "n2")
     wallets.call("deposit", 5)
@@ -179,9 +193,49 @@ def test_after_a_failed_migration_calls_wait_for_a_rollback_or_for_corrected_cod
         wallets.euros()
     with pytest.raises(Unavailable, match="typo"):
         wallets.call("deposit", 1, timeout=3)
+    status = wallets.client().status()
+    assert status["obstacle"]["code"] == "migration_failed"
+    assert "earlier code" in status["obstacle"]["remedy"]
     wallets.roll_out(kind, *ids)
     wallets.call("deposit", 5)
     assert (wallets.euros(), wallets.version()) == (105, kind.version)
+    assert wallets.client().status()["obstacle"] is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "ids"), [(Euros, ["n2"]), (Cents, IDS)])
+def test_a_read_of_a_proxy_outlasts_a_failed_migration(wallets, kind, ids, monkeypatch):
+    def read(timeout):
+        if wallets.is_keyed:
+            return raftplug.objects(named(Euros), wallets.client(), timeout=timeout)["alice"].euros()
+        return raftplug.proxy(named(Euros), wallets.client(), timeout=timeout).euros()
+
+    def deploy_during_the_wait(*args, **options):
+        monkeypatch.setattr(raftplug.Client, "wait_async", wait_async)
+        future = wait_async(*args, **options)
+        wallets.roll_out(kind, *ids)
+        return future
+
+    wallets.roll_out(Broken, *IDS)
+    with pytest.raises(QueryFailed, match="roll one node back"):
+        read(timeout=4)
+    wait_async = raftplug.Client.wait_async
+    monkeypatch.setattr(raftplug.Client, "wait_async", deploy_during_the_wait)
+    assert read(timeout=40) == 100
+
+
+@pytest.mark.slow
+def test_a_group_that_needs_the_old_code_promises_no_migration(wallets):
+    wallets.roll_out(Cents, "n1", "n2")
+    for _ in range(5):
+        wallets.call("deposit", 1)
+    wallets.kill("n3")
+    wallets.sleep(20)
+    status = wallets.client().status()
+    assert status["obstacle"]["code"] == "code_needed"
+    assert "migration_waiting" not in str(status)
+    wallets.roll_out(Euros, "n3")
+    assert wallets.euros() == 105
 
 
 @pytest.mark.slow
@@ -218,6 +272,9 @@ class Prepared(Cents):
     @replicated
     def deposit(self, euros):
         self.balance += euros * self._factor()
+
+    def euros(self):
+        return self.balance / self._factor()
 
     def _factor(self):
         return 1 if logged.version() < 2 else 100
@@ -259,3 +316,66 @@ class WithoutStep(Cents):
 def test_a_step_is_pending_unless_it_is_empty_or_the_methods_test_for_its_version(kind, version, is_pending):
     state = driven(kind()).state
     assert PendingSteps(state.definition, state.shaper.code).exist_for(version) == is_pending
+
+
+SOURCE = """
+from raftplug import Replicated, logged, replicated
+class Edited(Replicated):
+    version = 2
+    def __init__(self):
+        self.a = self.b = 0
+    def migrate(self, old_version):
+        {step}
+    @replicated
+    def add(self, n):
+{write}
+    def get(self):
+        return {read}
+"""
+SCALE = "self.a *= 100"
+READ = "self.a / 100 if NEW else self.a"
+RENAME = ("self.b = self.a", "self.get().append(n)", "self.b if NEW else self.a")
+TIMER = (SCALE, "if NEW: logged.call_later(9, self.add, 0)\nself.a += 100 * n", READ)
+
+
+def source_of(step, write, read):
+    return SOURCE.format(step=step, write=indent(write, " " * 8), read=read).replace("NEW", "(logged.version() >= 2)")
+
+
+def pauses(kind):
+    state = driven(kind()).state
+    return PendingSteps(state.definition, state.shaper.code).exist_for(1)
+
+
+@pytest.mark.parametrize(
+    ("step", "write", "read", "is_pending"),
+    [
+        (*TIMER, True),
+        (SCALE, "self.a += 100 * n\nif not NEW: return\nself.a += 1", READ, True),
+        (SCALE, "self.a += 100 * n - (5 if NEW else 0)", READ, True),
+        (SCALE, "if NEW: n -= 5\nself.a += n", READ, True),
+        (SCALE, "if NEW and n > 9: return\nself.a += n", READ, True),
+        (SCALE, "if NEW: self.a += n; self.b = 1\nelse: self.a += n", READ, True),
+        (SCALE, "self.a += n * (100 if NEW else 1)", "self.a", True),
+        (SCALE, "self.a += n * (100 if NEW else 1)", "self.a, NEW", True),
+        ("for row in self.a: row[0] *= 100", "self.a.append([n, 'x' if NEW else 'y'])", "0", True),
+        ("vars(self)['a'] *= 100", TIMER[1], READ, True),
+        (*RENAME, False),
+        (SCALE, "if NEW: self.a += 100 * n\nelse: self.a += n", READ, False),
+        (SCALE, "if NEW: self.a += 100 * n; return\nself.a += n", READ, False),
+        (SCALE, "if NEW: n *= 100\nself.a = self.a + n", READ, False),
+        (SCALE, "unit = 'c' if NEW else 'd'\nself.a += n if unit == 'd' else 100 * n", READ, False),
+        ("self.b = sum(self.a)", "self.a.append(n)\nif NEW: self.b += n", "len(self.a)", False),
+    ],
+)
+def test_a_test_of_the_version_counts_only_if_it_governs_each_use(tmp_path, step, write, read, is_pending):
+    path = tmp_path / "edited.py"
+    path.write_text(source_of(step, write, read))
+    assert pauses(runpy.run_path(str(path))["Edited"]) == is_pending
+
+
+@pytest.mark.parametrize(("parts", "is_pending"), [(TIMER, True), (RENAME, False)])
+def test_without_source_only_a_rename_avoids_the_pause(parts, is_pending):
+    namespace = {"__name__": "edited"}
+    exec(source_of(*parts), namespace)  # noqa: S102
+    assert pauses(namespace["Edited"]) == is_pending

@@ -14,7 +14,7 @@ import ast
 import inspect
 from copy import deepcopy
 from hashlib import blake2b
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 from raftplug.classes.definition import MIGRATE
@@ -29,13 +29,13 @@ class MigrationSteps:
 
     def __init__(self, kind: type) -> None:
         self._kind = kind
-        self._migrate = _function_in(inspect.getattr_static(kind, MIGRATE, None))
+        self._migrate = function_in(inspect.getattr_static(kind, MIGRATE, None))
         self._trees: dict[FunctionType, ast.FunctionDef | None] = {}
         pending = [self._migrate] if self._migrate else []
         while pending:
             function = pending.pop()
             if function not in self._trees:
-                tree = _parsed(function)
+                tree = parsed(function.__code__)
                 self._trees[function] = tree
                 if tree is not None:
                     pending += self._named_in(tree.body, function)
@@ -54,6 +54,21 @@ class MigrationSteps:
         """Return the names of the attributes that a step uses, of whichever object."""
         nodes = (node for statement in self._statements(old_version) or () for node in ast.walk(statement))
         return {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+
+    def changed_names(self, old_version: int) -> set[str] | None:
+        """Return the names of the attributes whose values a step may change; None if they are unknown."""
+        statements = self._statements(old_version)
+        if statements is None:
+            return None
+        nodes = [node for statement in statements for node in ast.walk(statement)]
+        attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
+        owners = {node.value for node in attributes if not node.attr.endswith("__")}
+        if any(isinstance(node, ast.Name) and node.id == "self" and node not in owners for node in nodes):
+            return None  # As in `vars(self)`.
+        if all(map(_only_assigns, statements)):
+            return {node.attr for node in attributes if not isinstance(node.ctx, ast.Load)}
+        methods = {node.func for node in nodes if isinstance(node, ast.Call)}
+        return {node.attr for node in attributes if node not in methods}
 
     def _statements(self, old_version: int) -> list[ast.stmt] | None:
         """Return the statements of a step, and then those of the functions that it names; None if they are unknown."""
@@ -92,11 +107,21 @@ class MigrationSteps:
                         value = function.__globals__.get(name)
                         if type(value) is FunctionType and value.__module__ == function.__module__:
                             members.append(value)
-        functions = map(_function_in, members)
+        functions = map(function_in, members)
         return [found for found in functions if found is not None]
 
 
-def _function_in(member: Any) -> FunctionType | None:
+def _only_assigns(statement: ast.stmt) -> bool:
+    """Return whether a statement sets an attribute of `self` or renames a field, and so converts nothing in place."""
+    match statement:
+        case ast.Assign([ast.Attribute(ast.Name("self"))]) | ast.Assign([ast.Attribute()], ast.Attribute()):
+            return True
+        case ast.For(body=body, orelse=[]):
+            return all(map(_only_assigns, body))
+    return False
+
+
+def function_in(member: Any) -> FunctionType | None:
     """Return the plain function behind a method or a property, without its decorators."""
     if isinstance(member, property):
         member = member.fget
@@ -104,17 +129,17 @@ def _function_in(member: Any) -> FunctionType | None:
     return function if type(function) is FunctionType else None
 
 
-def _parsed(function: FunctionType) -> ast.FunctionDef | None:
+def parsed(code: CodeType) -> ast.FunctionDef | None:
     """Return the syntax of a function; None for a lambda, or if there is no source."""
     try:
-        source = inspect.getsource(function)
+        source = inspect.getsource(code)
         # A method is indented.  Removing that would also change its multi-line strings.
         is_indented = source[:1].isspace()
         module = ast.parse(f"if True:\n{source}" if is_indented else source)
     except (OSError, SyntaxError):
         return None
     for node in ast.walk(module):
-        if isinstance(node, ast.FunctionDef) and node.name == function.__code__.co_name:
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
             return node
     return None
 

@@ -41,6 +41,7 @@ class Mentions(NamedTuple):
         read, assigned: those that it reads, and those that it assigns.
         globals: all names in its code, also those of functions and modules.
         versions: those that it tells from the one before, by comparing `version()` with a number.
+        code: the function's own.
     """
 
     names: frozenset[str]
@@ -48,6 +49,7 @@ class Mentions(NamedTuple):
     assigned: frozenset[str]
     globals: frozenset[str]
     versions: frozenset[int]
+    code: CodeType
 
     def checks_version(self) -> bool:
         """Return whether it calls `logged.version`."""
@@ -172,7 +174,9 @@ def _mentions_of(code: CodeType) -> Mentions:
         assigned |= texts
     if identifiers & _RUNS_TEXT:
         names.add(ANY)
-    return Mentions(frozenset(names), frozenset(read), frozenset(assigned), frozenset(identifiers), frozenset(versions))
+    return Mentions(
+        frozenset(names), frozenset(read), frozenset(assigned), frozenset(identifiers), frozenset(versions), code
+    )
 
 
 def _compared_versions(code: CodeType) -> Iterator[int]:

@@ -15,7 +15,7 @@ To migrate as soon as most members have the new code would avoid that pause, but
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftplug import codec
 from raftplug._base.constants import LEADER
@@ -27,6 +27,11 @@ from raftplug.replica.leader.upgrades import Upgrades
 
 if TYPE_CHECKING:
     from raftplug.core import Applier, MachineJob, Versions
+
+FAILURE_REMEDY: Final = (
+    "Start one voter with the earlier code, and the group serves again. Or deploy a corrected migrate. If a stored "
+    "value is at fault, correct it with `raftplug objects set`, and the group tries again."
+)
 
 
 class Migration:
@@ -86,6 +91,12 @@ class Migration:
         except MalformedMessage:
             return None
         return f"calls wait for a correction or a rollback: {self._applier.ticks.failed_migration}"
+
+    def obstacle(self) -> Problem | None:
+        """Return a problem if this leader takes no calls because its `migrate` has raised."""
+        if self.has_failed() and self.is_pending():
+            return Problem("migration_failed", "calls wait, since the migration has failed", FAILURE_REMEDY)
+        return None
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while this leader waits for members."""

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug._base.constants import FAILED, LARGEST_RESULT, OK, UNDELIVERABLE
-from raftplug._machine.adapters import NotMigrated, StoreOutOfSpace
+from raftplug._machine.adapters import AFTER_FAILED_MIGRATION, NotMigrated, StoreOutOfSpace
 from raftplug._machine.failures import damage_in, describe, result_of
 from raftplug._machine.failures import is_exhausted as is_exhausted
 from raftplug._machine.failures import reply_of as reply_of
@@ -74,7 +74,7 @@ def query_failure(raised: BaseException) -> QueryFailed | Unavailable:
     if is_a(raised, StoreOutOfSpace):  # That is no fault of the query, and another replica can answer it.
         return Unavailable(f"this replica's disk is full: {text_of(raised)}")
     if type(raised) is NotMigrated:
-        return QueryFailed(UpgradePending.__name__, str(raised))
+        return QueryFailed(UpgradePending.__name__, f"{raised}{AFTER_FAILED_MIGRATION}")
     return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
 
 
