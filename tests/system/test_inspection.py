@@ -46,6 +46,9 @@ def test_the_log_of_a_stopped_node_is_shown_and_left_as_it_is(stopped: Path) -> 
         "last": 40,
         "entries": [{"index": index, "term": 2, "kind": "transition", "value": {"add": index}} for index in (39, 40)],
     }
+    for selection, indexes in ((["--before", "3"], [1, 2]), (["--key", "alice"], [])):
+        done = CliRunner().invoke(main, ["log", str(stopped), *selection, "--json"])
+        assert [entry["index"] for entry in json.loads(done.stdout)["entries"]] == indexes
     assert "40" in CliRunner().invoke(main, ["log", str(stopped), "--group", "g"]).stdout
     assert CliRunner().invoke(main, ["log", str(stopped), "--group", "other"]).exit_code == 2
     assert files(stopped) == before

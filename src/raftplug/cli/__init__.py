@@ -72,9 +72,10 @@ _SHORT_HELP: Final = {
     "backup": "Back up all groups to a file, or to standard output.",
     "restore": "Create a node's data directory from a backup.",
     "rehearse": "Show what the installed code would do to a backup.",
-    "log": "Show the Raft log of a stopped node.",
+    "log": "Show the Raft log in an archive, or of a stopped node.",
     "skip": "Turn an entry that stops every replica into a failed transition.",
-    "verify": "Check a backup, or a stopped node's data directory, for corruption.",
+    "verify": "Check a backup, an archive or a stopped node for corruption.",
+    "prune": "Delete the archived entries that no kept backup needs.",
     "plugins": "List, check and create plugins.",
     "bench": "Compare the pure-Python core with the Cython core.",
     "sim": "Run deterministic simulations with fault injection.",
@@ -86,12 +87,12 @@ _SECTIONS: Final = {
     "Commands to try it out": ("demo", "dev", "bench"),
     "Commands to read and write": ("propose", "read", "objects"),
     "Commands to run a cluster": ("node", "status", "members", "groups", "config", "key", "doctor"),
-    "Commands to back up and repair": ("backup", "restore", "verify", "snapshot", "log", "skip"),
+    "Commands to back up and repair": ("backup", "restore", "verify", "prune", "snapshot", "log", "skip"),
     "Commands to develop and test": ("plugins", "rehearse", "sim"),
 }
 _MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
 # Commands that are newer than release 0.5.0.  A plugin may have had such a name first, and then keeps it.
-_REPLACEABLE: Final = frozenset({"key", "objects"})
+_REPLACEABLE: Final = frozenset({"key", "objects", "prune"})
 # The packages in plugins/ that add commands, for the error when one is missing.
 _PACKAGES: Final = {
     "election": "raftplug-primitives",

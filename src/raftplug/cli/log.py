@@ -1,13 +1,18 @@
-"""`raftplug log`: the entries in a stopped node's data directory.  Offline; writes nothing."""
+"""`raftplug log`: the entries in an archive, or in a stopped node's data directory.  Offline; writes nothing."""
 
 from __future__ import annotations
 
 import contextlib
+from base64 import b64encode
+from collections.abc import Sequence
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from raftplug._util.points import Point, parse_point, parse_time, shown_time
+from raftplug.classes.stored.requests import keys_in
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError
 
@@ -17,24 +22,131 @@ if TYPE_CHECKING:
 _COLUMNS: Final = ("index", "term", "kind", "value")
 
 
+class _Selection(NamedTuple):
+    """The options that choose entries."""
+
+    first: int
+    since: datetime | None
+    before: Point | None
+    key: str | None
+
+    def matches_key(self, kind: str, value: Any) -> bool:
+        """Return whether --key admits an entry, as `_shown` describes it."""
+        if self.key is None:
+            return True
+        if kind == "correction":
+            return bool(value["key"] == self.key)
+        return kind == "transition" and self.key in keys_in(value)
+
+
 @click.command("log")
-@click.argument("data_dir", type=options.NamedPath(exists=True, file_okay=False, path_type=Path), metavar="DIR")
+@click.argument(
+    "directories",
+    type=options.NamedPath(exists=True, file_okay=False, path_type=Path),
+    nargs=-1,
+    required=True,
+    metavar="DIR...",
+)
 @options.group
 @click.option(
     "--from", "first", type=click.IntRange(1), default=1, metavar="INDEX", help="Index of the first entry to show."
 )
+@click.option("--since", metavar="TIME", help="Show only entries from this time on, such as 14:05 or 2026-03-01T14:05.")
+@click.option("--before", metavar="INDEX|TIME", help="Stop before this entry or time.")
+@click.option("--key", metavar="KEY", help="Show only the calls, corrections and deletions of this keyed object.")
 @options.as_json
-def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
-    """Show the Raft log of a stopped node.
+def command(
+    directories: tuple[Path, ...],
+    group: str,
+    first: int,
+    since: str | None,
+    before: str | None,
+    key: str | None,
+    as_json: bool,
+) -> None:
+    """Show the Raft log in an archive, or of a stopped node.
 
-    DIR is the node's data directory. Entries that a snapshot has replaced are not shown; after a clean stop, that may
+    If DIR is an archive (the setting archive_dir), the nodes may be running, and the archives of several nodes are read
+    as one. Only an archive has times; one without a zone is local. If a gap or damage hides selected entries, the
+    command shows the others, and exits with 1. The log also has calls that failed, and no entries for single timers.
+
+    If DIR is a data directory, entries that a snapshot has replaced are not shown; after a clean stop, that may
     be all of them. The last entries may be uncommitted: one node's log does not show which are. A note marks the entry
     at which the node stopped, and entries that are marked or skipped (see `raftplug skip`).
 
     \b
-    Example:
+    Examples:
+      raftplug log archive --group accounts --since 14:00 --before 15:00 --key alice
       raftplug log n1 --group accounts --from 1200
     """
+    from raftplug.storage.archive.inspection import holds_archive
+
+    start = None if since is None else parse_time(since)
+    end = None if before is None else parse_point(before)
+    if start is not None and isinstance(end, datetime) and start >= end:
+        raise InvalidArgument(f"--since ({start.isoformat()}) must be earlier than --before ({end.isoformat()})")
+    selection = _Selection(first, start, end, key)
+    others = [directory for directory in directories if not holds_archive(directory)]
+    if not others:
+        _show_archive(directories, group, selection, as_json)
+    elif len(directories) > 1 or start is not None or isinstance(end, datetime):
+        raise InvalidArgument(
+            f"{others[0]} has no archived entries: times and several directories need the nodes' archive_dir"
+        )
+    else:
+        _show_data_directory(others[0], group, selection, as_json)
+
+
+def _show_archive(directories: Sequence[Path], group: str, selection: _Selection, as_json: bool) -> None:
+    from raftplug.cli.archived_log import ArchivedLog
+
+    log = ArchivedLog(directories, group)
+    line = f"{{:>{max(5, len(str(log.last)))}}}  {{:32}}  {{:13}}  {{}}"
+    if as_json:
+        head = output.as_json({"group": log.group, "first": log.first, "last": log.last, "entries": []})
+        click.echo(head.removesuffix("]}"), nl=False)
+    else:
+        click.echo(line.format("INDEX", "TIME", "KIND", "VALUE"))
+    count = 0
+    for entry in log.entries(selection.first, selection.since, selection.before):
+        kind, value = _shown(entry.kind, entry.payload)
+        if not selection.matches_key(kind, value):
+            continue
+        time = shown_time(entry.time_us)
+        note = log.note_on(entry)
+        if as_json:
+            row = {"index": entry.index, "term": entry.term, "time": time, "kind": kind, "value": value}
+            text = output.as_json(row | ({"note": note} if note else {}))
+            click.echo(f", {text}" if count else text, nl=False)
+        else:
+            text = output.readable_json(_searchable(value))
+            click.echo(line.format(entry.index, time, kind, text) + (f"  ({note})" if note else ""))
+        count += 1
+    if as_json:
+        click.echo("]}")
+    elif not count:
+        output.note(f"none of the archived entries {log.first} to {log.last} of group {log.group} matches")
+        if selection.key is not None:
+            output.note("--key finds only the keyed objects of a Replicated class; search other groups with grep")
+    if not log.is_complete:
+        raise click.exceptions.Exit(1)
+
+
+def _searchable(value: Any) -> Any:
+    """Return plain data as JSON data in which bytes are text if they can be, so that grep finds a kv key."""
+    if isinstance(value, list):
+        return [_searchable(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _searchable(item) for key, item in value.items()}
+    if isinstance(value, bytes):
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            return {"base64": b64encode(value).decode()}
+    return value
+
+
+def _show_data_directory(data_dir: Path, group: str, selection: _Selection, as_json: bool) -> None:
     from raftplug import core
     from raftplug.replica.apply.replay import tie_to_log
     from raftplug.storage.disk import DirectoryStorage
@@ -50,25 +162,29 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     log = stored.log(core)
     tie_to_log(record, log, 0)
     notes = _notes(record, log)
-    asked, first = first, max(first, stored.first)
-    rows = (  # One entry at a time: decoded and formatted, a log takes many times its size.
-        (index, term, *_shown(kind, payload)) for index, term, kind, payload in entries_in(stored) if index >= first
+    asked, first = selection.first, max(selection.first, stored.first)
+    end = selection.before if isinstance(selection.before, int) else log.last_index + 1
+    decoded = (  # One entry at a time: decoded and formatted, a log takes many times its size.
+        (index, term, *_shown(kind, payload))
+        for index, term, kind, payload in entries_in(stored)
+        if first <= index < end
     )
+    rows = (row for row in decoded if selection.matches_key(*row[2:]))
     if as_json:
         ends = {"snapshot": log.base_index, "last": log.last_index}
         skipped = {"skipped": record.skipped} if record.skipped else {}
         head = output.as_json({"group": group, **ends, **skipped, "entries": []})
         click.echo(head.removesuffix("]}"), nl=False)
-        for row in rows:
+        for count, row in enumerate(rows):
             note = {"note": notes[row[0]]} if row[0] in notes else {}
             entry = output.as_json(dict(zip(_COLUMNS, row, strict=True)) | note)
-            click.echo(entry if row[0] == first else f", {entry}", nl=False)
+            click.echo(f", {entry}" if count else entry, nl=False)
         click.echo("]}")
     else:
         line = f"{{:>{max(5, len(str(log.last_index)))}}}  {{:>{max(4, len(str(stored.term)))}}}  {{:13}}  {{}}"
         click.echo(line.format(*map(str.upper, _COLUMNS)))
         for index in record.skipped:
-            if asked <= index < stored.first:
+            if asked <= index < min(stored.first, end):
                 click.echo(line.format(index, "-", "transition", "(skipped; covered by the snapshot)"))
         for row in rows:
             remark = f"  ({notes[row[0]]})" if row[0] in notes else ""

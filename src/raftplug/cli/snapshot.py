@@ -38,7 +38,7 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
     command before adding a node.
 
     With --erase, the command deletes no object itself. It fails until TEXT is gone from every member, and
-    lists what is left; run it again later.
+    lists what is left; run it again later. It does not change backups or archives, and names the nodes' archives.
 
     \b
     Examples:
@@ -52,7 +52,9 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
             raise click.UsageError("--erase needs a text that is not empty")
         with target.connect() as client:
             report = erase(client, texts, timeout)
-        _show_erasure(report, texts, target.group, as_json)
+            nodes = client.status()["nodes"]
+        archives = [{"id": row["id"], "directory": row["archive"]["directory"]} for row in nodes if "archive" in row]
+        _show_erasure(report, archives, texts, target.group, as_json)
         return
     until = time.monotonic() + timeout
     made: list[dict[str, Any]] = []
@@ -79,7 +81,9 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
         raise Unconfirmed("; ".join(failed))
 
 
-def _show_erasure(report: Report, texts: tuple[str, ...], group: str, as_json: bool) -> None:
+def _show_erasure(
+    report: Report, archives: list[dict[str, Any]], texts: tuple[str, ...], group: str, as_json: bool
+) -> None:
     """Print the result of an erasure, and raise Unconfirmed unless it is complete."""
     unfinished = [str(id) for id, obstacle in report.nodes.items() if obstacle is not None]
     only_as_text = [text for text in texts if is_short_number(os.fsencode(text))]
@@ -94,6 +98,7 @@ def _show_erasure(report: Report, texts: tuple[str, ...], group: str, as_json: b
         remnants = [remnant._asdict() for remnant in report.remnants.first]
         result = {"group": group, "erased": not reasons, "index": report.state_index, "nodes": nodes}
         result["only_as_text"] = only_as_text
+        result["archives_not_erased"] = archives
         output.emit_json({**result, "remnants": remnants, "remnant_count": report.remnants.count})
     else:
         for id, obstacle in report.nodes.items():
@@ -104,5 +109,12 @@ def _show_erasure(report: Report, texts: tuple[str, ...], group: str, as_json: b
             output.say(f"{text} was searched only as a text: as a number it is too short to tell from other data")
         if not reasons:
             output.say(f"erased from group {group}: no member holds the text in that group's data")
+    if archives:
+        # Entries cannot be cut out of an archive: each checksum, and each later outcome, depends on them.
+        where = ", ".join("{directory} on {id}".format_map(archive) for archive in archives)
+        output.note(
+            f"warning: the archive was not erased, and may hold the text: {where}; "
+            "to remove it, delete the group's folder there, and make a new backup"
+        )
     if reasons:
         raise Unconfirmed(f"not erased yet: {', and '.join(reasons)}")

@@ -1,35 +1,44 @@
-"""`raftplug verify`: check a backup, or a stopped node's data directory.  Offline; writes nothing."""
+"""`raftplug verify`: check a backup, an archive, or a stopped node's data directory.  Offline; writes nothing."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 import click
 
 from raftplug._util.foreign import described
+from raftplug._util.points import shown_time
 from raftplug.cli import options, output
 from raftplug.errors import Corrupt, MalformedMessage, StateDamaged, StorageError
 
 if TYPE_CHECKING:
     from raftplug.client.backup import Backup
+    from raftplug.storage.archive.reader import ArchiveReader
     from raftplug.storage.interface import Storage
+
+_ENTRIES_PER_UPDATE: Final = 10_000  # Of the progress bar.
 
 
 @click.command("verify")
-@click.argument("path", type=options.NamedPath(exists=True, allow_dash=True), metavar="PATH")
+@click.argument(
+    "paths", type=options.NamedPath(exists=True, allow_dash=True), nargs=-1, required=True, metavar="PATH..."
+)
 @options.as_json
-def command(path: str, as_json: bool) -> None:
-    """Check a backup, or a stopped node's data directory, for corruption.
+def command(paths: tuple[str, ...], as_json: bool) -> None:
+    """Check a backup, an archive or a stopped node for corruption.
 
     PATH is a backup file, - for a backup on standard input, or a data directory. Every byte of a backup is checked. Of
     a directory it reads what a node reads at startup: the journal, and each group's log and snapshot; and all keyed
     objects. Nothing changes.
+
+    If PATH is an archive (the setting archive_dir), every file is checked, and that each group's entries have no gap.
+    The nodes may be running. Name the archives of several nodes to check them as one.
 
     \b
     Exit codes: 0 intact; 1 corrupt or unreadable; 2 usage error.
@@ -39,7 +48,7 @@ def command(path: str, as_json: bool) -> None:
       raftplug verify n1
       gunzip < all.backup.gz | raftplug verify -
     """
-    report = _of_directory(Path(path)) if path != "-" and os.path.isdir(path) else _of_backup(path)
+    report = _report_on(paths)
     groups, problems = report["groups"], report["problems"]
     if as_json:
         output.emit_json({"ok": not problems, **report})
@@ -50,6 +59,61 @@ def command(path: str, as_json: bool) -> None:
             output.table(tuple(groups[0]), [list(each.values()) for each in groups])
     if problems:
         raise click.exceptions.Exit(1)
+
+
+def _report_on(paths: tuple[str, ...]) -> dict[str, Any]:
+    from raftplug.storage.archive.inspection import holds_archive
+
+    directories = [path for path in paths if path != "-" and os.path.isdir(path)]
+    others = [path for path in paths if path not in directories or not holds_archive(path)]
+    if not others:
+        return _of_archives(paths)
+    if len(paths) > 1:
+        raise click.UsageError(f"only archives can be checked together, and {others[0]} has no archived entries")
+    return _of_directory(Path(paths[0])) if directories else _of_backup(paths[0])
+
+
+def _of_archives(directories: tuple[str, ...]) -> dict[str, Any]:
+    from raftplug.storage.archive.reader import ArchiveReader
+
+    problems: dict[str, str] = {}
+
+    def report(error: Exception) -> None:
+        # A damaged file is reported a second time, with more words, if it was the only copy.
+        finding, _, _ = str(error).partition("; no other file")
+        problems[finding] = str(error)
+
+    reader = ArchiveReader(directories, on_damage=report)
+    groups = [
+        _of_archived_group(reader, cluster, group, report)
+        for cluster in reader.clusters()
+        for group in reader.groups(cluster)
+    ]
+    return {"archives": list(directories), "groups": groups, "problems": list(problems.values())}
+
+
+def _of_archived_group(
+    reader: ArchiveReader, cluster: bytes, group: str, report: Callable[[Exception], None]
+) -> dict[str, Any]:
+    """Check all files of a group, and return its row of the report."""
+    from raftplug.storage.archive.inspection import readable_entries
+
+    files = reader.files(cluster, group)
+    indexes = range(files[0].first, max(file.last for file in files) + 1) if files else range(0)
+    oldest = newest = None
+    with output.progress(f"verify {group}", "entries") as progress:
+        for newest in readable_entries(reader, cluster, group, indexes, report):
+            oldest = oldest or newest
+            if newest.index % _ENTRIES_PER_UPDATE == 0:
+                progress(newest.index - indexes.start, indexes.stop - indexes.start)
+    return {
+        "cluster": cluster.hex(),
+        "group": group,
+        "first": oldest.index if oldest else None,
+        "last": newest.index if newest else None,
+        "since": shown_time(oldest.time_us) if oldest else None,
+        "until": shown_time(newest.time_us) if newest else None,
+    }
 
 
 def _of_backup(path: str) -> dict[str, Any]:
@@ -119,7 +183,7 @@ def _of_directory(data_dir: Path) -> dict[str, Any]:
             except (Corrupt, MalformedMessage) as error:
                 problems.append(str(error))
         of_objects = [
-            f"{file}: {damage}; delete this file, and the node rebuilds it at its next start"
+            f"{file}: {damage}; copy it elsewhere, then delete this file, and the node rebuilds it at its next start"
             for file in sorted(data_dir.glob(f"machines/*/{store.FILE}"))
             if (damage := store.damage_of(file))
         ]

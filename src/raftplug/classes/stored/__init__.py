@@ -8,5 +8,6 @@ values.py      the generic containers, and their decoders
 json_forms.py  turns them into JSON
 additions.py   gives a keyed object what edits have added since its row was written
 contents.py    the objects in a snapshot of a group
+requests.py    the keys that a logged request names, for `raftplug log`
 query.py       on a node, encodes one object for `raftplug objects show`
 """

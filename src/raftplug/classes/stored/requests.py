@@ -1,0 +1,21 @@
+"""Finds the keyed objects that a logged request is for, without their class.  calls.py describes the forms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from raftplug.classes import calls
+
+
+def keys_in(transition: Any) -> Iterator[str]:
+    """Yield the key of each object that a transition calls, corrects or deletes.  It need not be a valid one."""
+    requests = [transition]
+    while requests:
+        match requests.pop():
+            case {"key": str(key), "call": _} | {"key": str(key), calls.UNMIGRATED: _} | {calls.DELETE: str(key)}:
+                yield key
+            case {calls.ONCE: [_, _, inner, *_]} | {calls.HANDLING: [_, inner]}:
+                requests.append(inner)
+            case {calls.ATOMICALLY: [*parts]}:
+                requests += parts

@@ -1,0 +1,96 @@
+"""The part of an archive that `raftplug log` shows: one cluster, one group, and a period."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from raftplug._base.constants import SESSION_TRANSITION
+from raftplug._util.points import Point, microseconds, shown_time
+from raftplug.cli import options, output
+from raftplug.core import decode_transition
+from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.storage.archive.files import ArchiveError, read_file
+from raftplug.storage.archive.inspection import older_up_to, readable_entries
+from raftplug.storage.archive.reader import ArchivedEntry, ArchiveReader
+
+_RECENT_REQUESTS: Final = 100_000  # Among so many, one that was sent again is recognized.
+
+
+class ArchivedLog:
+    """One group's entries in some archives.  Gaps and damage are reported on stderr as they are met.
+
+    Attributes:
+        first, last: the indexes of the oldest and the newest archived entry.
+        is_complete: whether no selected entry was missing so far.
+    """
+
+    def __init__(self, directories: Sequence[Path], group: str) -> None:
+        self._reader = ArchiveReader(directories, lambda error: output.note(f"warning: {error}"))
+        self._cluster = _only_cluster(self._reader)
+        groups = self._reader.groups(self._cluster)
+        self.group = options.stored_group(group, groups)
+        ranges = self._reader.ranges(self._cluster, self.group)
+        if not ranges:
+            raise InvalidArgument(f"the archive has no entries of group {self.group!r}: it has {', '.join(groups)}")
+        self.first, _ = ranges[0]
+        _, self.last = ranges[-1]
+        self.is_complete = True
+        self._requests: OrderedDict[tuple[int, int], int] = OrderedDict()
+
+    def entries(self, first: int, since: datetime | None, before: Point | None) -> Iterator[ArchivedEntry]:
+        """Yield the selected entries.  They end where `raftplug restore --before` would."""
+        since_us = None if since is None else microseconds(since)
+        before_us = microseconds(before) if isinstance(before, datetime) else None
+        if since_us is not None:
+            first = max(first, older_up_to(self._reader, self._cluster, self.group, since_us) + 1)
+        end = min(before, self.last + 1) if isinstance(before, int) else self.last + 1
+        indexes = range(max(first, self.first), end)
+        for entry in readable_entries(self._reader, self._cluster, self.group, indexes, self._report):
+            if before_us is not None and entry.time_us >= before_us:
+                if entry.is_late:
+                    output.note(f"warning: entry {entry.index} has no exact time, and may also precede --before")
+                return
+            if since_us is None or entry.time_us >= since_us:
+                yield entry
+
+    def note_on(self, entry: ArchivedEntry) -> str:
+        """Return what keeps a reader from misreading an entry, if anything.  Call it in the order of the log."""
+        notes = ["at this time or earlier"] if entry.is_late else []
+        if entry.kind == SESSION_TRANSITION:
+            with suppress(MalformedMessage):
+                _, session, sequence, _, _ = decode_transition(entry.payload)
+                original = self._requests.setdefault((session, sequence), entry.index)
+                if original != entry.index:
+                    notes.append(f"a retry of entry {original}, executed at most once")
+            if len(self._requests) > _RECENT_REQUESTS:
+                self._requests.popitem(last=False)
+        return "; ".join(notes)
+
+    def _report(self, error: ArchiveError) -> None:
+        self.is_complete = False
+        output.error(str(error))
+
+
+def _only_cluster(reader: ArchiveReader) -> bytes:
+    """Return the archive's cluster.  Among several, the user must choose: the newest may be a drill's."""
+    cluster, *others = clusters = reader.clusters()
+    if others:
+        folders = ", ".join(f"{each.hex()} ({_period(reader, each)})" for each in clusters)
+        raise InvalidArgument(f"the archive has {len(clusters)} clusters, so name one of its folders: {folders}")
+    return cluster
+
+
+def _period(reader: ArchiveReader, cluster: bytes) -> str:
+    times: list[int] = []
+    for group in reader.groups(cluster):
+        files = reader.files(cluster, group)
+        for file in files[:1] + files[-1:]:
+            with suppress(ArchiveError):
+                stamped = [time_us for _, time_us, _ in read_file(file).stamps]
+                times += min(stamped), max(stamped)
+    return f"{shown_time(min(times))} to {shown_time(max(times))}" if times else "no readable entries"

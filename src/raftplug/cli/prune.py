@@ -1,0 +1,130 @@
+"""`raftplug prune`: deletes the files of an archive that no kept backup needs.  Offline; nodes may be running."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
+
+import click
+
+from raftplug import core
+from raftplug._base.ids import Id
+from raftplug.cli import options, output
+from raftplug.client.backup import verified
+from raftplug.client.restore import seekable
+from raftplug.errors import InvalidArgument
+from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
+from raftplug.storage.filesystem import os_errors
+from raftplug.storage.interface import StoredSnapshot
+
+
+class _Kept(NamedTuple):
+    """One group of a kept backup.  `cluster` is empty if the group had not logged its cluster's id yet."""
+
+    file: str
+    cluster: bytes
+    group: str
+    snapshot: StoredSnapshot
+
+
+@click.command("prune")
+@click.argument(
+    "files", type=click.Path(exists=True, dir_okay=False, allow_dash=True), nargs=-1, required=True, metavar="BACKUP..."
+)
+@click.option(
+    "--archive",
+    "directories",
+    type=options.NamedPath(exists=True, file_okay=False),
+    multiple=True,
+    metavar="DIR",
+    help="Archive to prune; repeatable. Default: the setting archive_dir.",
+)
+@options.configured("id", "--id", type=options.NODE_ID, metavar="ID", help="The node, if archive_dir contains ${id}.")
+@options.as_json
+def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None, as_json: bool) -> None:
+    """Delete the archived entries that no kept backup needs.
+
+    Name every backup that you keep; - is standard input. For each of their groups, the command deletes the archive's
+    files that end before the oldest backup. Other groups and other clusters stay as they are.
+    If a backup is damaged, nothing is deleted.
+
+    \b
+    Example:
+      raftplug prune backups/*.backup --archive /var/lib/raftplug/archive
+    """
+    config = options.configuration()
+    config.id = id
+    if not directories and os.path.isdir(configured := config.archive_dir()):
+        directories = (configured,)
+    rows = []
+    if directories:
+        reader = ArchiveReader(directories)
+        kept = [group for file in files for group in _groups_in(file)]
+        plan = list(_plan(reader, kept))  # Every check comes before the first deletion.
+        rows = [_prune(reader, cluster, group, index) for cluster, group, index in plan]
+    else:
+        output.note("no archive to prune: archive_dir is not set, or does not exist on this host")
+    if as_json:
+        output.emit_json({"groups": rows})
+    else:
+        for row in rows:
+            line = "group {group}: deleted {files:,} files with {bytes:,} bytes before entry {before}"
+            output.say(line.format_map(row))
+
+
+def _groups_in(file: str) -> Iterator[_Kept]:
+    source, name = (sys.stdin.buffer, "<stdin>") if file == "-" else (file, file)
+    with ExitStack() as stack, output.progress(f"verify {name}") as progress:
+        # A pipe is not copied to the archive's disk, which may be full.
+        stream = seekable(source, name, os.path.join(tempfile.gettempdir(), "backup"), stack)
+        for backup in verified(stream, name, progress):
+            cluster = core.Configuration.from_plain(backup.reader().configuration).cluster_id
+            yield _Kept(name, cluster, backup.group, backup.snapshot)
+
+
+def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes, str, int]]:
+    """Yield each cluster and group that has a backup, with the index of its oldest one."""
+    for cluster in reader.clusters():
+        without_backup = []
+        for group in reader.groups(cluster):
+            # A backup that names no cluster may be this one's, so it protects files, but cannot release any.
+            candidates = [each for each in kept if each.group == group and each.cluster in (cluster, b"")]
+            own = [each for each in candidates if each.cluster]
+            for backup in own:
+                _check_history(reader, backup)
+            if own:
+                yield cluster, group, min(each.snapshot.index for each in candidates)
+            else:
+                without_backup.append(group)
+        if without_backup:
+            output.note(f"left as it is, for lack of a backup: {', '.join(without_backup)} of cluster {cluster.hex()}")
+
+
+def _check_history(reader: ArchiveReader, backup: _Kept) -> None:
+    """Refuse a backup whose last entry differs from the archive's.  Copied data directories share a cluster id."""
+    index = backup.snapshot.index
+    with suppress(ArchiveError):  # One node's archive may well have a gap there.
+        entry = next(reader.entries(backup.cluster, backup.group, after=index - 1), None)
+        if entry is not None and entry.checksum != backup.snapshot.checksum:
+            raise InvalidArgument(
+                f"{backup.file} is of another history than the archive: they differ in entry {index} of group "
+                f"{backup.group!r}; nothing was deleted"
+            )
+
+
+def _prune(reader: ArchiveReader, cluster: bytes, group: str, before: int) -> dict[str, Any]:
+    """Delete a group's files that end before an index, and return its row of the report."""
+    # The backup's own last entry stays: it shows that the archive of an idle group reaches the backup.
+    obsolete = [file for file in reader.files(cluster, group) if file.last < before]
+    count = total_bytes = 0
+    for file in sorted(obsolete, key=lambda file: file.last):  # In this order, an interruption leaves no gap.
+        with os_errors(file.path, "deleted"), suppress(FileNotFoundError):  # Another host may prune, too.
+            size = os.lstat(file.path).st_size
+            os.unlink(file.path)
+            count += 1
+            total_bytes += size
+    return {"cluster": cluster.hex(), "group": group, "before": before, "files": count, "bytes": total_bytes}

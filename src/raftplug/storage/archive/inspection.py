@@ -1,0 +1,52 @@
+"""Reads an archive for a person, who wants to see all that is left of it.  A replay stops at the first fault."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+
+from raftplug.storage.archive.files import ArchiveError, read_file
+from raftplug.storage.archive.reader import ArchivedEntry, ArchiveReader
+
+
+def holds_archive(path: str | os.PathLike[str]) -> bool:
+    """Tell an archive from a data directory.  Raises ArchiveError if a cluster's folder in it is unreadable."""
+    return os.access(path, os.R_OK | os.X_OK) and bool(ArchiveReader([path]).clusters())
+
+
+def readable_entries(
+    reader: ArchiveReader, cluster: bytes, group: str, indexes: range, on_error: Callable[[ArchiveError], None]
+) -> Iterator[ArchivedEntry]:
+    """Yield the entries with these indexes.  Report each gap or unusable part, and go on with the next file."""
+    starts = (file.first for file in reader.files(cluster, group))
+    index = indexes.start
+    while index < indexes.stop:
+        try:
+            for entry in reader.entries(cluster, group, after=index - 1):
+                yield entry
+                index += 1
+                if index == indexes.stop:
+                    break
+            return
+        except ArchiveError as error:
+            on_error(error)
+            index = next((start for start in starts if start > index), indexes.stop)
+
+
+def older_up_to(reader: ArchiveReader, cluster: bytes, group: str, time_us: int) -> int:
+    """Return an index up to which the entries are older than a time, without decoding them.
+
+    A binary search would read less, but clocks may step back, and a node that catches up stamps old entries late.
+    """
+    index = 0
+    for file in reader.files(cluster, group):
+        try:
+            stamps = read_file(file).stamps
+        except ArchiveError:
+            continue  # It matters only if no later file is old enough, and then the reader meets it.
+        if any(stamp_us >= time_us for _, stamp_us, _ in stamps):
+            _, first_us, _ = stamps[0]
+            # A gap before this file may hide newer entries only if the file has no older one.
+            return file.first - 1 if first_us < time_us else min(index, file.first - 1)
+        index = max(index, file.last)
+    return index
