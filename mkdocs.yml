@@ -53,6 +53,8 @@ nav:
       - failover.md
       - groups.md
       - backup.md
+      - archive.md
+      - after-a-mistake.md
       - damage.md
       - recovery.md
       - upgrading.md

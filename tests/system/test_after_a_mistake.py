@@ -1,0 +1,198 @@
+"""The commands of the page "After a mistake", as a shell runs them, beside a production that keeps its later writes."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from datetime import datetime
+
+import pytest
+from raftplug_kv import KV
+
+from raftplug import Client
+from raftplug.testing import Process
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.manual import section
+from support.processes import PATIENCE_S, PEERS, installed, invoke, succeeded
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.every_commit]
+
+PAGE = "after-a-mistake.md"
+KEY = "ab" * 32
+CONFIGURATION = """
+[raftplug]
+cluster = "prod"
+peers = ["n1", "n2", "n3"]
+bootstrap = true
+data_dir = "${id}"
+redis_file = "redis.url"
+key_file = "cluster.key"
+groups = {kv = "kv", shop = "sqlite", wallets = "wallets"}
+"""
+WALLETS = """
+import raftplug
+
+class Wallet(raftplug.Replicated):
+    def __init__(self):
+        self.balance = 0
+
+    @raftplug.replicated
+    def credit(self, amount):
+        self.balance += amount
+
+    @raftplug.replicated
+    def debit(self, amount):
+        self.balance -= amount
+
+@raftplug.hookimpl
+def raftplug_state_machines():
+    return {"wallets": raftplug.keyed(Wallet)}
+"""
+
+
+class Production(ExitStack):
+    """Three nodes that share an archive, and an operator's shell."""
+
+    def __init__(self, root, url):
+        super().__init__()
+        self.root = root
+        self.url = url
+        self.archive = str(root / "archive")
+        self.good = installed(root / "good", "wallets", WALLETS)
+        self.bad = installed(root / "bad", "wallets", WALLETS.replace("-= amount", "-= 2 * amount"))
+        self.config = {"RAFTPLUG_CONFIG": str(root / "raftplug.toml")}
+        self.nodes = []
+        (root / "raftplug.toml").write_text(f"{CONFIGURATION}archive_dir = '{self.archive}'")
+        (root / "redis.url").write_text(url)
+        (root / "cluster.key").write_text(KEY)
+        (past,) = re.findall(r"(?s)```toml\n(.*?)```", section(PAGE, "A dropped table"))
+        (root / "past.toml").write_text(past.replace("/etc/raftplug", str(root)))
+
+    def deploy(self, code):
+        for node in self.nodes:
+            assert node.end(signal.SIGTERM) == 0
+        self.nodes = [Process(self.root / "logs", "node", "--id", id, PYTHONPATH=code, **self.config) for id in PEERS]
+        for node in self.nodes:
+            self.callback(node.end)
+        for node in self.nodes:
+            node.wait_for_line(": node of ")
+
+    def client(self, group):
+        return self.enter_context(Client(self.url, group, key=KEY))
+
+    def run(self, *words):
+        return succeeded(invoke(*words, **self.config)).stdout
+
+    def back_up(self):
+        self.run("backup", str(self.root / "night.backup"), "--force")
+
+    def archived(self, group, text):
+        """Wait for the entry with a text, and return its index."""
+        self.run("snapshot", "--group", group)  # It saves waiting for the archive's timer.
+        pattern = rf"(?m)^ *(\d+) .*{re.escape(text)}"
+        return wait_until(lambda: re.search(pattern, invoke("log", self.archive, "--group", group).stdout), text)[1]
+
+    def follow(self, title, actual):
+        """Run a section's commands, with `actual` in place of the page's words, and compare their output."""
+        text = "".join(re.findall(r"(?s)```console\n(.*?)```", section(PAGE, title))).replace("\\\n", "")
+        actual = {**actual, "/var/lib/raftplug/archive": shlex.quote(self.archive)}
+        actual["raftplug "] = f"{shlex.quote(sys.executable)} -m raftplug "
+        script = "\n".join(re.findall(r"(?m)^\$ (.*)", text))
+        printed = self._shell(re.sub("|".join(actual), lambda word: actual[word[0]], script))
+        for line in re.findall(r"(?m)^[^$].*", text):
+            without_place = re.sub(r"^ *\d+  2026\S+", "…", line)
+            assert re.search(re.escape(without_place).replace("…", ".*"), printed), printed
+        assert [node.process.poll() for node in self.nodes] == [None] * 3
+        assert len(os.listdir(self.archive)) == 1, "the copy has written to production's archive"
+        assert not (self.root / "past").exists()
+
+    def _shell(self, script):
+        environment = {**os.environ, **self.config, "PYTHONPATH": self.good}
+        with open(self.root / "shell.out", "w+") as out:
+            command = ["bash", "-e", "-o", "pipefail", "-c", script]
+            shell = subprocess.Popen(command, cwd=self.root, env=environment, stdout=out, process_group=0)
+            try:
+                assert shell.wait(4 * PATIENCE_S) == 0
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(shell.pid, signal.SIGKILL)
+            out.seek(0)
+            return out.read()
+
+
+@pytest.fixture(scope="module")
+def production(tmp_path_factory):
+    pytest.importorskip("raftplug_sqlite")
+    with EmbeddedServer() as server, Production(tmp_path_factory.mktemp("production"), server.url) as production:
+        production.deploy(production.good)
+        production.back_up()
+        production.archived("kv", "")
+        yield production
+
+
+def now():
+    return datetime.now().astimezone().isoformat()
+
+
+def test_a_deleted_prefix_comes_back_and_a_newer_value_stays(production):
+    kv = KV(production.client("kv"), PATIENCE_S)
+    kv.put(b"cfg/color", b"blue")
+    kv.put(b"cfg/size", b"large")
+    production.run("kv", "del", "cfg/", "--all", "--group", "kv")
+    kv.put(b"cfg/size", b"small")
+    production.follow("A deleted prefix", {"kv watch": "kv watch --count 5"})  # In place of Ctrl-C.
+    assert {each.key: each.value for each in kv.scan()} == {b"cfg/color": b"blue", b"cfg/size": b"small"}
+
+    kv.compact(3)
+    (status,) = re.findall(r"`raftplug (read .*?)`", section(PAGE, "A deleted prefix"))
+    assert '"compacted": 3' in production.run(*shlex.split(status))
+
+
+def test_a_dropped_table_comes_back_and_later_rows_of_others_stay(production):
+    def sql(*statements):
+        return production.run("sql", "--group", "shop", *statements).split()
+
+    sql("CREATE TABLE orders (item)", "CREATE TABLE visits (page)", "INSERT INTO orders VALUES ('saw')")
+    sql("CREATE INDEX by_item ON orders (item)")
+    production.back_up()
+    sql("INSERT INTO orders VALUES ('axe')")
+    sql("CREATE TRIGGER noted AFTER INSERT ON orders BEGIN INSERT INTO visits VALUES ('order'); END")
+    since = now()
+    sql("DROP TABLE orders")
+    sql("INSERT INTO visits VALUES ('later')")
+    production.follow("A dropped table", {"14:00": since, "1207": production.archived("shop", "DROP TABLE")})
+    assert sql("SELECT group_concat(item) FROM (SELECT item FROM orders ORDER BY 1)")[-1] == "axe,saw"
+    assert sql("SELECT group_concat(page) FROM visits")[-1] == "later"
+    assert {"by_item", "noted"} < set(sql("SELECT name FROM sqlite_master"))
+
+
+def test_a_doubled_debit_is_found_and_corrected(production):
+    client = production.client("wallets")
+
+    def call(key, *call):
+        client.propose({"key": key, "call": list(call)}, PATIENCE_S)
+
+    call("alice", "credit", 120)
+    production.back_up()
+    call("alice", "debit", 20)
+    call("bob", "credit", 50)
+    deployed = now()
+    production.deploy(production.bad)
+    call("alice", "debit", 10)
+    production.deploy(production.good)
+    call("alice", "credit", 5)
+    call("bob", "credit", 7)
+    production.archived("wallets", '["credit", 7]')
+    production.follow("A bad deployment", {"14:30": deployed})
+    assert re.findall(r"\d+", production.run("objects", "export", "--group", "wallets")) == ["95", "57"]
+
+
+def test_an_erasure_says_that_it_has_left_the_archive(production):
+    done = succeeded(invoke("snapshot", "--group", "wallets", "--erase", "carol", "--json", **production.config))
+    assert "the archive was not erased" in done.stderr
+    assert all(f"{production.archive} on {id}" in done.stderr for id in PEERS)
+    assert done.stdout.count(production.archive) == 3
