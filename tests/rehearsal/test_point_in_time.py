@@ -1,0 +1,368 @@
+"""`raftplug restore --archive`; `tests/proof/past_states.py` searches it with the plugins, among faults."""
+
+import json
+import os
+import random
+import shutil
+import sys
+import time
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import Settings
+from raftplug._machine.fingerprint import code_of
+from raftplug._machine.machine_factory import for_node
+from raftplug._util.points import microseconds, parse_point, shown_time
+from raftplug.cli import main
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.storage.archive.files import Contents, Source, write_file
+from raftplug.storage.archive.reader import ArchiveReader
+from support.deployment import IDS, Deployment, Ledger
+from support.edited_wallets import class_in, migrate, wallet
+from support.fragile import Fragile
+from support.replays import back_up, restore, started
+
+pytestmark = pytest.mark.sim
+ACCEPT = {"RAFTPLUG_ACCEPT_CHANGED_OUTCOMES": "true"}
+
+
+class Site(Deployment):
+    """Nodes with one archive and one backup."""
+
+    def __init__(self, root, groups=None, ids=("n1",), seed=0):
+        self.archive, self.backup = root / "archive", root / "all.backup"
+        self.settings = {"archive_dir": str(self.archive), "min_free_disk_bytes": 0}
+        super().__init__(root, groups, seed=seed, peers=ids, settings=Settings(**self.settings))
+
+    def begin(self, first):
+        self.start(*self.file["peers"])
+        for group in self.file["groups"]:
+            self.client(group).propose(first)
+        self.sleep(1)
+        self.base = back_up(self, self.backup, self.file["groups"])["a"]
+
+    def write(self, *transitions):
+        for each in transitions:
+            self.client().propose(each, 60)
+        self.sleep(1)
+
+    def end(self):
+        self.forget_clients()
+        self.stop()
+        reader = ArchiveReader([self.archive])
+        (self.cluster,) = reader.clusters()
+        self.entries = list(reader.entries(self.cluster, "a"))
+
+    def entry(self, text):
+        return next(each for each in self.entries if text.encode() in each.payload)
+
+    def rearchive(self, source=Source.LEADER):
+        """Give each entry a file of its own, and return their paths by index."""
+        shutil.rmtree(self.archive)
+        paths, checksum = {}, 0
+        for each in self.entries:
+            contents = Contents(each.index, each.index, checksum, each.data, [(each.index, each.time_us, source)])
+            paths[each.index] = write_file(self.archive, self.cluster, "a", "00", contents).path
+            checksum = each.checksum
+        return paths
+
+    def restore(self, *arguments, machine="Ledger", name="past", **more):
+        machine = machine if ":" in machine else f"{__name__}:{machine}"
+        return restore(self, name, self.backup, "--archive", self.archive, "--machine", machine, *arguments, **more)
+
+    def refusal(self, *arguments, **more):
+        before = sorted(self.root.rglob("*"))
+        result = self.restore(*arguments, **more)
+        assert result.exit_code and len(result.stderr.splitlines()) == 1, result.output
+        assert sorted(self.root.rglob("*")) == before
+        return result.stderr
+
+    def state(self, result, query=None, name="past"):
+        assert result.exit_code == 0, result.output
+        with started(self, name, self.file["groups"]) as node:
+            return node.read(query)
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path) as site:
+        site.begin("one")
+        site.write("two", "three")
+        site.write("four")
+        site.end()
+        yield site
+
+
+def test_a_restore_ends_before_an_index_or_a_time_or_at_the_end(site):
+    points = {
+        1: ["--before", site.base + 1],
+        2: ["--before", site.entry("three").index],
+        3: ["--before", shown_time(site.entry("four").time_us)],
+        4: [],
+    }
+    for count, point in points.items():
+        result = site.restore(*point, name=f"p{count}")
+        assert site.state(result, name=f"p{count}") == ["one", "two", "three", "four"][:count]
+    assert f"up to entry {site.entries[-1].index} at {shown_time(site.entries[-1].time_us)}" in result.stdout
+
+
+def test_a_point_that_is_not_covered_is_refused(site):
+    last = site.entries[-1]
+    for point in (0, site.base, shown_time(site.entry("one").time_us)):
+        assert "before the backup" in site.refusal("--before", point, name="new/past")
+    for point in (last.index + 2, shown_time(last.time_us + 1)):
+        assert "beyond the archive's end" in site.refusal("--before", point)
+    assert "not a time" in site.refusal("--before", "")
+    assert "already exists" in site.refusal("--save", site.backup)
+    assert "add --archive" in restore(site, "past", site.backup, "--before", last.index).stderr
+    site.rearchive(Source.LATE)
+    assert "without its exact time" in site.refusal("--before", shown_time(site.entry("four").time_us))
+
+
+def test_a_faulty_archive_is_refused_unless_the_fault_is_beyond_the_point(site):
+    index = site.entry("four").index
+    path = site.rearchive()[index]
+    os.truncate(path, os.path.getsize(path) - 1)
+    assert path in site.refusal()
+    os.unlink(path)
+    assert "gap" in site.refusal("--save", site.root / "saved")
+    assert site.state(site.restore("--before", index)) == ["one", "two", "three"]
+    (site.archive / site.cluster.hex()).rename(site.archive / ("0" * 32))
+    assert "another cluster" in site.refusal(name="other")
+
+
+class Salted(Ledger):
+    """Its snapshots of one state differ."""
+
+    def create_snapshot(self, index, term):
+        return raftplug.Snapshot(index, term, [random.random(), *self.items])
+
+    def set_snapshot(self, snapshot):
+        self.items = snapshot.data[1:]
+
+
+def test_hosts_that_replay_or_take_the_saved_backup_form_one_cluster(tmp_path):
+    with Site(tmp_path, {"a": Salted, "idle": Salted}, IDS) as site:
+        site.begin("one")
+        site.write("two")
+        site.write("mistake")
+        site.end()
+        for id in IDS:
+            shutil.rmtree(tmp_path / id)
+        assert "its own indexes" in site.refusal("--before", site.entry("mistake").index)
+        point = "--before", shown_time(site.entry("mistake").time_us), "--json"
+        peers = ",".join(IDS)
+        results = [
+            site.restore(*point, "--save", tmp_path / "saved", machine="Salted", name="n1", id="n1", peers=peers),
+            site.restore(*point, machine="Salted", name="n2", id="n2", peers=peers),
+            restore(site, "n3", tmp_path / "saved", "--json", id="n3", peers=peers),
+        ]
+        (cluster,) = {json.loads(each.stdout)["cluster"] for each in results}
+        further = site.restore("--json", machine="Salted", id="n1", peers=peers)
+        assert json.loads(further.stdout)["cluster"] != cluster
+        site.start()
+        site.write("three")
+        assert [node.read(None) for node in site.nodes.values()] == [["one", "two", "three"]] * 3
+
+
+class Tokens(raftplug.Replicated):
+    @raftplug.replicated
+    def take(self, note):
+        return raftplug.logged.serial()
+
+
+def test_fencing_tokens_stay_above_those_after_the_point(tmp_path):
+    with Site(tmp_path, {"a": Tokens}) as site:
+        site.begin(["take", "one"])
+        site.write(["take", "two"], ["take", "mistake"])
+        highest = max(site.client().propose_many([["take", ""]] * 100))
+        site.end()
+        assert site.restore("--before", site.entry("mistake").index, machine="Tokens").exit_code == 0
+        with started(site, "past", {"a": Tokens}) as node:
+            assert node.propose(["take", ""]).result(10) > highest
+
+
+CENTS = {"version": 2, "deposit": "self.balance += 100 * amount", "more": migrate("self.balance *= 100")}
+EDITS = [
+    [wallet(), wallet(deposit="self.balance += 2 * amount"), wallet()],
+    [wallet(), wallet(**CENTS)],
+    [wallet(), wallet(init="self.balance = 0; self.fee = 1", deposit="self.balance += amount - self.fee")],
+]
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("seed", range(12))
+def test_across_edits_the_replay_names_each_code_and_goes_on_with_it(tmp_path, seed):
+    draw = random.Random(seed)
+    sources, is_keyed, ids = EDITS[seed % 3], seed % 2, IDS[:1] if seed % 5 == 4 else IDS
+    labels = {code_of(class_in(source)()).label: source for source in sources}
+    balances = []  # Each a time, and the balance then.
+
+    def install(source):
+        kind = class_in(source)
+        sys.modules["edited_wallet"].machine = factory = raftplug.keyed(kind) if is_keyed else kind
+        return {"a": lambda: for_node(factory)}
+
+    def call(*words):
+        return {"key": "k", "call": list(words)} if is_keyed else list(words)
+
+    def deposit():
+        site.write(call("deposit", 10))
+        balance = site.client().read(call("read"), 60)
+        balances.append((1000 * site.clock.wall_ms(), balance))
+        site.sleep(0.01)
+
+    def follow_the_errors(name, *point):
+        needed = [draw.choice(sources)]
+        while True:
+            site.file["groups"] = install(needed[-1])
+            result = site.restore(*point, machine="edited_wallet:machine", name=name)
+            if not result.exit_code:
+                assert not (tmp_path / f"{name}.replay").exists()
+                return result, needed
+            named = [source for label, source in labels.items() if f"needs the code {label}" in result.stderr]
+            assert named and len(needed) <= 2 * len(sources) and not (tmp_path / name).exists(), result.output
+            needed += named
+
+    with Site(tmp_path, install(sources[0]), ids, seed) as site:
+        site.begin(call("deposit", 1))
+        deposit()
+        for source in sources[1:]:
+            for id in draw.sample(ids, len(ids)):
+                draw.choice((site.stop, site.kill if len(ids) > 1 else site.stop))(id)
+                site.start(id, groups=install(source))
+                site.sleep(1)
+                deposit()
+        site.end()
+        result, needed = follow_the_errors("past")
+        assert len(needed) > 1 and site.state(result, call("read")) == balances[-1][1]
+        time_us, balance = draw.choice(balances[:-1])
+        result, _ = follow_the_errors("early", "--before", shown_time(time_us))
+        assert site.state(result, call("read"), "early") == balance
+
+
+class Shouting(Ledger):
+    def apply_transition(self, transition):
+        self.items.append(transition.upper())
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+def test_other_code_is_refused_where_nothing_can_show_that_it_has_the_same_state(site, is_sealed):
+    if not is_sealed:
+        del site.entries[site.entries.index(site.entry("two")) + 1 :]
+        site.rearchive()
+    assert f"needs the code {code_of(Ledger()).label}" in site.refusal(machine="Shouting")
+    assert site.state(site.restore())[:2] == ["one", "two"]
+
+
+class Priced(Ledger):
+    def apply_transition(self, transition):
+        self.items.append(os.environ["PRICE"])
+        return self.items[-1]
+
+
+def test_another_environment_changes_no_outcome_unless_that_is_accepted(tmp_path, monkeypatch):
+    monkeypatch.setenv("PRICE", "old")
+    with Site(tmp_path, {"a": Priced}) as site:
+        site.begin("one")
+        site.write("two", "mistake")
+        site.end()
+        monkeypatch.setenv("PRICE", "new")
+        point = "--before", site.entry("mistake").index  # Its seal comes after the point.
+        assert "the same code" in site.refusal(*point, machine="Priced")
+        result = site.restore(*point, machine="Priced", env=ACCEPT)
+        assert "may differ" in result.stderr and site.state(result) == ["old", "new"]
+
+
+def test_outcomes_that_the_group_has_waived_do_not_bind_the_replay(tmp_path, monkeypatch):
+    monkeypatch.setenv("PRICE", "old")
+    with Site(tmp_path, {"a": Priced}) as site:
+        site.begin("one")
+        site.write("two")
+        site.kill("n1")
+        monkeypatch.setenv("PRICE", "new")
+        site.start("n1", settings=Settings(accept_changed_outcomes=True, strict_outcomes=True, **site.settings))
+        site.write("three")
+        state = site.client().read(None)
+        site.end()
+        assert "gave up earlier outcomes" in site.refusal(machine="Priced", env={"PRICE": "old"})
+        assert site.state(site.restore(machine="Priced")) == state == ["old", "new", "new"]
+
+
+class Poisoned(Fragile):
+    poison = "poison"
+
+
+def test_an_entry_that_the_group_has_skipped_is_skipped_again(tmp_path):
+    with Site(tmp_path, {"a": Poisoned}) as site:
+        site.begin("one")
+        site.write("two")
+        index = site.nodes["n1"].status()["applied"] + 1
+        with pytest.raises(RaftplugError):
+            site.client().propose("poison", 1)
+        site.stop()
+        assert CliRunner().invoke(main, ["skip", str(tmp_path / "n1"), "--entry", str(index)]).exit_code == 0
+        site.start("n1")
+        site.write("three")
+        site.end()
+        assert site.state(site.restore(machine="Poisoned")) == ["one", "two", "three"]
+        result = site.restore("--before", index + 1, machine="Poisoned", name="early")
+        assert site.state(result, name="early") == ["one", "two"]
+
+
+class Taxed(Ledger):
+    def __init__(self, options):
+        super().__init__()
+        self.rate = options["rate"]
+
+    def apply_transition(self, transition):
+        self.items.append(self.rate * transition)
+
+
+def test_the_machine_and_its_options_come_from_the_configuration(tmp_path):
+    config = tmp_path / "raftplug.toml"
+    config.write_text(f'[raftplug.groups]\na = {{ machine = "{__name__}:Taxed", options = {{ rate = 3 }} }}\n')
+    with Site(tmp_path, {"a": lambda: Taxed({"rate": 3})}) as site:
+        site.begin(1)
+        site.write(2)
+        site.end()
+        arguments = site, "past", site.backup, "--archive", site.archive
+        assert "--group a=MACHINE" in restore(*arguments).stderr
+        assert site.state(restore(*arguments, "--config", config)) == [3, 6]
+
+
+@pytest.fixture
+def berlin():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+def test_a_time_without_a_zone_is_local_unless_the_clocks_changed_then(berlin):
+    assert shown_time(microseconds(parse_point("2026-07-01 14:05"))) == "2026-07-01T14:05:00.000000+02:00"
+    assert parse_point("2026-10-25T02:30+01:00") == datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
+    assert (parse_point("14:05").hour, parse_point("20260701")) == (14, 20260701)
+    for text in ("2026-10-25T02:30", "2026-03-29T02:30"):
+        with pytest.raises(InvalidArgument, match="ambiguous"):
+            parse_point(text)
+
+
+@given(st.integers(0, 2**52))
+def test_a_shown_time_is_read_back_exactly(time_us):
+    assert microseconds(parse_point(shown_time(time_us))) == time_us
+
+
+@given(st.text() | st.text("0129:-+TZ. ") | st.datetimes().map(str))
+def test_any_text_is_a_point_or_one_error(text):
+    try:
+        point = parse_point(text)
+    except InvalidArgument:
+        return
+    assert point >= 0 if isinstance(point, int) else point.tzinfo

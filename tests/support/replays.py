@@ -1,0 +1,37 @@
+"""Backs up a `Deployment`, and restores it to a point in time with the command."""
+
+import contextlib
+import importlib
+from types import SimpleNamespace
+from unittest import mock
+
+from click.testing import CliRunner
+
+from raftplug import Settings
+from raftplug.cli import main
+from raftplug.client.backup import Archive
+
+
+def back_up(deployment, file, groups="a"):
+    """Make a backup that is dated by the virtual clock, and return each group's index in it."""
+    wall = SimpleNamespace(time_ns=lambda: deployment.clock.wall_ms() * 10**6)
+    module = importlib.import_module("raftplug.client.backup")
+    with mock.patch.object(module, "time", wall), Archive(file, len(groups)) as archive:
+        return {group: deployment.client(group).backup(archive)["index"] for group in groups}
+
+
+def restore(deployment, name, *arguments, id="past", peers="past", env=None):
+    """Run `raftplug restore` for the directory `name`."""
+    words = ["restore", *arguments, "--id", id, "--peers", peers, "--data-dir", deployment.root / name]
+    return CliRunner().invoke(main, list(map(str, words)), env=env, catch_exceptions=False)
+
+
+@contextlib.contextmanager
+def started(deployment, name, groups):
+    """Run the only node of a restored cluster, beside the deployment."""
+    settings = Settings(min_free_disk_bytes=0)
+    node = deployment.launch(
+        "past", name, peers=["past"], groups=groups, settings=settings, **deployment.elsewhere(name)
+    )
+    yield node
+    node.stop()
