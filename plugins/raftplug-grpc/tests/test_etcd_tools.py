@@ -197,7 +197,8 @@ def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
             assert etcd.Range(rpc.RangeRequest(key=b"big")).kvs[0].value == value
             stream.send(create_request={"key": b"a"})
             assert next(each for each in stream if each.created).canceled
-        assert "watches=" in cluster.log() and "watches=" in str(cluster.client.status()["nodes"][0]["problems"])
+        wait_until(lambda: "watches=" in cluster.log(), "the thread that writes the log has the refusal")
+        assert "watches=" in str(cluster.client.status()["nodes"][0]["problems"])
 
 
 @pytest.mark.slow
