@@ -5,7 +5,9 @@ import errno
 import io
 import os
 import shutil
+import tempfile
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -34,8 +36,9 @@ class Counter(StateMachine):
 
 
 @pytest.fixture
-def folder(tmp_path):
-    return tmp_path / "archive"
+def folder():
+    with tempfile.TemporaryDirectory() as parent:  # On the nodes' file system, which `tmp_path` need not be.
+        yield Path(parent, "archive")
 
 
 @pytest.fixture
@@ -80,7 +83,7 @@ def archived(folder):
 
 
 def problems(cluster):
-    codes = (code for node in cluster.nodes.values() for code in node.status()["problem_codes"])
+    codes = (each["code"] for node in cluster.nodes.values() for each in node.status()["problem_details"])
     return {code for code in codes if code.startswith("archive")}
 
 

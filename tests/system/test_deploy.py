@@ -508,6 +508,7 @@ def test_every_alert_fires_on_its_fault_and_none_without(tmp_path):
         'raftplug_problem{code="service_down"}': ("_", "1"),
         'raftplug_problem{code="reload_failed"}': ("_", "1"),
         'raftplug_problem{code="backup_old"}': ("_", "1"),
+        'raftplug_problem{code="archive_failed"}': ("_", "1"),
         'raftplug_problem{code="group_waiting",group="new"}': ("_", "1"),
         'raftplug_has_leader{group="new"}': ("_", "0"),
         "raftplug_leader_changes_total": ("9", "0+1"),
