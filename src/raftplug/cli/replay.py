@@ -57,7 +57,7 @@ def replayed(
             directory,
             stack,
             machine_of=machine_of,
-            accepts_changes=Settings.load().accept_changed_outcomes,
+            accepts_changes=bool(Settings.load().accept_changed_outcomes),
             progress=functools.partial(steady_progress, unit="entries"),
             warn=lambda text: output.note(f"warning: {text}"),
         )
