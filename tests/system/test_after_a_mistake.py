@@ -22,6 +22,7 @@ from support.waiting import wait_until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.every_commit]
 
 PAGE = "after-a-mistake.md"
+GROUPS = ("kv", "shop", "wallets")
 KEY = "ab" * 32
 CONFIGURATION = """
 [raftplug]
@@ -89,6 +90,8 @@ class Production(ExitStack):
 
     def back_up(self):
         self.run("backup", str(self.root / "night.backup"), "--force")
+        pruned = self.run("prune", str(self.root / "night.backup"))
+        assert re.findall(r"(?m)^group (\w+):", pruned) == sorted(GROUPS)
 
     def archived(self, group, text):
         """Wait for the entry with a text, and return its index."""
@@ -129,8 +132,9 @@ def production(tmp_path_factory):
     pytest.importorskip("raftplug_sqlite")
     with EmbeddedServer() as server, Production(tmp_path_factory.mktemp("production"), server.url) as production:
         production.deploy(production.good)
-        production.back_up()
-        production.archived("kv", "")
+        for group in GROUPS:
+            production.client(group).members(PATIENCE_S)
+            production.archived(group, "")
         yield production
 
 

@@ -197,6 +197,14 @@ def test_a_backup_on_standard_input_prunes_the_configured_archive_of_a_node(tmp_
     assert done.exit_code == 0 and listed(tmp_path / "n2")[0] == 11, done.output
 
 
+@pytest.mark.parametrize("is_ambiguous", [False, True])
+def test_a_backup_without_a_cluster_id_is_matched_by_its_checksum(tmp_path, is_ambiguous):
+    ours, _ = History().archive(tmp_path, (1, 10), (11, 40))
+    theirs, _ = (History() if is_ambiguous else History(range(40))).archive(tmp_path, (1, 10), (11, 40), cluster=THEIRS)
+    succeeded(run("prune", History().backup(tmp_path / "backup", 20, cluster=b""), "--archive", tmp_path))
+    assert theirs.exists() and ours.exists() == is_ambiguous
+
+
 def test_nothing_is_pruned_in_doubt(tmp_path):
     history = History()
     files = history.archive(tmp_path, (1, 10), (11, 40))
@@ -204,8 +212,8 @@ def test_nothing_is_pruned_in_doubt(tmp_path):
     damage(damaged := history.backup(tmp_path / "damaged", 20))
     for *backups, code in [
         (good, damaged, 1),
-        (good, history.backup(tmp_path / "early", 2, cluster=b""), 0),
-        (history.backup(tmp_path / "unknown", 30, cluster=b""), 0),
+        (good, History(range(40)).backup(tmp_path / "early", 2, cluster=b""), 0),
+        (History(range(40)).backup(tmp_path / "unknown", 30, cluster=b""), 0),
         (history.backup(tmp_path / "foreign", 30, cluster=THEIRS), 0),
         (History(range(40)).backup(tmp_path / "forked", 30), 2),
         (2,),

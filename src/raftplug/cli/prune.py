@@ -23,7 +23,7 @@ from raftplug.storage.interface import StoredSnapshot
 
 
 class _Kept(NamedTuple):
-    """One group of a kept backup.  `cluster` is empty if the group had not logged its cluster's id yet."""
+    """One group of a kept backup.  `cluster` is empty if it is unknown."""
 
     file: str
     cluster: bytes
@@ -63,7 +63,7 @@ def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None,
     rows = []
     if directories:
         reader = ArchiveReader(directories)
-        kept = [group for file in files for group in _groups_in(file)]
+        kept = [_identified(reader, group) for file in files for group in _groups_in(file)]
         plan = list(_plan(reader, kept))  # Every check comes before the first deletion.
         rows = [_prune(reader, cluster, group, index) for cluster, group, index in plan]
     else:
@@ -81,9 +81,29 @@ def _groups_in(file: str) -> Iterator[_Kept]:
     with ExitStack() as stack, output.progress(f"verify {name}") as progress:
         # A pipe is not copied to the archive's disk, which may be full.
         stream = seekable(source, name, os.path.join(tempfile.gettempdir(), "backup"), stack)
-        for backup in verified(stream, name, progress):
-            cluster = core.Configuration.from_plain(backup.reader().configuration).cluster_id
-            yield _Kept(name, cluster, backup.group, backup.snapshot)
+        backups = verified(stream, name, progress)
+        ids = [core.Configuration.from_plain(backup.reader().configuration).cluster_id for backup in backups]
+    # Only one group of a cluster logs its id.
+    named = set(ids) - {b""}
+    of_file = named.pop() if len(named) == 1 else b""
+    for backup, cluster in zip(backups, ids, strict=True):
+        yield _Kept(name, cluster or of_file, backup.group, backup.snapshot)
+
+
+def _identified(reader: ArchiveReader, backup: _Kept) -> _Kept:
+    """Give a backup that names no cluster the only one whose log it is a part of."""
+    if backup.cluster:
+        return backup
+    matching = [each for each in reader.clusters() if _checksum_at(reader, each, backup) == backup.snapshot.checksum]
+    return backup._replace(cluster=matching[0]) if len(matching) == 1 else backup
+
+
+def _checksum_at(reader: ArchiveReader, cluster: bytes, backup: _Kept) -> int | None:
+    """Return the checksum of a cluster's log at a backup's last entry, if the archive has that entry."""
+    with suppress(ArchiveError):  # One node's archive may well have a gap there.
+        for entry in reader.entries(cluster, backup.group, after=backup.snapshot.index - 1):
+            return entry.checksum
+    return None
 
 
 def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes, str, int]]:
@@ -91,7 +111,7 @@ def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes,
     for cluster in reader.clusters():
         without_backup = []
         for group in reader.groups(cluster):
-            # A backup that names no cluster may be this one's, so it protects files, but cannot release any.
+            # A backup of an unknown cluster may be this one's, so it protects files, but cannot release any.
             candidates = [each for each in kept if each.group == group and each.cluster in (cluster, b"")]
             own = [each for each in candidates if each.cluster]
             for backup in own:
@@ -106,14 +126,11 @@ def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes,
 
 def _check_history(reader: ArchiveReader, backup: _Kept) -> None:
     """Refuse a backup whose last entry differs from the archive's.  Copied data directories share a cluster id."""
-    index = backup.snapshot.index
-    with suppress(ArchiveError):  # One node's archive may well have a gap there.
-        entry = next(reader.entries(backup.cluster, backup.group, after=index - 1), None)
-        if entry is not None and entry.checksum != backup.snapshot.checksum:
-            raise InvalidArgument(
-                f"{backup.file} is of another history than the archive: they differ in entry {index} of group "
-                f"{backup.group!r}; nothing was deleted"
-            )
+    if _checksum_at(reader, backup.cluster, backup) not in (None, backup.snapshot.checksum):
+        raise InvalidArgument(
+            f"{backup.file} is of another history than the archive: they differ in entry {backup.snapshot.index} of "
+            f"group {backup.group!r}; nothing was deleted"
+        )
 
 
 def _prune(reader: ArchiveReader, cluster: bytes, group: str, before: int) -> dict[str, Any]:
