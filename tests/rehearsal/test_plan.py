@@ -17,6 +17,7 @@ from raftplug.classes.evolution import history
 from raftplug.classes.evolution.own_code import OwnCode
 from raftplug.classes.stored.values import Instance, Pairs, Scalar, Secret
 from raftplug.cli import main
+from raftplug.cli.rehearse import _change_lines
 from raftplug.rehearsal.plan import MOST_PATHS, OTHER_PATHS, Plan
 from raftplug.testing import VirtualCluster
 
@@ -138,6 +139,13 @@ def test_a_value_that_is_secret_on_either_side_is_hidden(other):
 )
 def test_a_value_from_which_a_secret_may_be_computed_is_hidden(before, after):
     assert "4711" not in repr(changes(before, after))
+
+
+def test_the_only_changed_field_of_a_dict_is_not_repeated():
+    plan = Plan()
+    plan.compare(None, *(Instance("A", {"d": Pairs([("net", value)])}) for value in (1, 2)))
+    _, example = _change_lines(plan.changes(), is_keyed=False)
+    assert example.strip() == 'e.g. d["net"]: 1 -> 2'
 
 
 def test_a_wiped_secret_shows_as_none():

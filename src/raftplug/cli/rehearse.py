@@ -221,7 +221,8 @@ def _change_lines(plan: list[Change], is_keyed: bool) -> Iterator[str]:
             place += f" of {change.example_key!r}"
         yield f"  {change.kind:8}{change.path}: {count}, {_types_and_sums(change)}"
         yield f"{'':10}e.g. {place}: {_example(change)}"
-        fields = change.fields if isinstance(change, RecordChange) else []
+        # A single field would only repeat the two lines above.
+        fields = change.fields if isinstance(change, RecordChange) and len(change.fields) > 1 else []
         for field in fields[:room]:
             count = _counted(field.values, "value")
             yield f"{'':10}{field.path}: {count}, {_types_and_sums(field)}, e.g. {_example(field)}"

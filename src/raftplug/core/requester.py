@@ -704,6 +704,8 @@ class Requester:
         """End a call without an answer: as unknown, unless it certainly was not executed."""
         if call.kind == _PROPOSE and call.unsettled():
             explained = self._explain()  # The cluster may be gone for good.
+            if not explained and type(call.refusal) is Unavailable:
+                explained = str(call.refusal)  # Why a later attempt was refused.
             text = f"{why}: the transition may have been executed, or may be executed later; check the state"
             unknown = OutcomeUnknown(f"{text} ({explained})" if explained else text)
             self._finish(call, None, refusals.unanswered(unknown, explained), executed=False)

@@ -9,7 +9,7 @@ import raftplug
 from raftplug import Replicated, Settings, logged, replicated
 from raftplug._machine.adapters import driven
 from raftplug.classes.evolution.pending import PendingSteps
-from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
+from raftplug.errors import OutcomeUnknown, QueryFailed, TransitionFailed, Unavailable
 from support.deployment import IDS, Deployment
 from support.fleet import Fleet
 
@@ -222,6 +222,15 @@ def test_a_read_of_a_proxy_outlasts_a_failed_migration(wallets, kind, ids, monke
     wait_async = raftplug.Client.wait_async
     monkeypatch.setattr(raftplug.Client, "wait_async", deploy_during_the_wait)
     assert read(timeout=40) == 100
+
+
+@pytest.mark.slow
+def test_a_call_with_an_unanswered_attempt_names_the_failed_migration(wallets):
+    wallets.roll_out(Broken, "n1", "n2")
+    wallets.call("deposit", 0)
+    wallets.stop("n3")
+    with pytest.raises(OutcomeUnknown, match="rollback.*typo"):
+        wallets.call("deposit", 1, timeout=20)
 
 
 @pytest.mark.slow
