@@ -31,7 +31,7 @@ def unannotated_in(state: EvolvingState, body: Body, examples: Examples) -> set[
     code = state.shaper.code
     found = {argument.title for argument in arguments_in(state) if not can_be_checked(argument.parameter.annotation)}
     for owner, names in _outlines(state, body):
-        kind = code.classes[owner]
+        kind: type = code.classes[owner]
         for name in names:
             text = code.stored_types.texts.get(place_of(owner, name), "Any")
             if _ALLOWS_ANY_VALUE.fullmatch(text):
@@ -48,7 +48,7 @@ def unstored_in(state: EvolvingState, body: Body) -> set[str]:
     code = state.shaper.code
     found = set()
     for owner, names in _outlines(state, body):
-        kind = code.classes[owner]
+        kind: type = code.classes[owner]
         for name in constructed_attributes(kind).union(code.usage.assigned) - names:
             if name in ("version", "types") and issubclass(kind, Replicated):
                 continue  # These describe the class; a method assigns the name in some other object.

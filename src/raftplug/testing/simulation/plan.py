@@ -142,27 +142,26 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     needs_repair = "rotten_follower" in may or "lost_term" in may
     may_be_strict = faults is None and "old_protocol" not in may  # That setting requires protocol 3 of all nodes.
     # With frequent snapshots followers catch up by snapshots, with rare ones by entries.
-    settings = Settings(
-        **{
-            "snapshot_entries": chance.choice((0, 20, 100, 1000)),
-            "keep_entries": chance.choice((0, 5, 50)),
-            "max_append_bytes": chance.choice((200, 65536)),
-            "window_bytes": chance.choice((400, 262144)),
-            "window_appends": chance.choice((2, 128)),
-            "max_pending": chance.choice((10, 100_000)),
-            "quiesce_after_ms": chance.choice((0, 0, 200) if leases else (0, 200, 200)),
-            "lease_ms": 450 if leases else 0,
-            "repair_log": int(needs_repair or random.Random(f"{seed} repair").random() < 0.5),
-            "digest_entries": chance.choice((0, 8, 64)),
-            "snapshot_piece_bytes": chance.choice((60, 500, 65536)),
-            "snapshot_window_bytes": chance.choice((1, 300, 65536)),
-            **limits,
-            "max_uncommitted_bytes": 2_000 if "little_room" in may else 64 << 20,
-            "strict_outcomes": int(may_be_strict and random.Random(f"{seed} strict").random() < 0.15),
-            # No code reproduces what a leader has sealed after a fault changed its state.
-            "accept_changed_outcomes": int("diverge" in may),
-        }
-    )
+    drawn: dict[str, Any] = {
+        "snapshot_entries": chance.choice((0, 20, 100, 1000)),
+        "keep_entries": chance.choice((0, 5, 50)),
+        "max_append_bytes": chance.choice((200, 65536)),
+        "window_bytes": chance.choice((400, 262144)),
+        "window_appends": chance.choice((2, 128)),
+        "max_pending": chance.choice((10, 100_000)),
+        "quiesce_after_ms": chance.choice((0, 0, 200) if leases else (0, 200, 200)),
+        "lease_ms": 450 if leases else 0,
+        "repair_log": int(needs_repair or random.Random(f"{seed} repair").random() < 0.5),
+        "digest_entries": chance.choice((0, 8, 64)),
+        "snapshot_piece_bytes": chance.choice((60, 500, 65536)),
+        "snapshot_window_bytes": chance.choice((1, 300, 65536)),
+        **limits,
+        "max_uncommitted_bytes": 2_000 if "little_room" in may else 64 << 20,
+        "strict_outcomes": int(may_be_strict and random.Random(f"{seed} strict").random() < 0.15),
+        # No code reproduces what a leader has sealed after a fault changed its state.
+        "accept_changed_outcomes": int("diverge" in may),
+    }
+    settings = Settings(**drawn)
     own = random.Random(f"{seed} at rest")
     if faults is None and settings.quiesce_after_ms and own.random() < _REST_SHARE:
         may = may.union(RESTING[: own.choice((1, 2, 2))])

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftplug.testing.simulation.deployments.editions import EDITS, FAILING_UPGRADE, UPGRADE, Kind
 
@@ -111,7 +111,7 @@ class Setup:
     voters: list[str]
     witnesses: list[str]
     learners: list[str]
-    settings: dict[str, int]
+    settings: dict[str, Any]
     calls: tuple[str, ...]
     shows: tuple[str, ...]
     is_bursty: bool
