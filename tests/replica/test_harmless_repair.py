@@ -57,6 +57,20 @@ def test_only_the_files_of_the_first_finding_are_kept(tmp_path, monkeypatch, lim
     assert not files.exist() and os.listdir(tmp_path) == ["group-a"]
 
 
+@cases("is_damaged", [False, True])
+def test_a_file_that_a_start_sets_aside_counts_as_one_repair(tmp_path, is_damaged):
+    with alone(tmp_path, raftplug.keyed(Cart)) as d:
+        d.start("n1")
+        cart = raftplug.objects(Cart, d.client())["a"]
+        cart.add("tea")
+        d.stop()
+        if is_damaged:
+            next(tmp_path.rglob("*.db")).write_bytes(b"a bad header" * 200)
+        d.start("n1").sleep(2)
+        assert cart.count("tea") == 1
+        assert findings(d) == d.nodes["n1"].status()["damage"]["repairs"] == is_damaged
+
+
 @pytest.mark.slow
 def test_an_erasure_is_not_confirmed_while_a_damaged_file_is_kept(tmp_path, monkeypatch):
     with alone(tmp_path, raftplug.keyed(Cart)) as d:

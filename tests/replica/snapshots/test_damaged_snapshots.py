@@ -8,7 +8,6 @@ from raftplug import Settings, Snapshot, codec, core
 from raftplug.errors import Corrupt, StateDamaged
 from raftplug.replica.damage import Damage
 from raftplug.replica.snapshots.activity import WriteActivity
-from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.replica.snapshots.patch_source import PatchSource
 from raftplug.replica.snapshots.snapshots import Snapshots
@@ -68,14 +67,6 @@ def test_a_patch_is_given_up_if_a_later_row_is_damaged():
     context, patch = Mock(settings=Settings(), damage=Damage(GROUP, int)), Mock(is_refused=False)
     PatchSource(context, Mock(), store_of(OLD), Mock(), Mock())._end_step(patch, StateDamaged("a bad row"))
     assert patch.is_refused and context.damage.is_suspected
-
-
-@cases(("discarded", "count"), [("", 0), ("a bad header", 1)])
-def test_a_checkpoint_that_was_discarded_at_the_start_counts_as_repaired_damage(discarded, count):
-    damage, machine = Damage(GROUP, int), Mock(last_checkpoint=lambda: None)
-    machine.store.file.discarded = discarded
-    assert Checkpoints.last(Mock(_context=Mock(damage=damage), _applier=Mock(machine=machine))) is None
-    assert damage.findings == damage.repairs == count
 
 
 @cases("repairing", [0, 5])

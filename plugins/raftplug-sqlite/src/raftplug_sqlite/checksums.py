@@ -84,7 +84,9 @@ class Ledger:
 
 
 def _is_missing(path: Path) -> bool:
-    """Unlike `os.path.exists`, it does not take a forbidden directory for an empty one."""
+    """Whether a file is gone, and not just in a directory that this process may not enter."""
+    if os.path.exists(path):
+        return False
     try:
         path.stat()
     except OSError as error:
