@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -14,11 +15,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import raftplug
-from raftplug import Settings
+from raftplug import Settings, core
 from raftplug._machine.fingerprint import code_of
 from raftplug._machine.machine_factory import for_node
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import main
+from raftplug.client.backup_origin import clusters_of
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.storage.archive.files import Contents, Source, write_file
 from raftplug.storage.archive.reader import ArchiveReader
@@ -130,10 +132,70 @@ def test_a_faulty_archive_is_refused_unless_the_fault_is_beyond_the_point(site):
     os.truncate(path, os.path.getsize(path) - 1)
     assert path in site.refusal()
     os.unlink(path)
+    assert "newer backup" in site.refusal()
     assert "gap" in site.refusal("--save", site.root / "saved")
     assert site.state(site.restore("--before", index)) == ["one", "two", "three"]
     (site.archive / site.cluster.hex()).rename(site.archive / ("0" * 32))
     assert "another cluster" in site.refusal(name="other")
+
+
+@pytest.fixture
+def pair(tmp_path):
+    """Two groups, of which "b" has been quiet since before the last write to "a"."""
+    with Site(tmp_path, {"a": Ledger, "b": Ledger}) as site:
+        site.begin("one")
+        site.client("b").propose("two")
+        site.forget_clients()
+        site.sleep(5)
+        site.write("late")
+        site.end()
+        yield site
+
+
+def test_a_group_without_a_cluster_id_takes_that_of_its_file():
+    def group(path, cluster):
+        backup = Mock(path=path)
+        backup.reader().configuration = core.Configuration(["n1"], cluster_id=cluster).plain()
+        return backup
+
+    ours = b"1" * 16
+    backups = [group("all", b""), group("all", ours), group("other", b"")]
+    assert list(clusters_of(backups, ArchiveReader([])).values()) == [ours, ours, b""]
+
+
+def test_every_group_tells_its_cluster_from_another(pair):
+    ours, theirs = pair.archive / pair.cluster.hex(), pair.archive / ("0" * 32)
+    shutil.copytree(ours, theirs)
+    assert pair.restore().exit_code == 0
+    shutil.rmtree(ours)
+    for group in "ab":
+        assert "is of another cluster" in pair.refusal("--group", group, name="other")
+
+
+def test_a_missing_group_is_refused_until_it_has_an_empty_folder(pair):
+    folder = pair.archive / pair.cluster.hex() / "group-b"
+    shutil.rmtree(folder)
+    assert "lacks group 'b'" in pair.refusal()
+    folder.mkdir()
+    result = pair.restore()
+    assert result.exit_code == 0 and "group b does not reach the backup" in result.stderr
+
+
+@pytest.mark.parametrize("hidden", ["{}.gz", "copy/{}"])
+def test_a_replay_does_not_end_early_at_a_compressed_or_nested_file(site, hidden):
+    path = site.rearchive()[site.entries[-1].index]
+    os.renames(path, site.archive / hidden.format(os.path.relpath(path, site.archive)))
+    result = site.restore()
+    assert result.exit_code == 1 and "goes on after entry" in result.stderr
+    result = site.restore("--before", site.entry("three").index)
+    assert "is not read" in result.stderr and site.state(result) == ["one", "two"]
+
+
+def test_a_quiet_group_is_restored_to_a_time_that_another_group_has_reached(pair):
+    *_, last = ArchiveReader([pair.archive]).entries(pair.cluster, "b")
+    assert f"use --before {last.index + 1};" in pair.refusal("--group", "b", "--before", "2200-01-01")
+    result = pair.restore("--group", "b", "--before", shown_time(pair.entry("late").time_us))
+    assert f"up to entry {last.index} " in result.stdout and "if they were idle: b" in result.stderr
 
 
 class Salted(Ledger):
@@ -348,6 +410,7 @@ def berlin():
 def test_a_time_without_a_zone_is_local_unless_the_clocks_changed_then(berlin):
     assert shown_time(microseconds(parse_point("2026-07-01 14:05"))) == "2026-07-01T14:05:00.000000+02:00"
     assert parse_point("2026-10-25T02:30+01:00") == datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
+    assert parse_point("2026-10-25 02:30:00 UTC") == datetime(2026, 10, 25, 2, 30, tzinfo=UTC)
     assert (parse_point("14:05").hour, parse_point("20260701")) == (14, 20260701)
     for text in ("2026-10-25T02:30", "2026-03-29T02:30"):
         with pytest.raises(InvalidArgument, match="ambiguous"):

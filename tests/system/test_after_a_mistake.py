@@ -16,7 +16,7 @@ from raftplug import Client
 from raftplug.testing import Process
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.manual import section
-from support.processes import PATIENCE_S, PEERS, installed, invoke, succeeded
+from support.processes import PATIENCE_S, PEERS, invoke, path_with, succeeded
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.every_commit]
@@ -32,7 +32,7 @@ bootstrap = true
 data_dir = "${id}"
 redis_file = "redis.url"
 key_file = "cluster.key"
-groups = {kv = "kv", shop = "sqlite", wallets = "wallets"}
+groups = {kv = "kv", shop = "sqlite", wallets = "wallets:Wallets"}
 """
 WALLETS = """
 import raftplug
@@ -49,10 +49,14 @@ class Wallet(raftplug.Replicated):
     def debit(self, amount):
         self.balance -= amount
 
-@raftplug.hookimpl
-def raftplug_state_machines():
-    return {"wallets": raftplug.keyed(Wallet)}
+Wallets = raftplug.keyed(Wallet)
 """
+
+
+def release(directory, source):
+    directory.mkdir()
+    (directory / "wallets.py").write_text(source)
+    return path_with(directory)
 
 
 class Production(ExitStack):
@@ -63,8 +67,8 @@ class Production(ExitStack):
         self.root = root
         self.url = url
         self.archive = str(root / "archive")
-        self.good = installed(root / "good", "wallets", WALLETS)
-        self.bad = installed(root / "bad", "wallets", WALLETS.replace("-= amount", "-= 2 * amount"))
+        self.good = release(root / "good", WALLETS)
+        self.bad = release(root / "bad", WALLETS.replace("-= amount", "-= 2 * amount"))
         self.config = {"RAFTPLUG_CONFIG": str(root / "raftplug.toml")}
         self.nodes = []
         (root / "raftplug.toml").write_text(f"{CONFIGURATION}archive_dir = '{self.archive}'")
@@ -172,6 +176,17 @@ def test_a_dropped_table_comes_back_and_later_rows_of_others_stay(production):
     assert sql("SELECT group_concat(item) FROM (SELECT item FROM orders ORDER BY 1)")[-1] == "axe,saw"
     assert sql("SELECT group_concat(page) FROM visits")[-1] == "later"
     assert {"by_item", "noted"} < set(sql("SELECT name FROM sqlite_master"))
+
+    sql("DELETE FROM orders WHERE item = 'axe'")
+    copy, insert = re.findall(r"`((?:CREATE|INSERT) .*?)`", section(PAGE, "A dropped table"))
+    again = f"{shlex.quote(sys.executable)} -m raftplug sql dump lost.sql --table lost"
+    changes = {
+        "dump orders.sql --table orders": f"'{copy}' --config past.toml --group shop; {again}",
+        "load orders.sql": "load lost.sql",
+    }
+    production.follow("A dropped table", {"14:00": since, "1207": production.archived("shop", "DELETE"), **changes})
+    sql(insert.replace("…", "item = 'axe'"))
+    assert sql("SELECT group_concat(item) FROM (SELECT item FROM orders ORDER BY 1)")[-1] == "axe,saw"
 
 
 def test_a_doubled_debit_is_found_and_corrected(production):

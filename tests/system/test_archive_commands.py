@@ -155,6 +155,7 @@ def test_an_unclear_selection_gets_one_error(tmp_path):
         (theirs, "--since", "noon", "not a time"),
         (theirs, "--since", time_of(4), "--before", time_of(3), "must be earlier"),
         (theirs / "group-g", "--since", time_of(4), "archive_dir"),
+        (theirs / "group-g", "one group's folder"),
     ]:
         done = run("log", *words)
         assert (done.returncode, done.stdout) == (2, "") and reason in done.stderr, done
@@ -170,6 +171,40 @@ def test_verify_reports_each_fault_once_even_if_another_copy_is_good(tmp_path):
     expected = [copy.name, only.name, "21 to 24", "another history"]
     for text, problem in zip(expected, json.loads(done.stdout)["problems"], strict=True):
         assert text in problem
+
+
+def test_verify_says_whether_other_files_cover_a_damaged_one(tmp_path):
+    for path, is_covered in zip(History().archive(tmp_path, (2, 9), (1, 10)), [True, False], strict=True):
+        damage(path)
+        done = run("verify", tmp_path)
+        assert done.returncode == 1 and ("other files have all" in done.stderr) == is_covered
+
+
+def test_compressed_files_and_nested_copies_are_reported(tmp_path):
+    _, newest = History().archive(tmp_path, (1, 10), (11, 20))
+    History().archive(tmp_path / "copy")
+    succeeded(run("verify", tmp_path, tmp_path / "copy"))
+    newest.rename(f"{newest}.gz")
+    for command, code in [("verify", 1), ("log", 0)]:
+        done = run(command, tmp_path)
+        assert done.returncode == code and ".log.gz and 1 more are not read" in done.stderr
+
+
+def test_a_selection_that_begins_before_a_pruned_archive_gets_a_warning(tmp_path):
+    History().archive(tmp_path, (11, 20))
+    for words in [("--since", time_of(5)), ("--since", time_of(5), "--before", time_of(7)), ("--from", 5)]:
+        assert f"begins only with entry 11 at {time_of(11)}" in run("log", tmp_path, *words).stderr
+    for words in [(), ("--since", time_of(12)), ("--from", 11)]:
+        assert not run("log", tmp_path, *words).stderr
+
+
+def test_a_backup_without_a_cluster_id_is_not_continued_by_a_cluster_restored_from_it(tmp_path):
+    History().archive(tmp_path, (21, 40), cluster=THEIRS)
+    backup = History().backup(tmp_path / "backup", 20, cluster=b"")
+    words = "restore", backup, "--archive", tmp_path, "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "n1"
+    assert "another cluster" in run(*words).stderr
+    History().archive(tmp_path, (1, 20))
+    assert "up to entry 20 " in succeeded(run(*words)).stdout
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -227,6 +227,13 @@ def test_a_dump_of_a_revision_outside_the_history_leaves_the_file(shell, tmp_pat
     assert file.read_text() == "earlier"
 
 
+def test_a_dump_of_a_revision_that_never_was_names_the_limit(shell):
+    present = shell.kv.put(b"never", b"")
+    for revision, limit in [(0, ">=1"), (present + 999, f"the current one is {present}")]:
+        done = shell.run("dump", "-", "--revision", str(revision))
+        assert (done.exit_code, done.stdout) == (2, "") and limit in done.stderr, done.stderr
+
+
 def test_exports_of_etcd_and_consul_are_loaded(shell):
     etcd = {"header": {}, "kvs": [{"key": "eC9h", "value": "/w=="}, {"key": "eC9i"}, {"key": "eC9j", "lease": 7}]}
     consul = [{"key": "x/d", "flags": 4, "value": "OA=="}, {"key": "x/e/", "flags": 0, "value": ""}]

@@ -15,6 +15,7 @@ Point = int | datetime
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _INDEX: Final = re.compile(r"[0-9]{1,19}")
 _TIME_OF_DAY: Final = re.compile(r"\d\d:")
+_UTC_NAME: Final = re.compile(r" ?(UTC|GMT)$", re.IGNORECASE)
 # `fromisoformat` alone takes any character after the date, so it would read "2026-03-01+02:00" as two o'clock.
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d($|[Tt ])")
 
@@ -35,7 +36,7 @@ def parse_time(text: str) -> datetime:
     try:
         if not _DATE.match(dated):
             raise ValueError
-        time = datetime.fromisoformat(dated)
+        time = datetime.fromisoformat(_UTC_NAME.sub("Z", dated))
         first, second = (time.replace(fold=fold).astimezone() for fold in (0, 1))
     except (ValueError, OverflowError, OSError):
         forms = "14:05, 2026-03-01T14:05:30 or 2026-03-01T14:05:30+01:00"

@@ -15,7 +15,7 @@ from raftplug.cli import options, output
 from raftplug.core import decode_transition
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.storage.archive.files import ArchiveError, read_file
-from raftplug.storage.archive.inspection import older_up_to, readable_entries
+from raftplug.storage.archive.inspection import about_unread, older_up_to, readable_entries
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveReader
 
 _RECENT_REQUESTS: Final = 100_000  # Among so many, one that was sent again is recognized.
@@ -31,6 +31,8 @@ class ArchivedLog:
 
     def __init__(self, directories: Sequence[Path], group: str) -> None:
         self._reader = ArchiveReader(directories, lambda error: output.note(f"warning: {error}"))
+        if unread := self._reader.unread():
+            output.note(f"warning: {about_unread(unread)}")
         self._cluster = _only_cluster(self._reader)
         groups = self._reader.groups(self._cluster)
         self.group = options.stored_group(group, groups)
@@ -46,11 +48,17 @@ class ArchivedLog:
         """Yield the selected entries.  They end where `raftplug restore --before` would."""
         since_us = None if since is None else microseconds(since)
         before_us = microseconds(before) if isinstance(before, datetime) else None
+        begins_earlier = first < self.first and (first > 1 or since is not None)
         if since_us is not None:
             first = max(first, older_up_to(self._reader, self._cluster, self.group, since_us) + 1)
         end = min(before, self.last + 1) if isinstance(before, int) else self.last + 1
         indexes = range(max(first, self.first), end)
         for entry in readable_entries(self._reader, self._cluster, self.group, indexes, self._report):
+            if begins_earlier and entry.index == self.first and (since_us is None or since_us < entry.time_us):
+                output.note(
+                    f"warning: the archive of group {self.group} begins only with entry {entry.index} at "
+                    f"{shown_time(entry.time_us)}: earlier ones were pruned, or not archived here"
+                )
             if before_us is not None and entry.time_us >= before_us:
                 if entry.is_late:
                     output.note(f"warning: entry {entry.index} has no exact time, and may also precede --before")

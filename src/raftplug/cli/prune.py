@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 import click
 
-from raftplug import core
 from raftplug._base.ids import Id
 from raftplug.cli import options, output
 from raftplug.client.backup import verified
+from raftplug.client.backup_origin import checksum_at, clusters_of
 from raftplug.client.restore import seekable
 from raftplug.errors import InvalidArgument
-from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
+from raftplug.storage.archive.reader import ArchiveReader
 from raftplug.storage.filesystem import os_errors
 from raftplug.storage.interface import StoredSnapshot
 
@@ -63,7 +63,7 @@ def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None,
     rows = []
     if directories:
         reader = ArchiveReader(directories)
-        kept = [_identified(reader, group) for file in files for group in _groups_in(file)]
+        kept = [group for file in files for group in _groups_in(file, reader)]
         plan = list(_plan(reader, kept))  # Every check comes before the first deletion.
         rows = [_prune(reader, cluster, group, index) for cluster, group, index in plan]
     else:
@@ -76,34 +76,14 @@ def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None,
             output.say(line.format_map(row))
 
 
-def _groups_in(file: str) -> Iterator[_Kept]:
+def _groups_in(file: str, reader: ArchiveReader) -> Iterator[_Kept]:
     source, name = (sys.stdin.buffer, "<stdin>") if file == "-" else (file, file)
     with ExitStack() as stack, output.progress(f"verify {name}") as progress:
         # A pipe is not copied to the archive's disk, which may be full.
         stream = seekable(source, name, os.path.join(tempfile.gettempdir(), "backup"), stack)
-        backups = verified(stream, name, progress)
-        ids = [core.Configuration.from_plain(backup.reader().configuration).cluster_id for backup in backups]
-    # Only one group of a cluster logs its id.
-    named = set(ids) - {b""}
-    of_file = named.pop() if len(named) == 1 else b""
-    for backup, cluster in zip(backups, ids, strict=True):
-        yield _Kept(name, cluster or of_file, backup.group, backup.snapshot)
-
-
-def _identified(reader: ArchiveReader, backup: _Kept) -> _Kept:
-    """Give a backup that names no cluster the only one whose log it is a part of."""
-    if backup.cluster:
-        return backup
-    matching = [each for each in reader.clusters() if _checksum_at(reader, each, backup) == backup.snapshot.checksum]
-    return backup._replace(cluster=matching[0]) if len(matching) == 1 else backup
-
-
-def _checksum_at(reader: ArchiveReader, cluster: bytes, backup: _Kept) -> int | None:
-    """Return the checksum of a cluster's log at a backup's last entry, if the archive has that entry."""
-    with suppress(ArchiveError):  # One node's archive may well have a gap there.
-        for entry in reader.entries(cluster, backup.group, after=backup.snapshot.index - 1):
-            return entry.checksum
-    return None
+        clusters = clusters_of(verified(stream, name, progress), reader)
+    for backup, cluster in clusters.items():
+        yield _Kept(name, cluster, backup.group, backup.snapshot)
 
 
 def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes, str, int]]:
@@ -126,7 +106,7 @@ def _plan(reader: ArchiveReader, kept: Sequence[_Kept]) -> Iterator[tuple[bytes,
 
 def _check_history(reader: ArchiveReader, backup: _Kept) -> None:
     """Refuse a backup whose last entry differs from the archive's.  Copied data directories share a cluster id."""
-    if _checksum_at(reader, backup.cluster, backup) not in (None, backup.snapshot.checksum):
+    if checksum_at(reader, backup.cluster, backup.group, backup.snapshot.index) not in (None, backup.snapshot.checksum):
         raise InvalidArgument(
             f"{backup.file} is of another history than the archive: they differ in entry {backup.snapshot.index} of "
             f"group {backup.group!r}; nothing was deleted"

@@ -14,6 +14,7 @@ from raftplug._util.points import Point
 from raftplug.cli import options, output
 from raftplug.cli.rehearse import plugin_of, steady_progress
 from raftplug.client.backup import Backup, File
+from raftplug.client.backup_origin import clusters_of
 from raftplug.client.restore import chosen_groups, open_all
 from raftplug.errors import InvalidArgument
 from raftplug.rehearsal.point_in_time import PROGRESS_SUFFIX, PointInTime
@@ -43,7 +44,9 @@ def replayed(
     archive = ArchiveReader(archives, on_damage=lambda error: damage.setdefault(str(error)))
     with ExitStack() as stack:
         with output.progress("check of the backup") as progress:
-            backups = chosen_groups(open_all(files, directory, stack, progress), list(groups) or None)
+            found = open_all(files, directory, stack, progress)
+        backups = chosen_groups(found, list(groups) or None)
+        clusters = clusters_of(found, archive)
         given = options.machine_options(pairs, next(iter(groups), backups[0].group))
         if unknown := given.keys() - {each.group for each in backups}:
             raise InvalidArgument(f"machine options for unknown group {min(unknown)!r}: name a group that is restored")
@@ -61,7 +64,7 @@ def replayed(
             progress=functools.partial(steady_progress, unit="entries"),
             warn=lambda text: output.note(f"warning: {text}"),
         )
-        run.survey(backups, archive, before)
+        run.survey({each: clusters[each] for each in backups}, archive, before)
         for text in damage:
             output.note(f"warning: {text}; the replay does not need that file")
         with redirect_stdout(sys.stderr):  # A machine may print.

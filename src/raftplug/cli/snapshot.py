@@ -114,7 +114,7 @@ def _show_erasure(
         where = ", ".join("{directory} on {id}".format_map(archive) for archive in archives)
         output.note(
             f"warning: the archive was not erased, and may hold the text: {where}; "
-            "to remove it, delete the group's folder there, and make a new backup"
+            "to remove it, empty the group's folder under each cluster there, and make a new backup"
         )
     if reasons:
         raise Unconfirmed(f"not erased yet: {', and '.join(reasons)}")

@@ -74,21 +74,31 @@ def _report_on(paths: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _of_archives(directories: tuple[str, ...]) -> dict[str, Any]:
+    from raftplug.storage.archive.inspection import about_unread
     from raftplug.storage.archive.reader import ArchiveReader
 
     problems: dict[str, str] = {}
+    losses: list[Exception] = []
 
     def report(error: Exception) -> None:
         # A damaged file is reported a second time, with more words, if it was the only copy.
         finding, _, _ = str(error).partition("; no other file")
         problems[finding] = str(error)
 
+    def report_loss(error: Exception) -> None:
+        losses.append(error)
+        report(error)
+
     reader = ArchiveReader(directories, on_damage=report)
     groups = [
-        _of_archived_group(reader, cluster, group, report)
+        _of_archived_group(reader, cluster, group, report_loss)
         for cluster in reader.clusters()
         for group in reader.groups(cluster)
     ]
+    if not losses:
+        problems = {each: f"{each}; other files have all its entries, so no restore needs it" for each in problems}
+    if unread := reader.unread():
+        problems["unread"] = about_unread(unread)
     return {"archives": list(directories), "groups": groups, "problems": list(problems.values())}
 
 

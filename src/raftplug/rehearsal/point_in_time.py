@@ -28,7 +28,9 @@ from raftplug.rehearsal.replayer import Replayer
 from raftplug.rehearsal.replica import LocalReplica, Machine
 from raftplug.rehearsal.seal_check import NotReproduced
 from raftplug.rehearsal.span import Span
-from raftplug.storage.archive.reader import ArchiveReader
+from raftplug.storage.archive.files import ArchiveFile
+from raftplug.storage.archive.inspection import about_unread, reaches
+from raftplug.storage.archive.reader import ArchiveError, ArchiveReader
 from raftplug.storage.filesystem import missing, os_errors
 from raftplug.storage.snapshot_format import Reader
 
@@ -79,8 +81,8 @@ class PointInTime:
         with suppress(OSError):  # After a full disk, closing repeats the write that failed.
             self._snapshots.close()
 
-    def survey(self, backups: Sequence[Backup], archive: ArchiveReader, before: Point | None) -> None:
-        """Find each group's entries before a point; None is the archive's end.
+    def survey(self, backups: Mapping[Backup, bytes], archive: ArchiveReader, before: Point | None) -> None:
+        """Find each group's entries before a point; None is the archive's end.  `backups` is from `clusters_of`.
 
         Raises:
             InvalidArgument: the backup and the archive do not cover that point.
@@ -91,28 +93,47 @@ class PointInTime:
             raise InvalidArgument(
                 f"each group has its own indexes: choose one of {groups} with --group, or give a time"
             )
-        for number, backup in enumerate(backups):
-            span = Span(archive, backup, os.path.join(self.scratch, f"{number}.seals"))
+        if unread := archive.unread():
+            self._warn(about_unread(unread))
+        for number, (backup, cluster) in enumerate(backups.items()):
+            span = Span(archive, backup, cluster, os.path.join(self.scratch, f"{number}.seals"))
             with self._progress(f"archive of {backup.group}") as progress, os_errors(self.scratch, "written"):
                 span.survey(before, progress)
+            if not span.is_cut and before != span.target + 1:
+                self._check_group_end(span, archive, unread)
             self.spans.append(span)
         if before is not None:
-            self._check_end(before)
+            self._check_end(archive, before)
 
-    def _check_end(self, before: Point) -> None:
+    def _check_group_end(self, span: Span, archive: ArchiveReader, unread: Sequence[ArchiveFile]) -> None:
+        """Look for signs that a group's log went on after the last entry that was read."""
+        group = span.backup.group
+        for file in unread:
+            if (file.cluster, file.group) == (span.cluster, group) and file.last > span.target:
+                raise ArchiveError(f"group {group!r} goes on after entry {span.target}, but {about_unread([file])}")
+        # This is no error: after an erasure, an idle group's folder stays empty.
+        if all(file.last < span.target for file in archive.files(span.cluster, group)):
+            self._warn(f"the archive of group {group} does not reach the backup, so any later writes to it are missing")
+
+    def _check_end(self, archive: ArchiveReader, before: Point) -> None:
         """Refuse a point beyond the archive's end, since the entries up to it may merely be missing."""
         newest = max(self.spans, key=lambda span: span.time_us)
         if isinstance(before, datetime):
             point = shown_time(microseconds(before))
             short = [span for span in self.spans if not span.is_cut]
+            is_reached = len(short) < len(self.spans)
+            # A group that is not restored can show that as well.
+            is_reached = is_reached or reaches(archive, newest.cluster, microseconds(before))
         else:
             point = f"entry {before}"
             short = [span for span in self.spans if span.target < before - 1]
-        if len(short) == len(self.spans):
+            is_reached = not short
+        if not is_reached:
+            remedy = f"use --before {newest.target + 1}" if len(self.spans) == 1 else "omit --before"
             raise InvalidArgument(
                 f"{point} is beyond the archive's end, which is entry {newest.target} of group "
-                f"{newest.backup.group!r} at {shown_time(newest.time_us)}: have running nodes archive their newest "
-                "entries with `raftplug snapshot`, or omit --before to restore up to that end"
+                f"{newest.backup.group!r} at {shown_time(newest.time_us)}: if nothing was written since, {remedy}; "
+                "otherwise have running nodes archive their newest entries with `raftplug snapshot`"
             )
         if short:  # An idle group logs nothing, so it must not keep the others from being restored.
             groups = listed(span.backup.group for span in short)

@@ -20,6 +20,7 @@ from raftplug.client.backup import Backup, Progress
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.replica.agreement.entries import Act, Seal
 from raftplug.replica.skips import SKIP, decision_in
+from raftplug.storage.archive.files import folder_name
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveError, ArchiveReader
 from raftplug.storage.interface import StoredSnapshot
 
@@ -30,6 +31,7 @@ class Span:
     """The entries of one group between a backup and a point.  The attributes are valid after `survey`.
 
     Args:
+        cluster: the id of the backup's cluster; empty if it is unknown.
         seals_path: a scratch file for the SEAL entries, which may be too many for memory.
 
     Attributes:
@@ -40,7 +42,7 @@ class Span:
         waived: the position of the last WAIVE entry that concerns the span; 0 if there is none.
     """
 
-    def __init__(self, archive: ArchiveReader, backup: Backup, seals_path: str) -> None:
+    def __init__(self, archive: ArchiveReader, backup: Backup, cluster: bytes, seals_path: str) -> None:
         self.backup = backup
         self.target = backup.snapshot.index
         self.time_us = 1000 * backup.made_at_ms
@@ -48,30 +50,38 @@ class Span:
         self.is_cut = False
         self.waived = 0
         self._archive = archive
-        self._cluster = self._find_cluster()
+        self.cluster = cluster
         self._seals_path = seals_path
         self._verdicts: dict[int, bytes] = {}
         self._changed = 0  # The last entry up to the target that needs a seal.
         self._sealed = 0
 
-    def _find_cluster(self) -> bytes:
-        cluster: bytes = core.Configuration.from_plain(self.configuration).cluster_id
+    def _refuse_other_archive(self) -> None:
+        cluster, group = self.cluster, self.backup.group
         found = self._archive.clusters()
         if not found:
             raise ArchiveError("the archive is empty: name the nodes' archive_dir, or restore without --archive")
-        if not cluster and len(found) == 1:
-            return found[0]  # The backup is older than the cluster's id.  The entries' checksums still tie them to it.
+        if not cluster:
+            raise ArchiveError(
+                f"the archive may be of another cluster: {self.backup.path} has no cluster id, and no single cluster "
+                f"here has its entry {self.target} of group {group!r}; name the folder of the backup's own cluster, "
+                "or use a newer backup if that entry was pruned"
+            )
         if cluster not in found:
             raise ArchiveError(
                 f"the archive is of another cluster ({', '.join(each.hex() for each in found)}) than "
-                f"{self.backup.path} ({cluster.hex() or 'unknown'}): a restore or a recovery begins a new cluster, so "
+                f"{self.backup.path} ({cluster.hex()}): a restore or a recovery begins a new cluster, so "
                 "use a backup and an archive of the same one"
             )
-        return cluster
+        if group not in self._archive.groups(cluster):
+            raise ArchiveError(
+                f"the archive lacks group {group!r}: add another node's archive; to restore that group as it is in "
+                f"the backup, create the empty folder {cluster.hex()}/{folder_name(group)} in the archive"
+            )
 
     def entries(self, after: StoredSnapshot) -> Iterator[ArchivedEntry]:
         """Yield the entries that follow a snapshot, also beyond the target."""
-        return self._archive.entries(self._cluster, self.backup.group, after.index, after.checksum)
+        return self._archive.entries(self.cluster, self.backup.group, after.index, after.checksum)
 
     def seal_entries(self) -> Iterator[tuple[int, bytes]]:
         """Yield position and payload of the SEAL entries, up to the one that covers the target."""
@@ -87,13 +97,14 @@ class Span:
 
         Raises:
             InvalidArgument: the point is before the backup, or is a time that the archive cannot place.
-            ArchiveError: an entry is missing or damaged.
+            ArchiveError: the archive is of another cluster, or an entry is missing or damaged.
         """
+        self._refuse_other_archive()
         before_index = before if isinstance(before, int) else None
         before_us = microseconds(before) if isinstance(before, datetime) else None
         self._refuse_point_before_backup(before_index, before_us)
         base = self.target
-        end = max((last for _, last in self._archive.ranges(self._cluster, self.backup.group)), default=base)
+        end = max((last for _, last in self._archive.ranges(self.cluster, self.backup.group)), default=base)
         may_be_earlier = before_us is not None  # Whether the excluded entries so far may precede the point after all.
         with open(self._seals_path, "wb") as seals:
             for entry in self.entries(self.backup.snapshot):

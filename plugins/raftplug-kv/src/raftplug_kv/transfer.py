@@ -47,9 +47,9 @@ Advance = Callable[[int], None]
 @click.command("dump")
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @click.argument("name", default="", metavar="[KEY]")
-@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Dump the keys as of this revision.")
+@click.option("--revision", type=click.IntRange(1), metavar="N", help="Dump the keys as of this revision.")
 @request_options(60.0)
-def dump(file: str, name: str, revision: int, target: Target, timeout: float, as_json: bool) -> None:
+def dump(file: str, name: str, revision: int | None, target: Target, timeout: float, as_json: bool) -> None:
     """Write all keys to FILE as JSON lines; - is standard output.
 
     With KEY, only the keys with that prefix. Byte keys are read at one revision. Keys with a lease are omitted, with a
@@ -75,6 +75,8 @@ def dump(file: str, name: str, revision: int, target: Target, timeout: float, as
             others = _without_text_keys(others, omitted)
         present = store.revision()  # Fails at a group with another state machine.
         revision = revision or present
+        if revision > present:
+            raise InvalidArgument(f"{revision} is a future revision: the current one is {present}")
         total = store.count(prefix or ALL, prefix_end(prefix), revision)
         with _progress("dump", total) as advance:
             items = chain(_byte_keys(store, prefix, revision, omitted, advance), others)

@@ -26,6 +26,7 @@ from raftplug._base.constants import HIGHEST
 from raftplug.errors import MalformedMessage
 from raftplug.storage import filesystem
 
+CLUSTER_NAME: Final = re.compile("[0-9a-f]{32}")
 _MAGIC: Final = b"raftplug archive"
 _VERSION: Final = 1
 # Magic, version, cluster id, first and last index, the log's checksum before them, length of the group's name, number
@@ -102,6 +103,15 @@ def files_in(cluster_folder: str, cluster: bytes, group: str) -> list[ArchiveFil
     folder = os.path.join(cluster_folder, folder_name(group))
     matches = filter(None, map(_FILE_NAME.fullmatch, names_in(folder)))
     return [ArchiveFile(os.path.join(folder, name[0]), cluster, group, int(name[1]), int(name[2])) for name in matches]
+
+
+def file_like(path: str) -> ArchiveFile | None:
+    """Return what a path says about a file of an archive, also if that has got a suffix or lies in a nested copy."""
+    *above, folder, name = path.split(os.sep)
+    clusters = list(filter(CLUSTER_NAME.fullmatch, above))
+    if clusters and (group := group_of(folder)) and (match := _FILE_NAME.match(name)):
+        return ArchiveFile(path, bytes.fromhex(clusters[-1]), group, int(match[1]), int(match[2]))
+    return None
 
 
 def write_file(

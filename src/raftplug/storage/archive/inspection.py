@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
-from raftplug.storage.archive.files import ArchiveError, read_file
+from raftplug.errors import InvalidArgument
+from raftplug.storage.archive.files import CLUSTER_NAME, ArchiveError, ArchiveFile, group_of, read_file
 from raftplug.storage.archive.reader import ArchivedEntry, ArchiveReader
 
 
 def holds_archive(path: str | os.PathLike[str]) -> bool:
-    """Tell an archive from a data directory.  Raises ArchiveError if a cluster's folder in it is unreadable."""
+    """Tell an archive from a data directory.
+
+    Raises:
+        ArchiveError: a cluster's folder in it is unreadable.
+        InvalidArgument: it is one group's folder in an archive.
+    """
+    above, name = os.path.split(os.path.abspath(path))
+    if group_of(name) and CLUSTER_NAME.fullmatch(os.path.basename(above)):
+        raise InvalidArgument(f"{os.fspath(path)} is one group's folder: name the nodes' archive_dir, or {above}")
     return os.access(path, os.R_OK | os.X_OK) and bool(ArchiveReader([path]).clusters())
 
 
@@ -50,3 +60,19 @@ def older_up_to(reader: ArchiveReader, cluster: bytes, group: str, time_us: int)
             return file.first - 1 if first_us < time_us else min(index, file.first - 1)
         index = max(index, file.last)
     return index
+
+
+def reaches(reader: ArchiveReader, cluster: bytes, time_us: int) -> bool:
+    """Return whether the last entry of any of a cluster's groups is from a time or later."""
+    for group in reader.groups(cluster):
+        last = max((file.last for file in reader.files(cluster, group)), default=0)
+        with suppress(ArchiveError):
+            if any(entry.time_us >= time_us for entry in reader.entries(cluster, group, after=last - 1)):
+                return True
+    return False
+
+
+def about_unread(files: Sequence[ArchiveFile]) -> str:
+    """Return a message about some files of `ArchiveReader.unread`."""
+    which = f"{files[0].path} and {len(files) - 1:,} more are" if len(files) > 1 else f"{files[0].path} is"
+    return f"{which} not read: unpack compressed files, and name a nested copy as an archive of its own"

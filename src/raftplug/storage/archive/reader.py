@@ -8,17 +8,24 @@ It still reads the others, because only the leader's has the exact time, and bec
 from __future__ import annotations
 
 import os
-import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from raftplug._base.constants import ENTRY_HEADER_BYTES
+from raftplug.storage.archive.files import (
+    CLUSTER_NAME,
+    ArchiveFile,
+    Source,
+    file_like,
+    files_in,
+    group_of,
+    names_in,
+    read_file,
+)
 from raftplug.storage.archive.files import ArchiveError as ArchiveError
-from raftplug.storage.archive.files import ArchiveFile, Source, files_in, group_of, names_in, read_file
 from raftplug.storage.log_blocks import split_block
 
-_CLUSTER_NAME: Final = re.compile("[0-9a-f]{32}")
 _KIND_OFFSET: Final = 16  # In an encoded entry.
 
 
@@ -71,7 +78,7 @@ def _cluster_folders(directory: str | os.PathLike[str]) -> list[tuple[bytes, str
     found = []
     for folder in [path, *(os.path.join(path, name) for name in names_in(path))]:
         name = os.path.basename(folder)
-        if _CLUSTER_NAME.fullmatch(name) and any(map(group_of, names_in(folder))):
+        if CLUSTER_NAME.fullmatch(name) and any(map(group_of, names_in(folder))):
             found.append((bytes.fromhex(name), folder))
     return found
 
@@ -91,9 +98,10 @@ class ArchiveReader:
     ) -> None:
         self._on_damage = on_damage
         self._folders: dict[bytes, set[str]] = {}
-        for directory in directories:
+        self._directories = [os.fspath(directory) for directory in directories]
+        for directory in self._directories:
             if not os.path.isdir(directory):
-                raise ArchiveError(f"{os.fspath(directory)} is not a directory: name the nodes' archive_dir")
+                raise ArchiveError(f"{directory} is not a directory: name the nodes' archive_dir")
             for cluster, folder in _cluster_folders(directory):
                 self._folders.setdefault(cluster, set()).add(folder)
 
@@ -110,6 +118,18 @@ class ArchiveReader:
         """Return a group's files in the order of their first entries, without reading them."""
         found = (file for folder in self._folders.get(cluster, ()) for file in files_in(folder, cluster, group))
         return sorted(found, key=lambda file: (file.first, file.last, file.path))
+
+    def unread(self) -> list[ArchiveFile]:
+        """Return the files that `files` leaves out because they are compressed, or in a nested copy."""
+        folders = {folder for each in self._folders.values() for folder in each}
+        real = {os.path.realpath(folder) for folder in folders}
+        paths: set[str] = set()
+        for top in folders | {os.path.realpath(directory) for directory in self._directories}:
+            for folder, below, names in os.walk(top):
+                below[:] = [name for name in below if not name.startswith(".")]  # Such as a file system's snapshots.
+                is_read = os.path.realpath(os.path.dirname(folder)) in real
+                paths.update(os.path.join(folder, name) for name in names if not (is_read and name.endswith(".log")))
+        return list(filter(None, map(file_like, sorted(paths))))
 
     def ranges(self, cluster: bytes, group: str) -> list[tuple[int, int]]:
         """Return the first and last index of each run of entries without a gap, according to the files' names."""
@@ -189,4 +209,7 @@ def _missing(group: str, first: int, last: int, damage: dict[ArchiveFile, str]) 
     for file, text in damage.items():
         if file.first <= first <= file.last:
             return ArchiveError(f"{text}; no other file has entry {first}: {remedy}")
-    return ArchiveError(f"the archive has a gap: it lacks the entries {first} to {last} of group {group!r}; {remedy}")
+    return ArchiveError(
+        f"the archive has a gap: it lacks the entries {first} to {last} of group {group!r}; {remedy}; if they were "
+        "pruned or lost, a restore needs a newer backup"
+    )
