@@ -229,7 +229,7 @@ def test_a_call_with_an_unanswered_attempt_names_the_failed_migration(wallets):
     wallets.roll_out(Broken, "n1", "n2")
     wallets.call("deposit", 0)
     wallets.stop("n3")
-    with pytest.raises(OutcomeUnknown, match="rollback.*typo"):
+    with pytest.raises(OutcomeUnknown, match=r"rollback.*typo"):
         wallets.call("deposit", 1, timeout=20)
 
 

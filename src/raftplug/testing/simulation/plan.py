@@ -142,7 +142,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     needs_repair = "rotten_follower" in may or "lost_term" in may
     may_be_strict = faults is None and "old_protocol" not in may  # That setting requires protocol 3 of all nodes.
     # With frequent snapshots followers catch up by snapshots, with rare ones by entries.
-    drawn: dict[str, Any] = {
+    values: dict[str, Any] = {
         "snapshot_entries": chance.choice((0, 20, 100, 1000)),
         "keep_entries": chance.choice((0, 5, 50)),
         "max_append_bytes": chance.choice((200, 65536)),
@@ -161,7 +161,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
         # No code reproduces what a leader has sealed after a fault changed its state.
         "accept_changed_outcomes": int("diverge" in may),
     }
-    settings = Settings(**drawn)
+    settings = Settings(**values)
     own = random.Random(f"{seed} at rest")
     if faults is None and settings.quiesce_after_ms and own.random() < _REST_SHARE:
         may = may.union(RESTING[: own.choice((1, 2, 2))])
