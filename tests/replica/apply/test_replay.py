@@ -308,6 +308,12 @@ class Tracking(Adapter):
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
         self.subject.value, self.subject.is_due = codec.decode(b"".join(pieces))
 
+    def guard_migrations(self) -> None:
+        pass
+
+    def awaits_migration(self) -> bool:
+        return False
+
 
 class Quiet:
     """Its transitions return nothing."""
