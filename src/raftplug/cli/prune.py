@@ -54,7 +54,7 @@ def command(files: tuple[str, ...], directories: tuple[str, ...], id: Id | None,
 
     \b
     Example:
-      raftplug prune backups/*.backup --archive /var/lib/raftplug/archive
+      raftplug prune monday.backup tuesday.backup --archive /var/lib/raftplug/archive
     """
     config = options.configuration()
     config.id = id
