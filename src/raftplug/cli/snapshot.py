@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -54,7 +55,7 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
             report = erase(client, texts, timeout)
             nodes = client.status()["nodes"]
         archives = [{"id": row["id"], "directory": row["archive"]["directory"]} for row in nodes if "archive" in row]
-        _show_erasure(report, archives, texts, target.group, as_json)
+        _show_erasure(report, texts, target.group, as_json, archives)
         return
     until = time.monotonic() + timeout
     made: list[dict[str, Any]] = []
@@ -82,7 +83,7 @@ def command(id: Id | None, texts: tuple[str, ...], target: options.Target, timeo
 
 
 def _show_erasure(
-    report: Report, archives: list[dict[str, Any]], texts: tuple[str, ...], group: str, as_json: bool
+    report: Report, texts: tuple[str, ...], group: str, as_json: bool, archives: Sequence[dict[str, Any]] = ()
 ) -> None:
     """Print the result of an erasure, and raise Unconfirmed unless it is complete."""
     unfinished = [str(id) for id, obstacle in report.nodes.items() if obstacle is not None]
