@@ -55,7 +55,7 @@ def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scen
         (42, "reorder the parameters"),
         (130, "drop Price.cents for a property"),
         pytest.param(8, "migrate Price.tax", marks=pytest.mark.slow),
-        pytest.param(54, "drop Line.price", marks=pytest.mark.slow),  # It is a field of a named tuple.
+        pytest.param(326, "drop Line.price", marks=pytest.mark.slow),  # It is a field of a named tuple.
         pytest.param(105, "drop Pocket.coins for a method", marks=pytest.mark.slow),
         pytest.param(104, "for a method, and delete it", marks=pytest.mark.slow),  # Old callers wait for the version.
     ],
