@@ -59,7 +59,7 @@ def dump(file: str, name: str, revision: int | None, target: Target, timeout: fl
     have no history, and are then omitted, with a warning.
 
     \b
-    Examples:
+    Example:
       raftplug kv dump shop.jsonl
       raftplug kv dump lost.jsonl cfg/ --revision 1206
     """
