@@ -94,7 +94,7 @@ def test_the_drill_does_production_no_harm(production, tmp_path, forgotten):
     assert not faults and production.kv.get(b"drilled") is None
     assert [node.process.poll() for node in production.nodes] == [None] * 3
     assert not (tmp_path / "drill").exists()
-    if forgotten in ("nothing", "RAFTPLUG_CLUSTER"):
+    if forgotten in ("nothing", "RAFTPLUG_CLUSTER", "RAFTPLUG_ARCHIVE_DIR"):
         assert done.returncode == 0 and "d1 leads\nblue\n" in done.stdout, done.stderr
     else:
         assert done.returncode != 0 and done.stderr
