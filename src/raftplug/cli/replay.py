@@ -13,12 +13,12 @@ from raftplug._base.settings import Settings
 from raftplug._util.points import Point
 from raftplug.cli import options, output
 from raftplug.cli.rehearse import plugin_of, steady_progress
+from raftplug.cli.replaying.point_in_time import PROGRESS_SUFFIX, PointInTime
+from raftplug.cli.replaying.span import Span
 from raftplug.client.backup import Backup, File
 from raftplug.client.backup_origin import clusters_of
 from raftplug.client.restore import chosen_groups, open_all
 from raftplug.errors import InvalidArgument
-from raftplug.rehearsal.point_in_time import PROGRESS_SUFFIX, PointInTime
-from raftplug.rehearsal.span import Span
 from raftplug.storage.archive.reader import ArchiveReader
 
 

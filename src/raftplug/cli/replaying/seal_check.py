@@ -12,7 +12,7 @@ from raftplug import core
 from raftplug._base.constants import NEVER, SEAL
 from raftplug._machine.fingerprint import STABLE, Code
 from raftplug._machine.identity import Identity
-from raftplug.rehearsal.span import Span
+from raftplug.cli.replaying.span import Span
 from raftplug.replica.agreement.entries import Seal, Sums, are_unequal
 from raftplug.replica.agreement.seals import NO_CODE, Seals
 from raftplug.replica.apply.replay import entries_named

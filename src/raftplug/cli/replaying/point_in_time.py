@@ -20,14 +20,14 @@ from typing import Any, Final
 
 from raftplug._base.ids import listed
 from raftplug._util.points import Point, microseconds, shown_time
+from raftplug.cli.replaying.replayer import Replayer
+from raftplug.cli.replaying.seal_check import NotReproduced
+from raftplug.cli.replaying.span import Span
 from raftplug.client.backup import Backup, Progress, StreamWriter, ignore
 from raftplug.client.new_file import NewFile
 from raftplug.client.restore import open_all
 from raftplug.errors import InvalidArgument, MachineFailed
-from raftplug.rehearsal.replayer import Replayer
 from raftplug.rehearsal.replica import LocalReplica, Machine
-from raftplug.rehearsal.seal_check import NotReproduced
-from raftplug.rehearsal.span import Span
 from raftplug.storage.archive.files import ArchiveFile
 from raftplug.storage.archive.inspection import about_unread, reaches
 from raftplug.storage.archive.reader import ArchiveError, ArchiveReader

@@ -8,11 +8,11 @@ from typing import IO, Final
 
 from raftplug._base.constants import JOB_ENTRIES, NEVER
 from raftplug._machine.fingerprint import STABLE, Code, identity_of
+from raftplug.cli.replaying.seal_check import NotReproduced, SealCheck
+from raftplug.cli.replaying.span import Span
 from raftplug.client.backup import Progress
 from raftplug.errors import MachineFailed
 from raftplug.rehearsal.replica import LocalReplica, explained, write_snapshot
-from raftplug.rehearsal.seal_check import NotReproduced, SealCheck
-from raftplug.rehearsal.span import Span
 from raftplug.replica.apply.replay import entries_named
 from raftplug.replica.apply.results import is_exhausted
 from raftplug.storage import snapshot_format
