@@ -258,7 +258,7 @@ class Config:
             return socket.gethostname().partition(".")[0]
         if reference == "id":
             if option == "id" or (self.id is None and not self.has("id")):
-                raise InvalidArgument(f"${{id}} has no value: give --id or {VARIABLES['id']}")
+                raise InvalidArgument(f"${{id}} has no value: give the node an id, or set {VARIABLES['id']}")
             return str(self.get("id") if self.id is None else self.id)
         name, has_default, default = reference.partition(":-")
         if not (self._environ.get(name) or has_default):
