@@ -1242,8 +1242,9 @@ def test_a_commit_returns_only_after_its_sync(tmp_path: Path, synchronous: str) 
 
 
 @no_threads()  # Else the scheduler decides which commit takes over the next files.
-def test_a_commit_costs_the_same_however_long_the_log_is(real_disk: Disk) -> None:
+def test_a_commit_costs_the_same_however_long_the_log_is(real_disk: Disk, monkeypatch) -> None:
     """Counted, not timed: the functions that are called."""
+    monkeypatch.setattr("raftplug.storage.disk._CHECK_INTERVAL_S", float("inf"))  # The clock chooses which commit pays.
     opened = real_disk.found()
     calls = [0]
 
