@@ -219,6 +219,8 @@ def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> No
     assert not left, f"these import each other in a circle: {sorted(left)}"
 
 
+@pytest.mark.slow
+@pytest.mark.every_commit
 def test_nothing_pickles() -> None:
     for path in SOURCE.rglob("*.py"):
         assert not {"pickle", "marshal", "shelve", "dill"} & {module.split(".")[0] for module in _imports(path)}
