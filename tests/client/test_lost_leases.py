@@ -1,9 +1,12 @@
 """A lease that is lost is logged, and one that its owner has ended is not."""
 
+import pytest
 from raftplug_kv import KV
 from raftplug_queue import Jobs
 
 from raftplug.testing import VirtualCluster
+
+pytestmark = pytest.mark.usefixtures("only_own_losses")
 
 
 def losses(caplog):

@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,21 @@ def _keep_the_log_level():
     level = logger.level
     yield
     logger.setLevel(level)
+
+
+@pytest.fixture
+def only_own_losses(caplog):
+    """Keep out of `caplog` the holds that clients of earlier tests lose meanwhile.  Set it up before the cluster."""
+    gc.collect()  # A client that was dropped loses its holds in the thread that collects it.
+    earlier = set(threading.enumerate()) - {threading.current_thread()}
+
+    def is_own(record):
+        return threading.current_thread() not in earlier or "this process has lost" not in record.getMessage()
+
+    handler = caplog.handler
+    handler.addFilter(is_own)
+    yield
+    handler.removeFilter(is_own)
 
 
 def pytest_addoption(parser):

@@ -11,6 +11,8 @@ from raftplug_primitives import AsyncElection, AsyncLock, Election, Group, Lock
 from raftplug.errors import InvalidArgument
 from support.manual import section
 
+pytestmark = pytest.mark.usefixtures("only_own_losses")
+
 
 def outage(cluster, seconds):
     for node in ("n1", "n2"):
