@@ -21,7 +21,7 @@ _A_HEARTBEAT: Final = 20
 class Notices:
     """Holds back notices, since the next append carries the commit index, too.  The loop's thread calls all of it.
 
-    Only a follower's stale reads wait for them: a linearizable read brings a round of its own.
+    Only a follower's stale reads wait for them: a linearizable read there brings a round of its own.
 
     Args:
         heartbeat_us: a notice waits for a twentieth of it.
