@@ -1,0 +1,30 @@
+"""A snapshot is loaded in whole blocks, whatever the order and the history of its keys."""
+
+import random
+
+import pytest
+from raftplug_kv.store import Store
+
+
+def parts_of(keys, versions):
+    """Each key is written `versions` times, and every third is then deleted."""
+    last = versions + 2
+    deleted = sorted(keys)[::3]
+    yield [last, 0, 2, versions + 1]
+    yield from [sorted(keys)] * versions
+    yield deleted
+    for key in keys:
+        history = [[key * number, 2, 1 + number, number, 0] for number in range(1, versions + 1)]
+        yield [key, *history, *([[b"", 0, last, 0, 0]] if key in deleted else [])]
+
+
+@pytest.mark.parametrize(("count", "versions"), [(1, 1), (340, 1), (341, 2), (1_100, 3), (3, 400)])
+def test_keys_in_any_order_as_release_0_1_1_wrote_them_are_all_found(count, versions):
+    keys = [b"%04d" % number for number in range(count)]
+    store, again = Store(), Store()
+    store.restore(parts_of(random.Random(1).sample(keys, count), versions), [])
+    again.restore(store.raw_snapshot(), [], is_raw=True)
+    for each in (store, again):
+        assert list(each.snapshot()) == list(parts_of(keys, versions))
+        assert [key in each._blocks.find(key).live for key in keys] == [number % 3 > 0 for number in range(count)]
+    assert (store.sum, store.size, store.history) == (again.sum, again.size, again.history)
