@@ -18,6 +18,7 @@ from raftplug.transport.redis.errors import NO_REDIS, Lost, os_text
 READ_BYTES: Final = 1 << 16
 PARTIAL: Final = object()
 """A parser returns it while the reply is not complete."""
+_TLS_RECORD_BYTES: Final = 1 << 14  # The most that one record holds.
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -124,6 +125,34 @@ class Wire:
         if not self.is_plain:
             tls.clear_errors()
         return os_text(error)
+
+    def send_now(self, data: bytearray) -> int:
+        """For the fast path over TLS: send what the socket takes, and return its size.  `read` reports an error."""
+        try:
+            return self._socket.send(data)
+        except _WOULD_BLOCK:
+            pass
+        except OSError as error:
+            self._end_reason = self._handle_error(error)
+        return 0
+
+    def receive_now(self, most: int) -> bytes:
+        """For the fast path over TLS: return up to `most` bytes that have arrived.  `read` reports an error.
+
+        It takes only whole records, because a poll would not see the rest of one that waits in OpenSSL.
+        """
+        data = b""
+        try:
+            while len(data) + _TLS_RECORD_BYTES <= most:
+                record = self._socket.recv(_TLS_RECORD_BYTES)
+                data += record
+                if len(record) < _TLS_RECORD_BYTES:
+                    break  # It ends a write of the server.  The next poll shows whether there is another.
+        except _WOULD_BLOCK:
+            pass
+        except OSError as error:
+            self._end_reason = self._handle_error(error)
+        return data
 
     def feed(self, data: bytes) -> None:
         """Add bytes that the fast path has read from the socket, but not parsed.  `read` returns their replies."""
