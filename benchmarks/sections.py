@@ -507,6 +507,23 @@ def encryption(smoke: bool) -> Section:
     return Section(table(["puts per second", "a signing key", "an encrypting key", "encrypting / signing"], rows))
 
 
+def tls(smoke: bool) -> Section:
+    found = script("tls.py", rounds=1 if smoke else 21)
+    rows = []
+    for call in ("put", "get"):
+        for what, label in {"p50_ms": "median latency", "cpu_us": "CPU time of all processes"}.items():
+            runs = {name: each[what] for name, each in found[call].items()}
+            pairs = [("raftplug_tls", "raftplug"), ("etcd_tls", "etcd"), ("raftplug_tls", "etcd_tls")]
+            rows.append([f"{call}, {label}", *(cell(ratios(runs[a], runs[b]), 2) for a, b in pairs)])
+    return Section(table(["", "raftplug, TLS / none", "etcd, TLS / none", "raftplug / etcd, with TLS"], rows))
+
+
+def restart(smoke: bool) -> Section:
+    found = script("restart.py", **({"scale": 0.01, "rounds": 1} if smoke else {}))["states"]
+    rows = [[state, *(number(spread(runs)[1], 2) for runs in times.values())] for state, times in found.items()]
+    return Section(table(["state", "clean stop, s", "start after it, s", "start after a kill, s"], rows))
+
+
 SECTIONS: dict[str, Callable[[bool], Section]] = {
     "core": cores,
     "e2e": end_to_end,
@@ -527,4 +544,6 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "groups": many_groups,
     "scrub": scrub,
     "encryption": encryption,
+    "tls": tls,
+    "restart": restart,
 }

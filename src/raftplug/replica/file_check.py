@@ -53,6 +53,7 @@ class FileCheck:
     Attributes:
         needs_job: whether `Execution` should call `begin` as soon as the machine is idle.
         is_running: whether the machine's code for the check runs now, so that its files must stay.
+        is_beginning: whether the job of `begin` runs.  A machine may do its whole check in it.
         doubts_finding: takes a scrub's finding, and returns whether it must not cause a rebuild.
         on_intact: called when the files have passed.
     """
@@ -60,6 +61,7 @@ class FileCheck:
     def __init__(self, context: Context, applier: Applier, job: MachineJob, installer: Installer) -> None:
         self.needs_job = False
         self.is_running = False
+        self.is_beginning = False
         self.doubts_finding: Callable[[BaseException], bool] = lambda error: False
         self.on_intact: Callable[[], None] = lambda: None
         self._checks_rebuilt_files = False
@@ -114,6 +116,7 @@ class FileCheck:
 
         self.needs_job = False
         self.is_running = True
+        self.is_beginning = True
         self._job.run(capture, partial(self._end_step, current))
 
     def cancel(self) -> None:
@@ -154,6 +157,7 @@ class FileCheck:
 
     def _end_step(self, current: _Pass, error: BaseException | None) -> None:
         self.is_running = False
+        self.is_beginning = False
         self._context.touch()
         if self._context.replica_status.has(Status.CLOSED):
             return

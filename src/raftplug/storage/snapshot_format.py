@@ -23,10 +23,10 @@ from raftplug._base.constants import HIGHEST
 from raftplug._util.foreign import type_name
 from raftplug.core import Sessions
 from raftplug.errors import MalformedMessage
+from raftplug.storage.interface import CHECKED, Piece, StoredSnapshot
 from raftplug.storage.interface import PLAIN as PLAIN
 from raftplug.storage.interface import STREAM as STREAM
 from raftplug.storage.interface import WITNESS as WITNESS
-from raftplug.storage.interface import Piece, StoredSnapshot
 
 FORMAT: Final = 2
 FORMAT_WITH_PROTOCOL: Final = 3
@@ -206,6 +206,7 @@ class SnapshotBuilder:
 
     Attributes:
         taken: the number of bytes taken from `stream`.
+        checks: the number of its parts that were `CHECKED`.
         ready: pieces for the next write.
         is_complete: whether no piece follows those.
         paused_until: when the next step is due, µs; 0 if it is.
@@ -225,6 +226,7 @@ class SnapshotBuilder:
         self._rest = memoryview(b"")  # Of the last part, which may be much larger than a piece.
         self._ended = False
         self.taken = 0
+        self.checks = 0
         self.ready: list[Piece] = []
         self.is_complete = False
         self.paused_until = 0
@@ -261,6 +263,8 @@ class SnapshotBuilder:
             part = next(self._stream, _END)
             if part is _END:
                 self._ended = True
+            elif part is CHECKED:
+                self.checks += 1
             elif not isinstance(part, bytes | bytearray | memoryview):
                 raise TypeError(f"stream_snapshot must yield bytes, not {type_name(part)}")
             else:

@@ -32,7 +32,7 @@ MUTANTS = (
             ("drain: entries are stored", SHUTDOWN, "Shutdown._has_left", "phase is Phase.DRAINING", "False"),
             ("drain: only committed seals", DEPARTURE, "Departure.step", "self._verifier.drain()", "pass"),
             ("stop: progress does not count", SHUTDOWN, "Shutdown._obstacle", "self._advanced_at", "self._began"),
-            ("stop: a capture is cut off", SHUTDOWN, "_patience_of", "driver.compaction.is_saving()", "False"),
+            ("stop: a capture is cut off", SHUTDOWN, "_patience_of", "_is_in_long_call(driver)", "False"),
         )
     ),
 )

@@ -154,7 +154,9 @@ def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize(("parts", "is_saved"), [([b" "] * 30, True), ((b"" for _ in count()), False)])
+@pytest.mark.parametrize(
+    ("parts", "is_saved"), [([b" "] * 70, True), ([b""] * 30, True), ((b"" for _ in count()), False)]
+)
 def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, parts, is_saved):
     fleet = Fleet(core, Streaming)
     fleet.add(1)
@@ -163,7 +165,52 @@ def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, pa
     began, shutdown = fleet.now, Shutdown(fleet.nodes[fleet.first])
     fleet.until(shutdown.step)
     assert (not shutdown.unsaved) == is_saved
-    assert LIMIT_US < fleet.now - began < (4 if is_saved else 2) * LIMIT_US
+    assert LIMIT_US < fleet.now - began < CAPTURE_US + 2 * LIMIT_US
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize(("size", "is_saved"), [(1 << 20, True), (0, False)])
+def test_a_stop_waits_for_as_long_as_the_check_of_files_advances(core, size, is_saved):
+    class Checked(Streaming):
+        def verify_state_files(self):
+            for _ in range(100 * self.value):
+                fleet.now += CAPTURE_US // 10
+                yield size
+
+    fleet = Fleet(core, Checked)
+    fleet.add(1)
+    shutdown = Shutdown(fleet.nodes[fleet.first])
+    fleet.until(shutdown.step)
+    assert (not shutdown.unsaved) == is_saved
+
+
+def test_a_stop_waits_for_a_scrub_that_checks_all_files_in_one_call(core):
+    class Checked(Streaming):
+        def verify_state_files(self):
+            return []
+
+    def apply(job, done):
+        if fleet.driver("n1").file_check.is_running:
+            waiting.append(lambda: (job(), fleet.nodes["n1"].call(None, done, None)))
+        else:
+            job()
+            done(None)
+
+    fleet, waiting = Fleet(core, Checked), []
+    fleet.start(Checked, *IDS, apply=apply)
+    fleet.add(1)
+    fleet.driver("n1").file_check.scrub(1, lambda _: None)
+    fleet.nodes["n1"].mark_ready(fleet.driver("n1"))
+    fleet.until(lambda: waiting)
+    fleet.nodes = {"n1": fleet.nodes["n1"]}
+    shutdown = Shutdown(fleet.nodes["n1"])
+    for _ in range(30):
+        fleet.now += 1_000_000
+        fleet.run(1)
+        assert not shutdown.step()
+    waiting.pop()()
+    fleet.until(shutdown.step)
+    assert not shutdown.unsaved
 
 
 @pytest.mark.slow_cases

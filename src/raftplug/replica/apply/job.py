@@ -44,9 +44,11 @@ class MachineJob:
     Attributes:
         pace: measures the jobs.
         since: when the present job began, µs; None while there is none.
+        entries_us: the total duration of the jobs that have applied entries.  `Execution` counts it.
     """
 
     since: int | None = cython.declare(object, visibility="readonly")
+    entries_us: int = cython.declare(cython.longlong, visibility="public")
     pace: Pace = cython.declare(Pace, visibility="readonly")
     stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
     _group: Name
@@ -77,6 +79,7 @@ class MachineJob:
         self._name_entry = name_entry
         self.stop = stop
         self.since = None
+        self.entries_us = 0
         self._group = context.group
         self._raft = context.raft
         self._results = context.results

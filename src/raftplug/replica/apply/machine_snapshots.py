@@ -21,7 +21,7 @@ from raftplug._machine.state_machine import Abilities, Snapshot
 from raftplug._util.foreign import short, type_name
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, WrongDirectory
 from raftplug.replica.apply.guard import SNAPSHOT_ADVICE, MachineGuard
-from raftplug.storage.interface import PLAIN, STREAM
+from raftplug.storage.interface import CHECKED, PLAIN, STREAM
 
 if TYPE_CHECKING:
     from raftplug.storage.snapshot_format import Reader
@@ -57,7 +57,7 @@ class MachineSnapshots:
         kind, parts = self._capture_unchecked(index, term)
         # A damaged state must never replace a good snapshot.  A class's adapter checks each row as it copies it.
         if self._abilities.verifies_files and not self._abilities.tracks:
-            pauses = (b"" for _ in self._machine.verify_state_files())
+            pauses = (CHECKED if size else b"" for size in self._machine.verify_state_files())
             parts = chain(pauses, parts)
         return kind, parts
 

@@ -158,6 +158,7 @@ class Pace:
         calls: how many calls of the machine that step had.
         is_pinned: whether it belongs there however fast it is.
         slack_us: how long recent jobs had to wait for a processor; `patience_us` at most.
+        elapsed_us: the duration of the last job, by the clock.
     """
 
     on_thread: bool = cython.declare(cython.bint, visibility="readonly")
@@ -165,6 +166,7 @@ class Pace:
     calls: int = cython.declare(cython.longlong, visibility="readonly")
     is_pinned: bool = cython.declare(cython.bint, visibility="public")
     slack_us: int = cython.declare(cython.longlong, visibility="readonly")
+    elapsed_us: int = cython.declare(cython.longlong, visibility="readonly")
     _clock: Callable[[], int]
     _patience_us: cython.longlong
     _used: Used
@@ -201,6 +203,7 @@ class Pace:
         self.took_ms = 0
         self.calls = 1
         self.slack_us = 0
+        self.elapsed_us = 0
         self._clock = clock
         self._patience_us = patience_us
         self._used = used or (lambda _: (clock(), 0, 0, 0))
@@ -266,6 +269,7 @@ class Pace:
         now: cython.longlong = self._clock()
         self._end_step(now, 1)  # Some jobs, such as the loading of a snapshot, are one call and record no step.
         took = now - self._began
+        self.elapsed_us = took
         self._waited_us = 0
         if took > SLOW_US:
             cpu, waits, held_up_us, overhead_us = self._used(True)

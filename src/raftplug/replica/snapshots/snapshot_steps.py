@@ -3,7 +3,7 @@
 The state machine gives its captured state as an iterator of bytes, and a *step* takes some of them.  Steps compete with
 entries for the interpreter.  An idle group runs them back to back.  A busy group pauses between them, but the snapshot
 must also end before the log has grown much.  So each applied entry adds to a *debt* of snapshot bytes, which cuts the
-pause short and prolongs the next step.
+pause short and prolongs the next step.  Entries that are small but slow prolong it by their time.
 
 A step is a job of the loop's executor, so one that blocks does not hold up heartbeats.  It is not the state machine's
 job: entries are applied meanwhile.  A slow iterator moves to a thread of its own.
@@ -30,6 +30,7 @@ _CATCH_UP_US: Final = 20_000  # The longest that it may take for that.
 _DEBT_FACTOR: Final = 4  # Snapshot bytes per byte of entries: the log grows by a quarter of the snapshot meanwhile.
 # For a state on disk, that growth is stored three times: beside each of two snapshots, and in SQLite's log.
 _DEBT_FACTOR_ON_DISK: Final = 16
+_TIME_DEBT_DIVISOR: Final = 2  # A step runs for at least half as long as the entries before it.
 _PAUSE_ENDING_DEBT: Final = 64 << 10  # So many bytes of debt end a pause early.
 _PAUSE_US: Final = 5_000  # Between two steps while the group is busy.
 _OBJECTS_PAUSE_US: Final = 1_000  # The pause for a state of Python objects, of which a step takes only a few KB.
@@ -57,7 +58,13 @@ class SnapshotSteps:
         self._clock = context.environment.clock
         self._pace = Pace(self._clock, 2 * SLOW_US, context.environment.used)
         self._applied = 0  # The applied index at the beginning of the last step.
+        self._entries_us = 0  # `MachineJob.entries_us` at that moment.
         self._busy_until = 0
+
+    @property
+    def elapsed_us(self) -> int:
+        """The duration of the last step."""
+        return self._pace.elapsed_us
 
     @property
     def is_urgent(self) -> bool:
@@ -76,11 +83,18 @@ class SnapshotSteps:
             return False  # Waiting entries get a job between any two steps.
         return not making.paused_until or self._debt(making, applied) >= _PAUSE_ENDING_DEBT
 
-    def run(self, making: SnapshotBuilder, applied: int, then: Callable[[BaseException | None], None]) -> None:
-        """Run a step, then call `then` in the loop's thread with what the iterator raised, or None."""
+    def run(
+        self, making: SnapshotBuilder, applied: int, then: Callable[[BaseException | None], None], entries_us: int = 0
+    ) -> None:
+        """Run a step, then call `then` in the loop's thread with what the iterator raised, or None.
+
+        `entries_us` is the total time that entries have taken.
+        """
         pace = self._pace
         debt = min(self._debt(making, applied), _CATCH_UP_BYTES)
+        debt_us = 0
         if debt:
+            debt_us = (entries_us - self._entries_us) // _TIME_DEBT_DIVISOR
             self._busy_until = self._raft.now + _BUSY_US
         is_busy = self._raft.now < self._busy_until and not self.is_urgent
         budget_us = short_budget_us(self._context.settings)
@@ -97,7 +111,7 @@ class SnapshotSteps:
             def is_over() -> bool:
                 took_us = pace.did() - began
                 size = making.taken - taken_before
-                if size < debt:
+                if size < debt or (took_us < debt_us and size < _CATCH_UP_BYTES):
                     return bool(took_us >= _CATCH_UP_US)
                 return bool(size >= _STEP_BYTES or took_us >= budget_us)
 
@@ -115,6 +129,7 @@ class SnapshotSteps:
 
         self.is_running = True
         self._applied = applied
+        self._entries_us = entries_us
         self._executor()(step, done)
 
     def _debt(self, making: SnapshotBuilder, applied: int) -> int:
