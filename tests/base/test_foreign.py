@@ -112,6 +112,7 @@ def test_what_is_not_plain_data_is_refused_whatever_its_class_does(number: int) 
         list(codec.encode_in_parts(value))
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(len(ODD)))
 def test_an_odd_exception_of_a_callback_is_logged_and_goes_no_further(
     core: Any, number: int, caplog: pytest.LogCaptureFixture
@@ -133,6 +134,7 @@ def test_an_odd_exception_of_a_callback_is_logged_and_goes_no_further(
     assert len(caplog.records) == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(len(RAISED)))
 def test_a_plugin_is_named_with_what_it_raised_whatever_that_is(number: int) -> None:
     raised = RAISED[number]

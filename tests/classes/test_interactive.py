@@ -128,6 +128,7 @@ def test_a_mock_or_a_profiler_is_no_reload(module):
     assert type(kind()) is kind
 
 
+@pytest.mark.slow
 def test_an_older_proxy_takes_the_members_of_a_redefined_class(module):
     step = module.Step(1)
     with VirtualCluster(raftplug.keyed(module.Counter)) as cluster:

@@ -149,6 +149,7 @@ def archived(directory, target, groups=("a", "b", "c")):
     return target
 
 
+@pytest.mark.slow
 def test_a_stream_of_several_groups_cannot_be_cut_or_changed_anywhere(tmp_path):
     good = archived(tmp_path, Pipe()).getvalue()
     assert [each.group for each in groups_in(Pipe(good), "pipe")] == ["a", "b", "c"]

@@ -167,6 +167,7 @@ def test_an_sql_error_that_is_returned_as_a_value_is_a_failed_span(traces):
         assert traces.failures(cluster) == [(name, "sqlite3.OperationalError") for name in ("execute", "query")]
 
 
+@pytest.mark.slow
 def test_a_refusal_in_an_ordinary_result_is_a_failure_but_an_empty_answer_is_none(traces):
     primitives = pytest.importorskip("raftplug_primitives")
     with VirtualCluster("primitives") as cluster:
@@ -194,6 +195,7 @@ def test_a_span_lasts_until_the_outcome_is_known(traces):
         assert len(traces.take(cluster)) == 2
 
 
+@pytest.mark.slow
 def test_merged_requests_have_the_spans_of_their_callers_and_a_mirror_makes_none(traces):
     kv = pytest.importorskip("raftplug_kv")
 
@@ -235,6 +237,7 @@ def test_the_number_of_names_is_bounded(monkeypatch):
     assert len(names - {None}) == 256
 
 
+@pytest.mark.slow
 def test_a_client_that_is_open_already_follows_the_instrumentor():
     traces, instrumentor, before = Traces(), tracing.RaftplugInstrumentor(), dict(vars(raftplug.Client))
     with VirtualCluster(Vault) as cluster:
@@ -249,6 +252,7 @@ def test_a_client_that_is_open_already_follows_the_instrumentor():
     assert dict(vars(raftplug.Client)) == before
 
 
+@pytest.mark.slow
 def test_the_exception_of_a_signal_reaches_the_caller(traces):
     with VirtualCluster(Vault) as cluster:
         client = cluster.client

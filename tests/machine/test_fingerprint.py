@@ -103,6 +103,7 @@ def test_an_edit_of_reachable_code_changes_the_id(install, number):
     assert code_of(install()).id != code_of(install(str(number), "99")).id
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "edit",
     [
@@ -114,6 +115,7 @@ def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
     assert code_of(install()).id == code_of(install(*edit)).id
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "edit",
     [
@@ -138,6 +140,7 @@ def test_the_data_files_that_another_package_names_count(install, monkeypatch):
     assert [code_of(install(number, "99")).id != first for number in ("41", "42", "43")] == [True, True, False]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "statement",
     [
@@ -266,7 +269,7 @@ def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, nam
     assert code_of(used) == code_of(typed(TYPED, **names)) != code_of(typed(TYPED.replace(str(number), "99"), **names))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [object, raftplug.Replicated, raftplug.StateMachine])
 def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(base):
     def make(step):
@@ -282,11 +285,13 @@ def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(b
     assert code_of(make(1)) == code_of(driven(make(1))) != code_of(make(2))
 
 
+@pytest.mark.slow
 def test_an_object_that_delegates_counts_by_its_function():
     first, second = (types.SimpleNamespace(apply_transition=each) for each in (lambda n: n, lambda n: -n))
     assert code_of(first).id != code_of(second).id
 
 
+@pytest.mark.slow
 def test_the_label_names_the_distribution_or_the_class(install):
     code = code_of(install())
     assert len(code.id) == 8 and code.label == f"the-shop 1.0.32 ({code.id[:4].hex()}), {PYTHON}"
@@ -295,6 +300,7 @@ def test_the_label_names_the_distribution_or_the_class(install):
     assert len(label.encode()) <= 120 and label.endswith(PYTHON) and label.isprintable()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["kv.Machine", "kv.KV", "primitives.machine.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.Machine"],
@@ -322,6 +328,7 @@ def test_code_version_is_in_the_id_and_the_label(install):
     assert len({plain.id, first.id, code_of(shop).id}) == 3 and "[rates 2]" in code_of(shop).label
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("value", [1, ["a"], lambda self: "a", property(lambda self: 1 / 0)])
 def test_unrelated_attributes_of_these_names_declare_nothing(value):
     code = code_of(type("Old", (raftplug.StateMachine,), {"stable_transitions": value, "code_version": value})())

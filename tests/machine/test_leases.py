@@ -40,6 +40,7 @@ IDS = [0, 1, 2, 3, "a", "b", b"a", "1"]
 STEPS = ["grant", "grant", "renew", "renew", "attach", "detach", "revoke", "pass", "pass", "restore"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(5))
 def test_leases_expire_in_order_and_survive_a_snapshot(seed: int) -> None:
     generator = random.Random(seed)

@@ -120,6 +120,7 @@ def test_a_backup_and_a_stop_complete_the_archive(cluster, folder):
     assert archived(folder) == [0, 1]
 
 
+@pytest.mark.slow
 def test_an_entry_that_was_never_committed_is_not_archived(cluster, folder):
     write(cluster, [0])
     leader = cluster.leader()
@@ -137,6 +138,7 @@ def test_an_entry_that_was_never_committed_is_not_archived(cluster, folder):
     assert archived(folder) == [0, 1]
 
 
+@pytest.mark.slow
 def test_a_node_goes_on_archiving_after_it_has_installed_a_snapshot(cluster, folder):
     write(cluster, [0])
     leader = cluster.leader()
@@ -152,6 +154,7 @@ def test_a_node_goes_on_archiving_after_it_has_installed_a_snapshot(cluster, fol
     assert not problems(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="it needs a data directory")
 @pytest.mark.parametrize("action", ["add", "witness"])
 def test_a_new_member_archives_unless_it_is_a_witness(cluster, tmp_path, action):
@@ -170,6 +173,7 @@ def test_a_new_member_archives_unless_it_is_a_witness(cluster, tmp_path, action)
         assert calls(own)[0].is_late
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["full", "hangs"])
 def test_a_broken_archive_stops_nothing_and_catches_up(cluster, folder, how):
     with broken(how):
@@ -183,6 +187,7 @@ def test_a_broken_archive_stops_nothing_and_catches_up(cluster, folder, how):
     assert not problems(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["full", "hangs"])
 @pytest.mark.parametrize("before", [0, 30])
 def test_unarchived_entries_outlast_snapshots_and_restarts(cluster, folder, how, before):
@@ -202,6 +207,7 @@ def test_unarchived_entries_outlast_snapshots_and_restarts(cluster, folder, how,
     assert [entry.is_late for entry in calls(folder)] == [number >= before for number in range(100)]
 
 
+@pytest.mark.slow
 def test_a_full_backlog_bounds_memory_and_log_and_its_gap_is_reported_until_a_backup(cluster, folder, monkeypatch):
     monkeypatch.setattr(archiver, "_BACKLOG_BYTES", 2_000)
     with broken("hangs"):
@@ -219,6 +225,7 @@ def test_a_full_backlog_bounds_memory_and_log_and_its_gap_is_reported_until_a_ba
     cluster.wait_until(lambda: not problems(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="the nodes have no data directory")
 def test_the_archive_leaves_the_end_of_a_shared_disk_to_the_log(cluster, folder, monkeypatch):
     usage = shutil.disk_usage(folder.parent)._replace(total=100 << 30, free=3 << 30)

@@ -41,6 +41,7 @@ def test_requests_do_not_wait_long_for_a_round_that_never_ends(core):
     assert crowd.appended_for(1, count=0) == 1
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(("count", "size"), [(32, 0), (1, 32 << 10)])
 def test_many_or_large_requests_do_not_wait(core, count, size):
     assert Crowd(core).appended_for(1, count, padding=bytes(size)) == count

@@ -128,6 +128,7 @@ def test_a_node_stops_with_its_last_working_group(d):
     assert isinstance(d.until(lambda: d.nodes[id].failure), LocalFailure)
 
 
+@pytest.mark.slow
 def test_a_node_stops_when_it_is_removed_from_its_last_working_group(d):
     id = follower_of(d, "b")
     fail(d, id)
@@ -136,7 +137,7 @@ def test_a_node_stops_when_it_is_removed_from_its_last_working_group(d):
     assert isinstance(failure, MachineFailed) and "disk is gone" in str(failure)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [StorageFailed("the journal"), InvariantViolated("a bug")], ids=type)
 def test_an_error_of_the_journal_or_a_broken_invariant_in_a_job_stops_the_node(d, error):
     node = d.nodes["n1"]
@@ -166,6 +167,7 @@ def test_a_poisoned_entry_of_one_group_is_noted_and_skipped(d, monkeypatch):
     assert d.client().propose(2, 30) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("protocol_2")
 def test_a_changed_outcome_at_replay_stops_only_that_group(d):
     def edited():
@@ -183,6 +185,7 @@ def test_a_changed_outcome_at_replay_stops_only_that_group(d):
         stale(d.nodes[id])
 
 
+@pytest.mark.slow
 def test_a_stored_snapshot_that_does_not_load_refuses_the_start(d):
     def broken():
         machine = Fragile()
@@ -270,6 +273,7 @@ def test_a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_lef
     assert d.until(lambda: stale(d.nodes[id])) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_quiesced_group_replaces_a_leader_that_fails(d):
     id = leader_of(d)
     d.until(lambda: all(node.status()["quiesced"] for node in d.nodes.values()))
@@ -279,6 +283,7 @@ def test_a_quiesced_group_replaces_a_leader_that_fails(d):
     assert any(node.is_leader for other, node in d.nodes.items() if other != id)
 
 
+@pytest.mark.slow
 def test_a_reset_that_raises_is_a_final_failure(d):
     id = follower_of(d)
     machine = machine_of(d.nodes[id])

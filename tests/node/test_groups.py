@@ -222,7 +222,7 @@ def test_a_quiet_group_wakes_on_a_proposal_and_the_others_sleep_on(quiet: World)
     assert all(quiet.driver(id, "g3").machine.value == 4 for id in PEERS)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_read_at_a_quiet_leader_asks_a_quorum(quiet: World) -> None:
     leader = quiet.leader("g2")
     assert leader is not None
@@ -295,7 +295,7 @@ def test_a_follower_that_lags_keeps_its_group_awake_and_one_whose_node_is_lost_d
     quiet.until(lambda: driver.machine.value == 1, 2_000)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something(quiet: World) -> None:
     leader = str(quiet.leader("g0"))
     still = next(id for id in PEERS if id != leader)
@@ -308,7 +308,7 @@ def test_a_quiet_group_wakes_for_a_node_that_stood_still_and_missed_something(qu
     quiet.until(lambda: quiet.driver(still, "g0").machine.value == 1)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
     leader, led = leader_and_led(quiet)
     quiet.cut.update(PEERS)
@@ -316,7 +316,7 @@ def test_a_minority_leader_of_quiet_groups_steps_down(quiet: World) -> None:
     assert not any(quiet.driver(leader, group).raft.role == LEADER for group in led)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_quiet_status_tells_when_the_leaders_node_was_heard(quiet: World) -> None:
     quiet.run(3_000)
     follower = next(id for id in PEERS if id != quiet.leader("g0"))

@@ -180,6 +180,7 @@ def test_arguments_that_cannot_be_are_named(tmp_path: Path, arguments: dict[str,
     assert not (tmp_path / "n1").exists()
 
 
+@pytest.mark.slow
 def test_a_state_machine_without_memory_stops_its_node_and_says_so(
     valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

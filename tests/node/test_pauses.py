@@ -8,6 +8,7 @@ from raftplug._util.threads import run_here
 from support.world import IDS, World
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("place", ["transport", "commit"])
 def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
     world = World(core, settings=Settings(lease_ms=400))

@@ -491,6 +491,7 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
     assert "Traceback" not in node.stderr()
 
 
+@pytest.mark.slow
 def test_a_service_gets_the_first_group_that_it_can_serve(tmp_path):
     class Jobs(Log):
         pass

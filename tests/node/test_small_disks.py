@@ -175,6 +175,7 @@ def test_quiesced_voters_replace_a_full_leader_whose_hand_over_was_lost(tmp_path
         d.client().propose(1, 3)
 
 
+@pytest.mark.slow
 def test_a_joining_node_without_room_for_the_snapshot_is_shown_and_names_the_cause(tmp_path):
     settings = Settings(keep_entries=0)
     with SmallDisks(tmp_path) as disks, Deployment(tmp_path, {"a": Blob}, peers=["n1"], settings=settings) as d:

@@ -253,6 +253,8 @@ def test_the_code_that_a_page_names_is_there(page: str) -> None:
             assert any(owner.search(text) and is_there.search(text) for text in texts), name
 
 
+@pytest.mark.slow
+@pytest.mark.every_commit
 def test_what_serves_earlier_releases_is_plugged_in_at_known_places():
     """The aliases of moved modules do not count: each package's `__init__` installs its own."""
     importers = {

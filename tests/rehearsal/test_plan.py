@@ -200,6 +200,7 @@ def test_a_plan_names_the_class_of_a_container(tmp_path):
     assert "set | frozenset | tuple | deque | list" in rehearse(path, "Containers").stdout
 
 
+@pytest.mark.slow
 def test_a_ring_takes_linear_time_and_few_paths():
     def ring(size, value):
         nodes = [Instance("Node", {"value": value}) for _ in range(size)]

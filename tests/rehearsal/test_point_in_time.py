@@ -163,6 +163,7 @@ def test_a_group_without_a_cluster_id_takes_that_of_its_file():
     assert list(clusters_of(backups, ArchiveReader([])).values()) == [ours, ours, b""]
 
 
+@pytest.mark.slow
 def test_every_group_tells_its_cluster_from_another(pair):
     ours, theirs = pair.archive / pair.cluster.hex(), pair.archive / ("0" * 32)
     shutil.copytree(ours, theirs)
@@ -172,6 +173,7 @@ def test_every_group_tells_its_cluster_from_another(pair):
         assert "is of another cluster" in pair.refusal("--group", group, name="other")
 
 
+@pytest.mark.slow
 def test_a_missing_group_is_refused_until_it_has_an_empty_folder(pair):
     folder = pair.archive / pair.cluster.hex() / "group-b"
     shutil.rmtree(folder)
@@ -181,6 +183,7 @@ def test_a_missing_group_is_refused_until_it_has_an_empty_folder(pair):
     assert result.exit_code == 0 and "group b does not reach the backup" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["{}.gz", "copy/{}"])
 def test_a_replay_does_not_end_early_at_a_compressed_or_nested_file(site, hidden):
     path = site.rearchive()[site.entries[-1].index]
@@ -191,6 +194,7 @@ def test_a_replay_does_not_end_early_at_a_compressed_or_nested_file(site, hidden
     assert "is not read" in result.stderr and site.state(result) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_a_quiet_group_is_restored_to_a_time_that_another_group_has_reached(pair):
     *_, last = ArchiveReader([pair.archive]).entries(pair.cluster, "b")
     assert f"use --before {last.index + 1};" in pair.refusal("--group", "b", "--before", "2200-01-01")
@@ -208,6 +212,7 @@ class Salted(Ledger):
         self.items = snapshot.data[1:]
 
 
+@pytest.mark.slow
 def test_hosts_that_replay_or_take_the_saved_backup_form_one_cluster(tmp_path):
     with Site(tmp_path, {"a": Salted, "idle": Salted}, IDS) as site:
         site.begin("one")
@@ -238,6 +243,7 @@ class Tokens(raftplug.Replicated):
         return raftplug.logged.serial()
 
 
+@pytest.mark.slow
 def test_fencing_tokens_stay_above_those_after_the_point(tmp_path):
     with Site(tmp_path, {"a": Tokens}) as site:
         site.begin(["take", "one"])
@@ -257,7 +263,7 @@ EDITS = [
 ]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_across_edits_the_replay_names_each_code_and_goes_on_with_it(tmp_path, seed):
     draw = random.Random(seed)
@@ -313,6 +319,7 @@ class Shouting(Ledger):
         self.items.append(transition.upper())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [True, False])
 def test_other_code_is_refused_where_nothing_can_show_that_it_has_the_same_state(site, is_sealed):
     if not is_sealed:
@@ -328,6 +335,7 @@ class Priced(Ledger):
         return self.items[-1]
 
 
+@pytest.mark.slow
 def test_another_environment_changes_no_outcome_unless_that_is_accepted(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
@@ -341,6 +349,7 @@ def test_another_environment_changes_no_outcome_unless_that_is_accepted(tmp_path
         assert "may differ" in result.stderr and site.state(result) == ["old", "new"]
 
 
+@pytest.mark.slow
 def test_outcomes_that_the_group_has_waived_do_not_bind_the_replay(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
@@ -360,6 +369,7 @@ class Poisoned(Fragile):
     poison = "poison"
 
 
+@pytest.mark.slow
 def test_an_entry_that_the_group_has_skipped_is_skipped_again(tmp_path):
     with Site(tmp_path, {"a": Poisoned}) as site:
         site.begin("one")
@@ -386,6 +396,7 @@ class Taxed(Ledger):
         self.items.append(self.rate * transition)
 
 
+@pytest.mark.slow
 def test_the_machine_and_its_options_come_from_the_configuration(tmp_path):
     config = tmp_path / "raftplug.toml"
     config.write_text(f'[raftplug.groups]\na = {{ machine = "{__name__}:Taxed", options = {{ rate = 3 }} }}\n')
@@ -417,11 +428,13 @@ def test_a_time_without_a_zone_is_local_unless_the_clocks_changed_then(berlin):
             parse_point(text)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**52))
 def test_a_shown_time_is_read_back_exactly(time_us):
     assert microseconds(parse_point(shown_time(time_us))) == time_us
 
 
+@pytest.mark.slow
 @given(st.text() | st.text("0129:-+TZ. ") | st.datetimes().map(str))
 def test_any_text_is_a_point_or_one_error(text):
     try:

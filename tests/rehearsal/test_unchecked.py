@@ -110,6 +110,7 @@ def rehearse(request, tmp_path_factory):
     return run
 
 
+@pytest.mark.slow_cases
 def test_timers_are_counted_by_method_with_an_example(rehearse):
     text, report = rehearse("Shop")
     counts = {each["method"]: (each["pending"], each["failed"]) for each in report["timers"]}
@@ -125,11 +126,13 @@ def test_an_argument_of_a_timer_that_does_not_fit_is_a_warning(rehearse):
     assert "InCents.release(cents) is annotated as int, which a stored Decimal does not fit" in text
 
 
+@pytest.mark.slow_cases
 def test_a_timer_shows_no_secret(rehearse):
     shown = repr(rehearse("InCents"))
     assert "_log_in(password=" in shown and "hunter2" not in shown and "sesame" not in shown
 
 
+@pytest.mark.slow
 def test_a_replaced_timer_is_a_difference(rehearse):
     text, report = rehearse("Rescheduled")
     count = report["objects"] or 1
@@ -137,6 +140,7 @@ def test_a_replaced_timer_is_a_difference(rehearse):
     assert "no differences" not in text
 
 
+@pytest.mark.slow
 def test_values_without_an_annotation_or_outside_the_state_are_named(rehearse):
     text, report = rehearse("Shop")
     assert list(report["unannotated"]) == ["Card.expire(by)", "Invoice.note", "Shop.history[*]", "Shop.status"]
@@ -144,6 +148,7 @@ def test_values_without_an_annotation_or_outside_the_state_are_named(rehearse):
     assert all(name in text for name in [*report["unannotated"], "Invoice.vat"])
 
 
+@pytest.mark.slow
 def test_each_field_of_a_dict_has_a_line_beside_the_total(rehearse):
     text, report = rehearse("InCents")
     assert 'history[*]["amount"]: 3 values, int -> int, sum 90 -> 0' in text
@@ -152,6 +157,7 @@ def test_each_field_of_a_dict_has_a_line_beside_the_total(rehearse):
     assert [field["after"]["sum"] for field in change["fields"]] == ["0", "3000"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seconds", [0, 60])
 def test_only_a_long_rehearsal_shows_progress_without_a_terminal(rehearse, monkeypatch, seconds):
     monkeypatch.setattr("raftplug.cli.rehearse.monotonic", itertools.count(step=seconds).__next__)
@@ -187,6 +193,7 @@ def test_a_key_that_is_a_secret_in_any_object_is_hidden():
     assert list(found.values()) == [2] and "hunter2" not in repr(found)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
 def test_fields_are_bounded_and_account_for_every_number(seed):
     rng = random.Random(seed)

@@ -144,7 +144,7 @@ def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, mach
         assert world.result(world.read(id, consistency=STALE)) == 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(core: Any) -> None:
     world = Mortal(core, FragileCounter)
     index = world.poison(BAD)
@@ -219,7 +219,7 @@ def test_repaired_code_executes_a_marked_entry_on_a_forgotten_member(core: Any, 
     assert not any(world.driver(id).replay.record.marks for id in IDS)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_only_a_transition_that_this_node_has_not_executed_is_marked(core: Any) -> None:
     world = Mortal(core, Fragile)
     executed = world.raft("n1").log.find(TRANSITION, 1)
@@ -257,7 +257,7 @@ def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(
         assert world.values() == [1, 1, 1]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_status_names_the_entry_from_which_a_machine_does_not_return(core: Any) -> None:
     seen: list[str] = []
 

@@ -354,6 +354,7 @@ def test_the_floor_writes_the_bytes_on_both_sides(
         assert [data.count(b"x" * 41) >= 3 for data in written] == [True, True]
 
 
+@pytest.mark.slow
 def test_the_floor_cleans_up_when_its_owner_is_killed_and_the_server_stays(server, tmp_path):
     code = """
 import os, pathlib, sys

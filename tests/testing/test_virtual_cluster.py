@@ -162,6 +162,7 @@ def test_a_waiting_thread_gets_the_lock_of_a_closed_client_after_its_ttl():
         assert waiting.result() and 4 <= cluster.now() - closed_at <= 6.1
 
 
+@pytest.mark.slow
 def test_a_delayed_job_becomes_ready_on_time():
     with VirtualCluster("queue") as cluster:
         jobs = Jobs(cluster.client, "mail")
@@ -227,6 +228,7 @@ def test_a_task_holds_a_lock_while_it_sleeps():
         assert cluster.run(main(cluster.client))
 
 
+@pytest.mark.slow
 def test_a_further_node_joins_takes_over_and_tells_its_observer(tmp_path):
     with VirtualCluster(Counter) as cluster:
         cluster.client.propose({"add": 1})
@@ -250,6 +252,7 @@ def test_the_end_of_the_block_raises_an_error_that_nobody_retrieved():
         test()
 
 
+@pytest.mark.slow
 def test_a_spawned_loop_ends_with_the_cluster():
     def work():
         while True:
@@ -276,6 +279,7 @@ def test_a_thread_that_blocks_outside_the_clock_is_reported_with_its_stack(monke
     assert "MainThread" in messages[0]
 
 
+@pytest.mark.slow
 def test_misuse_is_refused_with_a_remedy():
     async def enter():
         with VirtualCluster(Counter):
@@ -341,6 +345,7 @@ def test_no_thread_is_left_once_a_forgotten_client_is_closed():
     assert set(threading.enumerate()) <= before
 
 
+@pytest.mark.slow
 def test_a_signal_handler_ends_an_endless_wait_and_the_cluster_goes_on():
     def interrupt(*_):
         raise KeyboardInterrupt

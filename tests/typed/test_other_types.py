@@ -181,6 +181,7 @@ def test_a_value_survives_in_every_place_and_a_restart_changes_no_checksum(value
     assert emitted(shelf) == [value]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(8))
 def test_a_value_that_a_method_makes_is_the_same_after_a_snapshot(number):
     driven = Driven(Shelf)
@@ -190,6 +191,7 @@ def test_a_value_that_a_method_makes_is_the_same_after_a_snapshot(number):
     assert same(dict(vars(driven.machine.subject)), before)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(8))
 def test_a_group_without_seals_refuses_what_release_0_3_0_refused(number):
     driven = Driven(Shelf)
@@ -243,6 +245,7 @@ def test_the_form_depends_on_no_cache_hash_order_or_python_version():
     assert TYPES.encode(IPv6Address("::ffff:1.2.3.4"))["~object"][1] == {"~value": "::ffff:102:304"}
 
 
+@pytest.mark.slow
 def test_no_error_shows_a_secret(tmp_path):
     kind = type("Vault", (Shelf,), {"types": Types(P=StoredAs(complex, str, int, secret=True))})
     driven, hidden = Driven(kind, tmp_path), "zq"
@@ -278,6 +281,7 @@ def test_only_an_immutable_class_without_a_form_gets_one(kind):
         StoredAs(kind, str, str)
 
 
+@pytest.mark.slow
 def test_code_that_lacks_a_stored_class_does_not_load_the_state():
     driven = Driven(Shelf)
     driven.call("", "keep", TYPES.encode(range(2)))

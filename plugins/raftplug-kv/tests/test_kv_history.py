@@ -158,6 +158,7 @@ def test_kv_without_a_client_is_a_machine_that_can_be_subclassed():
     assert machine.query({"op": "get", "key": "a"}) == 4
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_plain_puts_and_raw_snapshots_keep_the_history_of_version_2(seed):
     random, old, new = Random(seed), Group(), Group()

@@ -79,7 +79,7 @@ def test_an_update_that_fills_the_store_admits_that_it_stored_a_part(virtual):
         assert (len(items) > before) is (answer is None)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -100,7 +100,7 @@ def test_closing_a_watch_ends_its_thread_and_its_query(virtual, make):
     assert virtual.client._loop.waiting == 0
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

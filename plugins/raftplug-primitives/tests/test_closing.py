@@ -41,6 +41,7 @@ def test_a_lock_that_is_granted_while_its_client_closes_is_released(virtual):
     assert not Lock(virtual.client, "a").contenders()
 
 
+@pytest.mark.slow
 def test_close_releases_a_lock_through_an_election(virtual):
     with virtual.client._another() as client:
         Lock(client, "a", ttl=600, release_on_close=True).acquire()
@@ -58,6 +59,7 @@ def test_close_waits_for_repairs_only_and_not_beyond_its_limit(virtual, repair_s
     assert virtual.now() - began == pytest.approx(min(repair_s, REPAIR_S), abs=0.1)
 
 
+@pytest.mark.slow
 def test_close_releases_a_lock_whose_owner_has_just_stopped_its_renewal(virtual):
     with virtual.client._another() as client:
         lock = Lock(client, "a", ttl=600, release_on_close=True)

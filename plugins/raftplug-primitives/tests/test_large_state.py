@@ -143,6 +143,7 @@ def test_a_short_lived_ticket_is_counted_but_never_hashed():
         assert (state.machine.digest(), state.machine.size()) == (Primitives().digest(), 0)
 
 
+@pytest.mark.slow
 def test_the_running_size_and_digest_equal_those_of_a_loaded_snapshot():
     state, random, loaded = State(), Random(0), Primitives()
     both = {"op": "store", "name": "a", "expect": [], "put": [["x", 1], ["x", "b"]], "remove": ["x"], "owner": None}

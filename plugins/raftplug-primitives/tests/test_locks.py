@@ -135,6 +135,7 @@ def test_a_lock_may_be_released_within_its_block(client: Client) -> None:
         assert lock.release() is True
 
 
+@pytest.mark.slow
 def test_a_broken_lock_is_lost_soon(virtual: VirtualCluster, client: Client, other: Client) -> None:
     lock = Lock(client, "broken", ttl=1)
 
@@ -200,6 +201,7 @@ def test_an_observer_sees_who_leads(client: Client, other: Client) -> None:
     assert [leader and leader.value for leader in seen] == ["address 2", None]
 
 
+@pytest.mark.slow
 def test_members_see_who_joins_and_leaves(virtual: VirtualCluster, client: Client, other: Client) -> None:
     first, second = Group(client, "workers", 1), Group(other, "workers", 2, ttl=1, renew=False)
     changes = first.observe()
@@ -231,6 +233,7 @@ def test_all_enter_and_leave_a_double_barrier_together(client: Client) -> None:
     assert len(ended) == 15
 
 
+@pytest.mark.slow
 def test_a_dead_client_has_left_a_double_barrier(virtual: VirtualCluster, client: Client) -> None:
     dead, alive = DoubleBarrier(client, "dead", 2, ttl=1, renew=False), DoubleBarrier(client, "dead", 2)
     entered = virtual.spawn(dead.enter, 30)
@@ -253,6 +256,7 @@ def test_a_counter_counts_each_change_once(client: Client, other: Client) -> Non
     assert asyncio.run(AsyncCounter(client, "hits").add(-8)) == -1
 
 
+@pytest.mark.slow
 def test_a_lock_survives_its_leader(virtual: VirtualCluster, client: Client) -> None:
     with Lock(client, "leader", ttl=5) as lock:
         leader = client.status()["leader"]
@@ -262,6 +266,7 @@ def test_a_lock_survives_its_leader(virtual: VirtualCluster, client: Client) -> 
         virtual.restart(leader)
 
 
+@pytest.mark.slow
 def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(
     virtual: VirtualCluster, client: Client, other: Client
 ) -> None:
@@ -279,6 +284,7 @@ def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(
     assert resource.written == ["first", "second"]
 
 
+@pytest.mark.slow
 def test_a_closed_client_has_lost_its_locks(virtual: VirtualCluster) -> None:
     with Client(virtual.url) as client:
         lock = Lock(client, "closed", ttl=1)
@@ -298,6 +304,7 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(client: Client, other
         assert lock.is_held() and Lock(other, "fork").acquire(0) is False
 
 
+@pytest.mark.slow
 def test_a_lock_is_used_from_asyncio(virtual: VirtualCluster, client: Client) -> None:
     inside: list[int] = []
 

@@ -190,6 +190,7 @@ def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied, monke
     assert len(queue) == applied() == 10
 
 
+@pytest.mark.slow
 def test_a_write_without_room_waits_and_is_never_sent_whole(client, applied, monkeypatch):
     monkeypatch.setattr(staging, "_MOST_BYTES", 1)
     queue, free = Queue(client, "waiting"), {"op": "commit", "id": 1, "count": 0}
@@ -208,6 +209,7 @@ def test_a_write_may_exceed_one_entry_and_its_parts_are_bounded_in_bytes(client,
     assert Map(client, "heavy") == given and applied() == 1
 
 
+@pytest.mark.slow
 def test_a_write_stores_the_values_that_it_began_with(client, applied):
     given = {n: ["old"] for n in range(10)}
     propose = client.propose_async
@@ -222,6 +224,7 @@ def test_a_write_stores_the_values_that_it_began_with(client, applied):
     assert Map(client, "changing")[9] == ["old"]
 
 
+@pytest.mark.slow
 def test_a_map_is_copied_from_one_state_of_another(client):
     source, target = Map(client, "source"), Map(client, "target")
     source.update({1: 2, 3: 4})
@@ -230,7 +233,7 @@ def test_a_map_is_copied_from_one_state_of_another(client):
     assert target == {1: 2, 3: 4}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("error", "raised"), [(OutcomeUnknown, Unavailable), (KeyboardInterrupt, KeyboardInterrupt)])
 def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied, monkeypatch, error, raised):
     monkeypatch.setattr(staging, "_MOST_BYTES", 1)
@@ -248,6 +251,7 @@ def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied
         queue.put_all(range(10))
 
 
+@pytest.mark.slow
 def test_a_large_write_fails_as_a_small_one_does(client, applied):
     failing, owner = Map(client, "failing"), Group(client, "failing")
     with pytest.raises(InvalidArgument, match="store: put: a key must be text"):

@@ -130,6 +130,7 @@ def test_gauges_show_the_oldest_job_of_the_fullest_tubes(queue, monkeypatch):
     assert (error, found["queue_ready_jobs"], found["queue_oldest_job_age_seconds"]) == (None, 2, 40)
 
 
+@pytest.mark.slow
 def test_topic_patterns_match_as_regular_expressions_do():
     def texts(letters):
         return ["".join(each) for size in range(1, 5) for each in itertools.product(letters, repeat=size)]

@@ -158,6 +158,7 @@ def test_what_can_be_stored_is_dumped_and_loaded_again(sql):
     assert sql("--json", *questions) == before
 
 
+@pytest.mark.slow
 def test_a_leftover_sqlite_sequence_is_no_obstacle(sql):
     Path("old.sql").write_text(
         "BEGIN; DELETE FROM sqlite_sequence; INSERT INTO sqlite_sequence VALUES('a', 3); COMMIT;"
@@ -166,6 +167,7 @@ def test_a_leftover_sqlite_sequence_is_no_obstacle(sql):
     sql("load", "empty.db")
 
 
+@pytest.mark.slow
 def test_a_loaded_script_switches_foreign_keys_off_for_a_rebuild(sql):
     Path("up.sql").write_text(
         "pragma foreign_keys=on; create table p(id primary key); create table c(p references p on delete cascade);"
@@ -175,6 +177,7 @@ def test_a_loaded_script_switches_foreign_keys_off_for_a_rebuild(sql):
     assert json.loads(sql("--json", "select * from c"))["rows"] == [[1]]
 
 
+@pytest.mark.slow
 def test_a_transaction_is_listed_and_killed(sql, three):
     database = Database(three.client)
     database.begin()
@@ -185,7 +188,7 @@ def test_a_transaction_is_listed_and_killed(sql, three):
         database.commit()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("drop", ["drop table p", "begin; drop table p; commit"])
 @pytest.mark.parametrize(("options", "left"), [((), [[1]]), (("--drop-cascades",), [])])
 def test_drop_table_cascades_only_with_its_option(sql, drop, options, left):

@@ -384,6 +384,7 @@ def test_before_protocol_5_a_correction_is_an_unknown_request(driven):
         driven.apply(entry(driven, seen))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_a_value_that_holds_up_a_migration_can_be_corrected(tmp_path, is_keyed):
     driven = Driven(Cart, tmp_path if is_keyed else None)

@@ -146,7 +146,7 @@ def test_a_correction_of_a_shared_object_with_two_meanings_is_refused(shop):
     assert shown(shop, "queue") == [first, *others]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_validators_of_a_later_version_do_not_convert_an_unmigrated_value(shop):
     shop.restart(type("Shop", (Shop,), {"version": 2}))
     correct(shop, owner=shown(shop, "owner") | {"name": "B"})
@@ -159,6 +159,7 @@ def test_an_entry_of_protocol_5_still_replaces_the_attribute(shop):
     assert not shop.read("s", "is_shared")
 
 
+@pytest.mark.slow
 def test_an_object_whose_migration_fails_is_corrected_as_stored(tmp_path, monkeypatch):
     def entry(note):
         seen = carts.machine.query({"key": "b", calls.UNMIGRATED: {calls.PREVIEW: [as_json(note), False, False]}})

@@ -162,6 +162,7 @@ def test_a_mutable_attrs_class_gains_fields_with_defaults(start, row, migrate):
     assert driven.read("a", "read") == [[5, [3]], [4, []]]
 
 
+@pytest.mark.slow
 def test_a_large_default_that_the_constructor_assigns_is_copied(start):
     driven = start(app(PLAIN))
     row = PLAIN.rstrip() + "; self.days = [0] * 2000\n    days = [0] * 2000\n"
@@ -278,6 +279,7 @@ def test_stored_objects_compare_as_ordinary_ones(start, row, test):
     assert driven.read("a", "read") == expected
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("test", ["type(self) is type(other)", "isinstance(other, type(self))"])
 def test_an_entry_of_protocol_5_compares_as_it_did(start, test):
     driven = start(app(PLAIN + COMPARED.format(test=test), change="return Row(n=1) in self.rows"))

@@ -105,7 +105,7 @@ def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
     assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
     group.start(wallet())
@@ -132,7 +132,7 @@ SWITCHING = {
 }
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
     group.start(wallet())
     group.refuses(wallet("total", init=BOTH), "move the values in migrate")
@@ -191,14 +191,14 @@ def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
         assert outcome == [100, True] or "it must stay" in outcome, new
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("form", RECORDS)
 def test_a_field_cannot_become_a_property(group, form):
     group.start(rows(form, "id: int = 0\namount: int = 0"))
     group.refuses(rows(form, "id: int = 0\n@property\ndef amount(self): return 0", "Row()"), r"Row\.amount")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group):
     def model(name, form="model"):
         deposit = f"self.rows.append(Row()); self.rows[0].{name} = amount"
@@ -212,14 +212,14 @@ def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group
 NESTED = "class Row(Replicated):"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_attribute_of_a_nested_object_cannot_move_behind_a_property(group):
     group.start(rows(NESTED, "def __init__(self, amount): self.amount = amount", more="rows: list[Row]"))
     body = "def __init__(self, amount): self._amount = amount\n@property\ndef amount(self): return self._amount"
     group.refuses(rows(NESTED, body, more="rows: list[Row]"), r"Row\.amount")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
     parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
@@ -231,7 +231,7 @@ def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
     assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [5, 6])
 def test_the_numbers_of_a_flag_cannot_move(group, protocol):
     def rights(members):
@@ -244,6 +244,7 @@ def test_the_numbers_of_a_flag_cannot_move(group, protocol):
     assert group.read() == "WRITE"
 
 
+@pytest.mark.slow
 def test_a_group_that_reaches_protocol_5_records_the_usage_of_its_code(group):
     group.start(lazy("balance"), protocol=4)
     assert b"usage" not in b"".join(group.driven.snapshot())
@@ -275,7 +276,7 @@ def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_ever
     assert group.read() == default
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statements",
     [
@@ -308,7 +309,7 @@ def plain(*names, body=""):
 AS_PROPERTY = "\n@property\ndef amount(self): return self._amount\n"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("decorator", "old", "new"),
     [
@@ -324,13 +325,13 @@ def test_the_renamed_attribute_of_a_plain_class_is_refused(group, decorator, old
     group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*leaves behind")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
     group.start(listed("@attrs.define", "amount: int"))
     group.refuses(listed("@attrs.define", "@property\ndef amount(self): return 0"), r"Row\.amount.*property")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(group):
     group.start(listed("", plain("amount")))
     group.deploy(listed("", plain("amount", "fee", body="fee = 0")))
@@ -340,7 +341,7 @@ def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(gro
     assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("decorator", "old", "new"),
     [
@@ -358,6 +359,7 @@ def test_an_attribute_that_plain_objects_lack_needs_a_migration(group, decorator
     assert group.read() == 43
 
 
+@pytest.mark.slow
 def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(group):
     source = listed("", plain("amount") + "    if value < 0: self.debt = True")
     group.start(source, protocol=4)
@@ -366,7 +368,7 @@ def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(grou
         assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("other", [{"decorator": "@dataclass"}, {"decorator": "", "base": "(pydantic.BaseModel)"}])
 def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
@@ -383,7 +385,7 @@ def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
         assert group.read() == [(100, 1), (5, 0)]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_tell(group):
     group.start(nested(["self.exact = Decimal(amount)"]))
     statements = ["self.exact = Decimal(amount)", "self.new = 0"]
@@ -392,7 +394,7 @@ def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_t
     assert group.read() == 7
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
     group.start(nested([], "amount=5"))
     group.refuses(nested(["self.new = 2 * amount"], "amount=5"), "the argument amount")
@@ -412,7 +414,7 @@ def test_a_timer_of_such_methods_waits_too(group):
     assert group.read() == 105
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_later_version_must_keep_the_step_for_which_the_state_waits(group):
     group.start(wallet())
     step = migrate("if old_version == 1: self.total = self.balance")
@@ -562,7 +564,7 @@ def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_eff
     assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_method(group):
     def with_method(step):
         body = "def __init__(self, amount): self.sum = amount\ndef amount(self): return self.sum"
@@ -579,7 +581,7 @@ def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_me
     assert group.read() == 100
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [5, 6])
 def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
     def rights(members):
@@ -610,6 +612,7 @@ def test_a_path_of_a_nested_constructor_that_no_call_takes_stops_nothing(group, 
     assert group.read() == "absent"
 
 
+@pytest.mark.slow
 def test_a_bare_except_in_a_nested_constructor_gives_no_default(group):
     group.start(nested([]))
     group.refuses(nested(["try: self.new = int(amount)", "except: self.new = 0"]), r"lack Row\.new")

@@ -172,7 +172,7 @@ def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
     assert graph(dict(vars(deployed(old, kind)))) == graph(dict(vars(new)))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @DEPLOYMENTS
 def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how):
     initial, methods = "logged.call_later(1, s._old)", ("_old", "_new", "_other")
@@ -208,7 +208,7 @@ def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
     assert subject.rows == ["_new"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @DEPLOYMENTS
 @pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}], ids=str)
 def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, options):
@@ -220,7 +220,7 @@ def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, op
     assert graph([each.more for each in subject.rows]) == graph([row(1).more, row(2).more])
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(caplog):
     fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
     kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
@@ -229,7 +229,7 @@ def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(c
     assert "without the field Row.own" in caplog.text
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @DEPLOYMENTS
 @pytest.mark.parametrize("had_one", [False, True])
 def test_stored_models_get_new_private_attributes(how, had_one):
@@ -255,7 +255,7 @@ def row_class(form, *fields):
     return make_dataclass("Row", ["id", *((each, object, None) for each in fields)], **{form: True})
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "ignore", "forbid", "allow"])
 def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, caplog):
     old = edition("", row_class(form))
@@ -272,7 +272,7 @@ def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, cap
     assert "App.counts, Row.note, which this code lacks" in caplog.text and "version" not in caplog.text
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("note", "options"), [("note", {}), (("note", str, ""), {"frozen": True, "slots": True})])
 def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note, options):
     subject = with_row(make_dataclass("Row", ["id"], **options))
@@ -283,7 +283,7 @@ def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note
     assert snapshot_of(subject) == before
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("held", [0, 1, 2])
 @pytest.mark.parametrize("loaded", [1, 2])
 def test_a_used_machine_loads_a_snapshot_as_a_fresh_one_does(held, loaded):
@@ -308,7 +308,7 @@ def sealed(old, kind):
     return subject
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("migration", "expected"),
     [(None, (2, [1])), ("", (2, [1])), ("s.seq += 7", (7, [1])), ("s.seq = 0; s.seen['a'].append(5)", (0, [5]))],
@@ -336,7 +336,7 @@ def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_
         sealed(subject, edition())
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_timer_of_a_later_version_waits_through_a_rollback():
     new = edition(number=2, methods=["_new"])
     subject = sealed(edition()(), new)
@@ -356,7 +356,7 @@ def counted(form, is_new):
     return make_dataclass("Row", fields, **dict.fromkeys(form.split(), True))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("migration", [None, ""])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "frozen slots", "tuple", "forbid", "allow"])
 def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_until_then(form, migration):
@@ -375,7 +375,7 @@ def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_unt
     assert [row.seq for row in upgrade(sealed(back, new)).rows] == [[kind.A], 0, 0]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("migration", "expected"),
     [
@@ -403,7 +403,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alo
         assert [(row.seq, row.seen) for row in each.rows] == expected
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", ["set", "frozenset", "dict.fromkeys"])
 def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
     old = edition("", row_class("frozen"))
@@ -422,13 +422,14 @@ def test_a_rollback_withdraws_no_timer_with_arguments(arguments):
         deployed(kind(), edition())
 
 
+@pytest.mark.slow
 def test_a_rollback_keeps_the_timers_of_methods_that_remain():
     (subject := edition("logged.call_later(1, s._new)", methods=["_new", "_old"])()).run("logged.call_later(2, s._old)")
     advance(subject := deployed(subject, edition(methods=["_old"])), 9)
     assert subject.rows == ["_old"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_not_set(caplog):
     old, new = (edition(f"logged.call_later(1, s.{name})", methods="ab") for name in "ab")
     advance(subject := deployed(old(), new), 9)
@@ -437,7 +438,7 @@ def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_no
         deployed(old(), edition("logged.call_later(1, s.b)", methods="b"))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
     subject = sealed(edition("logged.call_later(1, s.a)", methods="a")(), edition(methods="a", number=2))
     subject.run("")
@@ -456,7 +457,7 @@ def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_se
     assert (subject.seq, upgrade(subject).seq) == (1, has_seals)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("has_seals", [False, True])
 def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_seals):
     kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
@@ -469,7 +470,7 @@ def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_s
     upgrade(subject).run("s.rows += [Kind.B, Row(1)]")
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "migration"), [(False, None), (True, "")])
 def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migration):
     old, new = (make_dataclass("Row", fields, frozen=frozen) for fields in (["id"], ["id", "more"]))
@@ -478,7 +479,7 @@ def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migra
     assert ("assign it in migrate" in str(raised.value)) == (not frozen)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])
 def test_an_edit_calls_no_default_factory_that_replicas_may_differ_in(factory):
     row = make_dataclass("Row", ["id", ("more", object, field(default_factory=factory))])
@@ -525,6 +526,7 @@ def test_an_attribute_that_comes_with_the_base_class_starts_at_the_upgrade(has_s
     assert (upgrade(subject).count, subject.view[0] is subject.rows) == (0, has_seals)
 
 
+@pytest.mark.slow
 def test_a_new_private_attribute_without_a_deterministic_default_stays_absent():
     class Row(pydantic.BaseModel):
         id: int
@@ -549,7 +551,7 @@ def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
     assert one is other and list(numbers) == [1, 8]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
     subject = edition("logged.call_later(1, s.a)", methods="ab")()
     for initial in ("", "logged.call_later(2, s.b)"):
@@ -574,6 +576,7 @@ def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
     assert (b"named" in snapshot_of(subject)) == has_seals
 
 
+@pytest.mark.slow
 def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constant():
     old = edition("s.limit = 1", make_dataclass("Row", ["id", ("gone", list, field(default_factory=list))]))
     assert deployed(old(), type("App", (edition("s.more = 2", row_class("eq")),), {"limit": 1})).more == 2
@@ -590,13 +593,14 @@ def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_mi
             deployed(stored, new)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_dropped_attribute_gets_a_warning_only_without_a_new_version(caplog, number):
     deployed(edition("s.gone = 1")(), edition(number=number))
     assert ("which this code lacks" in caplog.text) == (number == 1)
 
 
+@pytest.mark.slow
 def test_a_deleted_private_attribute_stays_deleted_when_the_model_gains_another():
     old, new = (
         type("Row", (row_class("ignore"),), {"__module__": "rows", "_a": 1, **more}) for more in ({}, {"_b": 2})
@@ -616,6 +620,7 @@ def test_an_upgrade_calls_a_bound_factory_and_none_that_needs_an_argument():
     assert [*vars(deployed(with_row(row_class("eq")), new).rows[0])] == ["id", "a"]
 
 
+@pytest.mark.slow
 def test_a_field_that_is_deleted_during_a_rollback_stays_deleted():
     old, new = edition("", row := row_class("eq")), edition("", row_class("eq", "seq"), number=2)
     (subject := sealed(with_row(row), new)).run("s.rows[0].seq = 1")
@@ -646,6 +651,7 @@ def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_hav
     assert sums[0] == sums[1]
 
 
+@pytest.mark.slow
 def test_a_new_stored_class_waits_for_the_upgrade_and_a_standard_one_does_not():
     types = raftplug.Types(*CLASSES, raftplug.StoredAs(complex, str, complex))
     subject = sealed(edition()(), type("App", (edition("", Fraction, number=2),), {"types": types}))
@@ -655,11 +661,13 @@ def test_a_new_stored_class_waits_for_the_upgrade_and_a_standard_one_does_not():
     sealed(upgrade(subject), type("App", (type(subject),), {"version": 3})).run("s.rows.append(1j)")
 
 
+@pytest.mark.slow
 def test_a_deleted_field_stays_deleted_when_its_class_gains_another():
     (old := with_row(row_class("eq", "a"))).run("del s.rows[0].a")
     assert [*vars(deployed(old, edition("", row_class("eq", "a", "b"))).rows[0])] == ["id", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "migration"), [("frozen", ""), ("eq", None)])
 @EARLIER
 def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign(form, migration):
@@ -668,6 +676,7 @@ def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign
     assert restored(edition("", row, number=2, migration=migration), snapshot_of(old)).rows[0].more is Color.RED
 
 
+@pytest.mark.slow
 @EARLIER
 def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
     interface = driven(old := with_row(row_class("ignore"))).state.interface
@@ -688,7 +697,7 @@ def test_a_failed_move_to_the_base_class_is_named():
         upgrade(subject)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
     (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
     kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]

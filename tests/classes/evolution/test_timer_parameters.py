@@ -153,7 +153,7 @@ def test_a_parameter_can_be_renamed_or_appended_and_rolled_back(edition, node, e
     assert payments(node) == [PAYMENT] * 2
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
     node.call("a", "later")
     node.restart(edition(**RENAMED))
@@ -161,7 +161,7 @@ def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
     assert payments(node) == [PAYMENT]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, node):
     keywords = {"arguments": "src='alice', dst='bob', amount=50"}
     node.restart(edition(**keywords))
@@ -171,7 +171,7 @@ def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, no
     assert payments(node) == [PAYMENT]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
 def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edition, node, logs_schemas, version):
     node.logs_schemas = logs_schemas
@@ -182,6 +182,7 @@ def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edi
     assert payments(node) == [PAYMENT]
 
 
+@pytest.mark.slow
 def test_a_new_version_must_fit_the_timers_that_new_objects_get_until_it_takes_effect(edition, tmp_path):
     initial = "logged.call_later(10, self._pay, 'alice', 'bob', 50)"
     node = Driven(edition(initial=initial), tmp_path / "objects")
@@ -189,7 +190,7 @@ def test_a_new_version_must_fit_the_timers_that_new_objects_get_until_it_takes_e
     node.machine.store.close()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_snapshot_without_parameters_still_tells_those_of_public_methods(edition, node, monkeypatch):
     for module in (state, machine):
         monkeypatch.setattr(module, "PARAMETERS", "ignored")

@@ -311,6 +311,7 @@ def test_a_later_version_that_keeps_the_step_need_not_wait_for_the_sweep(wallets
     assert [wallets.read(key, "balance") for key in ("00", "59")] == [501, 501]
 
 
+@pytest.mark.slow
 def test_a_step_can_be_corrected_under_its_version(wallets, caplog):
     wallets.restart(CorrectsStep)
     assert [wallets.read(key, "balance") for key in ("00", "59")] == [500, 50]

@@ -161,7 +161,7 @@ def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(editi
     assert [slip.fee for slip in kept(node, app)[:2]] == [1, 1]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_edit_of_an_exception_alone_is_remembered(edition, directory):
     node = Driven((app := edition()).App, directory)
     kept(node, app)
@@ -190,7 +190,7 @@ def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
         assert tolerant(app.declared, substitutes=False).decode(plain) == app.Slip(count=7, note="old", fee=1)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_default_takes_the_place_of_a_renamed_field(edition, directory, kind):
     app = edition(kind, "old: int = 5", "old: int = 5")

@@ -104,6 +104,7 @@ def with_table(value):
     return HEAD.replace("TEMPLATE = ", f"import enum\nTABLE = {value}\nTEMPLATE = ", 1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("key", [object(), (1, object()), sys], ids=["object", "tuple", "uncopyable"])
 @pytest.mark.parametrize("is_added_later", [False, True])
 def test_a_constant_that_differs_from_its_copy_fails_no_call_and_others_stay_watched(load, key, is_added_later):

@@ -84,7 +84,7 @@ def test_before_the_first_schema_an_added_attribute_is_not_left_out_silently(tmp
         states(driven)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("logs_schemas", [True, False])
 def test_objects_that_await_their_migration_are_refused_or_marked(tmp_path, logs_schemas):
     driven = filled(Cart, tmp_path, "add", "tea", logs_schemas=logs_schemas)

@@ -135,6 +135,7 @@ def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tm
         assert codes(node) == {"certificate_expired"}
 
 
+@pytest.mark.slow
 def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatch):
     pytest.importorskip("raftplug_http")
 

@@ -163,7 +163,7 @@ def test_a_false_report_to_one_follower_deposes_nobody(core):
     assert world.states(first, leader) == ["suspect", "alive"]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("quiesce_after_ms", [0, 200])
 def test_with_leases_a_report_shortens_no_wait(core, quiesce_after_ms):
     world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=quiesce_after_ms))
@@ -230,6 +230,7 @@ def test_lag_counts_entries_that_a_follower_has_not_received(core):
     assert row["lag"] == world.raft(leader).commit - row["applied"] >= 20 > row["commit"] - row["applied"]
 
 
+@pytest.mark.slow
 def test_invalid_notes_change_nothing(core):
     world, chance = Links(core), random.Random(1)
     leader, first, second = world.settled()

@@ -55,6 +55,7 @@ class Resting(World):
         self.result(self.ask(client, {"add": 1}))
 
 
+@pytest.mark.slow_cases
 def test_idle_nodes_send_each_peer_one_frame_a_second(core):
     world = Resting(core)
     leader, *_ = world.settled()
@@ -122,7 +123,7 @@ def test_status_names_a_node_that_fell_silent_during_a_rest(core):
     assert [row["id"] for row in world.result(future)["nodes"] if row["liveness"] == "dead"] == [other]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_requests_for_the_status_end_no_rest(core):
     world = Resting(core)
     world.settled()
@@ -202,7 +203,7 @@ def test_a_parked_watch_costs_only_its_answers(core):
     assert world.frames_in(12_000) == 12 * 6 + 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["mirror", "read", "write"])
 def test_occasional_work_ends_no_rest(core, work):
     world = Counted(core, machine=Watched)
@@ -249,7 +250,7 @@ def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(c
         assert all(world.nodes[id].inspect().lost == set(cut) for id in live), pause
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_group_quiesces_although_its_followers_agree_in_different_rounds(core, late):
     world = Resting(core)

@@ -169,6 +169,7 @@ def test_a_few_slow_syncs_are_not_reported(core):
     assert world.elections() == 0
 
 
+@pytest.mark.slow
 def test_large_commits_may_take_longer(core):
     world = Disks(core)
     world.slow_down([world.old], 130)
@@ -181,6 +182,7 @@ def test_large_commits_may_take_longer(core):
     assert world.elections() == 0
 
 
+@pytest.mark.slow
 def test_a_busy_host_is_no_slow_disk(core):
     world = Disks(core)
     for _ in range(20):
@@ -194,6 +196,7 @@ def test_a_busy_host_is_no_slow_disk(core):
     assert world.elections() == 0
 
 
+@pytest.mark.slow
 def test_peers_that_report_nothing_do_not_count_as_fast(core):
     world = Disks(core)
     node = world.nodes[world.others[0]]
@@ -204,7 +207,7 @@ def test_peers_that_report_nothing_do_not_count_as_fast(core):
     assert world.elections() == 0
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("reluctant", [0, 1])
 def test_a_reluctant_node_is_the_last_choice(core, reluctant):
     world = Disks(core)

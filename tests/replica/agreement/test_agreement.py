@@ -143,7 +143,7 @@ def test_a_strict_answer_follows_its_committed_seal(core):
     assert raft.log.kind_at(raft.commit) == SEAL and fleet.acts() == [Act.REVOKE, Act.SEAL]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(core):
     fleet = Fleet(core)
     del fleet.nodes[edited := fleet.followers[0]]  # A clean stop would have the grant revoked.
@@ -157,7 +157,7 @@ def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(cor
     assert shown - {0} == {10}
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
     fleet, told = Fleet(core), []
     for machine in (doubling, Bank):
@@ -194,7 +194,7 @@ def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(c
     assert fleet.values() == [5, 5, 5]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_group_is_not_writable_from_the_moment_that_all_members_differ(core):
     fleet = Fleet(core, Bank)
     fleet.add(5)
@@ -242,7 +242,7 @@ def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
     assert fleet.values() == [205] * 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, restarts):
     fleet = Fleet(core)
@@ -273,7 +273,7 @@ def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(
     assert fleet.add(0, edited) == 10
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):
     fleet = Fleet(core)
     present, away = fleet.followers
@@ -342,7 +342,7 @@ def test_changed_outcomes_are_not_accepted_while_a_member_has_the_state(core):
     assert fleet.values() == [5, 5, 5]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_harmless_edit_takes_over_unsealed_entries_unless_a_record_is_incomplete(core):
     fleet = Fleet(core)
     fleet.add(5)
@@ -387,7 +387,7 @@ def test_a_record_that_can_be_neither_written_nor_marked_holds_answers_until_the
     assert fleet.acts() == [Act.GRANT, Act.REVOKE, Act.SEAL]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_lists_that_vary_in_order_survive_edits_without_snapshots(core):
     chance = random.Random(1)
     fleet = Fleet(core, lambda: Plain(shows=lambda value: chance.sample(range(20), 20)))
@@ -547,7 +547,7 @@ def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
         assert Seal.decode(data).act == data[0]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_result_that_was_held_for_a_replaced_state_is_never_shown(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
     assert fleet.add(1) == 1

@@ -217,7 +217,7 @@ def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fl
     assert not fleet.heal()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
     fleet = Rollout(core, tmp_path)
     fleet.machines[fleet.one].store.delete("objects", b"cold 1")
@@ -237,7 +237,7 @@ def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkey
     assert not fleet.heal()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_patch_is_bounded(fleet, monkeypatch):
     monkeypatch.setattr(patch_source, "_MOST_BYTES", 0)
     monkeypatch.setattr(patch_source, "_SHARE", 10**9)
@@ -245,7 +245,7 @@ def test_a_patch_is_bounded(fleet, monkeypatch):
     assert not fleet.heal()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_no_patch_passes_a_skipped_entry(fleet):
     fleet.cut.add(fleet.one)
     fleet.call("warm", "add")

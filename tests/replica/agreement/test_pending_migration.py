@@ -356,6 +356,7 @@ def pauses(kind):
     return PendingSteps(state.definition, state.shaper.code).exist_for(1)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("step", "write", "read", "is_pending"),
     [

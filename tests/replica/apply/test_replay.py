@@ -126,7 +126,7 @@ def test_a_difference_is_accepted_once_and_for_all(core: Any) -> None:
         assert world.result(world.read("n1", consistency=STALE)) == 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.usefixtures("has_seals")
 def test_orders_and_texts_of_errors_may_differ_in_a_replay(core: Any) -> None:
     chance = random.Random(1)
@@ -149,6 +149,7 @@ def test_orders_and_texts_of_errors_may_differ_in_a_replay(core: Any) -> None:
         assert world.result(world.read(id, consistency=STALE)) == 3
 
 
+@pytest.mark.slow_cases
 @pytest.mark.usefixtures("has_seals")
 def test_edited_code_starts_from_the_snapshot_of_a_clean_stop(core: Any) -> None:
     world = added(core)
@@ -219,6 +220,7 @@ def test_a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader(core: A
     assert world.result(world.read("n1", consistency=STALE)) == 3
 
 
+@pytest.mark.slow
 def test_a_record_is_incomplete_after_a_process_that_did_not_write_it(core: Any) -> None:
     """As after a start of an earlier release."""
     world = added(core, 1)
@@ -354,6 +356,7 @@ def test_the_first_snapshot_of_a_tracked_machine_pins_its_initial_state(core: An
     assert world.result(world.read("n1", consistency=STALE)) == 5
 
 
+@pytest.mark.slow_cases
 def test_tracked_machines_are_compared_after_each_election_or_by_each_change(core: Any, has_seals: bool) -> None:
     world = added(core, 5, machine=Quiet)
     leader = world.elect()

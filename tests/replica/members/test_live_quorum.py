@@ -66,6 +66,7 @@ def test_force_makes_the_change(three):
     assert three.until(three.voters) == ["n1", "n3"]
 
 
+@pytest.mark.slow
 def test_a_dry_run_gives_the_verdict_and_changes_nothing(three):
     change = three.client().change_members
     assert change("remove", "n2", dry_run=True)["voters"] == ["n1", "n3"]

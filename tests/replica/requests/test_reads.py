@@ -66,6 +66,7 @@ def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
         world.result(world.read(leader, 300, "lease"))
 
 
+@pytest.mark.slow
 def test_a_lease_is_not_kept_over_a_transfer() -> None:
     """Whoever led keeps nothing that it could answer by, and shows what its successor acknowledged."""
     with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
@@ -77,6 +78,7 @@ def test_a_lease_is_not_kept_over_a_transfer() -> None:
             assert node.read(GET, consistency="lease") == value
 
 
+@pytest.mark.slow
 def test_what_a_query_raises_is_the_readers_error_by_every_consistency() -> None:
     with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
         client = cluster.client

@@ -125,7 +125,7 @@ def test_the_last_checkpoint_waits_for_the_disk(fleet):
     assert store.frozen is None and store.run("PRAGMA synchronous") == [(2,)]
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_edited_code_goes_on_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):
     fleet.start(Doubling, *IDS)
     assert fleet.add(ADD) == 3
@@ -175,7 +175,7 @@ def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
     assert not fleet.resumes()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
     for id in IDS:
         fleet.rows[id].outcome_file = None
@@ -184,14 +184,14 @@ def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
     assert fleet.add(ADD) == 3
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_checkpoint_of_a_diverged_state_is_ignored(fleet):
     driver = fleet.driver(fleet.one)
     driver.agreement.verifier.differ(driver.applied, driver.applied, driver.agreement.verifier.code)
     assert not fleet.resumes()
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
     assert fleet.resumes()
     index = fleet.driver(fleet.one).applied
@@ -223,7 +223,7 @@ def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
     assert driver.raft.snapshot_index == driver.applied
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_the_state_of_a_checkpoint_is_kept_before_entries_of_other_code(fleet):
     changed = fleet.driver(fleet.one).agreement.verifier.trail.changed
     del fleet.nodes[fleet.one]

@@ -143,7 +143,7 @@ def test_the_file_of_keyed_objects_is_rewritten_before_the_erasure_is_complete(k
     assert not files_have_secret(tmp_path / keyed.first)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_an_erasure_names_the_reader_that_prevents_the_rewrite(keyed):
     reader = keyed.machines[keyed.first].store.file.open_reader()
     answers = keyed.answers(keyed.driver(keyed.first).applied, count=3)

@@ -174,7 +174,7 @@ def test_a_query_that_raises_out_of_space_itself_has_failed(fleet):
         fleet.result(future)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
     driver = fleet.driver(fleet.first)
     fleet.is_slow = True
@@ -189,7 +189,7 @@ def test_a_snapshot_waits_for_its_rows_and_calls_do_not(fleet):
     fleet.until(lambda: driver.raft.snapshot_index >= index)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
     fleet.freeze()
     fleet.deposit("b")
@@ -199,7 +199,7 @@ def test_a_stop_does_not_wait_for_a_writer_that_is_busy_elsewhere(fleet):
     assert fleet.driver(fleet.first).applied >= applied
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_without_a_thread_the_loop_writes_the_rows(fleet):
     def no_thread(job, done):
         raise Unavailable("no thread")

@@ -372,7 +372,7 @@ def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -
     nothing_is_left(world, lagging)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
     have = in_the_middle(world, lagging).have
@@ -383,7 +383,7 @@ def test_a_fetch_goes_on_after_a_restart_where_it_stopped(core: Any) -> None:
     assert min(traffic.numbers(lagging)) >= have, "what was stored is not asked for again"
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_fetch_that_a_restart_finds_complete_is_taken_over(core: Any) -> None:
     """Nothing else is written on that disk, so nothing else notices."""
     world, _, leader, lagging = behind(core)
@@ -449,7 +449,7 @@ def test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time(core: Any)
     caught_up(world, lagging)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead(core: Any) -> None:
     world, traffic, old, lagging = behind(core)
     in_the_middle(world, lagging)
@@ -701,6 +701,7 @@ class Streaming(Counter):
         self.value, self.executed = codec.decode(b"".join(pieces))
 
 
+@pytest.mark.slow
 def test_transitions_go_on_while_a_snapshot_is_written_and_are_not_in_it(core: Any) -> None:
     world = World(core, settings=SMALL, machine=Streaming)
     leader = world.elect()
@@ -733,7 +734,7 @@ def test_a_machine_that_streams_is_restored_by_what_it_streamed(core: Any) -> No
     world.until(lambda: all(len(world.machines[id].executed) == 50 for id in IDS))
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 def test_a_machine_whose_stream_fails_is_told_of_and_costs_nothing_but_space(core: Any) -> None:
     class Broken(Counter):
         def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
@@ -861,7 +862,7 @@ def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every:
         assert on_disk(world, id).given < 10
 
 
-@pytest.mark.slow_cases
+@pytest.mark.slow
 @pytest.mark.usefixtures("has_seals")
 @pytest.mark.parametrize("loses_outcomes", [False, True])
 def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core: Any, loses_outcomes) -> None:
