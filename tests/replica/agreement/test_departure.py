@@ -190,7 +190,7 @@ def test_a_stop_waits_for_a_scrub_that_checks_all_files_in_one_call(core):
             return []
 
     def apply(job, done):
-        if fleet.driver("n1").file_check.is_running:
+        if fleet.driver("n1").file_check.is_beginning:
             waiting.append(lambda: (job(), fleet.nodes["n1"].call(None, done, None)))
         else:
             job()
