@@ -77,8 +77,8 @@ def test_time_without_entries_calls_for_no_snapshot(core):
     assert not world.captured
 
 
-def test_slow_entries_leave_a_snapshot_a_third_of_the_time(core):
+def test_slow_entries_leave_a_snapshot_half_of_the_time(core):
     world = lone_node(core, entry_ms=20, stream_ms=200)
     futures = [world.propose("n1", {"add": 1}) for _ in range(190)]
     world.result(futures[-1])
-    assert 0 < world.ended[0] - world.captured[0] <= 21
+    assert 0 < world.ended[0] - world.captured[0] <= 11

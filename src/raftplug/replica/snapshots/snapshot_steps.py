@@ -30,7 +30,6 @@ _CATCH_UP_US: Final = 20_000  # The longest that it may take for that.
 _DEBT_FACTOR: Final = 4  # Snapshot bytes per byte of entries: the log grows by a quarter of the snapshot meanwhile.
 # For a state on disk, that growth is stored three times: beside each of two snapshots, and in SQLite's log.
 _DEBT_FACTOR_ON_DISK: Final = 16
-_TIME_DEBT_DIVISOR: Final = 2  # A step runs for at least half as long as the entries before it.
 _PAUSE_ENDING_DEBT: Final = 64 << 10  # So many bytes of debt end a pause early.
 _PAUSE_US: Final = 5_000  # Between two steps while the group is busy.
 _OBJECTS_PAUSE_US: Final = 1_000  # The pause for a state of Python objects, of which a step takes only a few KB.
@@ -94,7 +93,7 @@ class SnapshotSteps:
         debt = min(self._debt(making, applied), _CATCH_UP_BYTES)
         debt_us = 0
         if debt:
-            debt_us = (entries_us - self._entries_us) // _TIME_DEBT_DIVISOR
+            debt_us = entries_us - self._entries_us
             self._busy_until = self._raft.now + _BUSY_US
         is_busy = self._raft.now < self._busy_until and not self.is_urgent
         budget_us = short_budget_us(self._context.settings)
