@@ -29,7 +29,7 @@ from hosting import IDS, cpu_s, pids_of, plugin_path
 from passes import entry, opened, write_backup
 
 import raftplug
-from raftplug.classes.store import Table
+from raftplug.classes.store.store import Table
 from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 

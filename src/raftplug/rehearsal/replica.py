@@ -23,7 +23,7 @@ from raftplug._util.foreign import described, is_interrupt, text_of
 from raftplug.classes.base import Replicated
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.keyed.machine import KeyedMachine, keyed
-from raftplug.classes.store import Frames
+from raftplug.classes.store.store import Frames
 from raftplug.client.backup import Backup, File, name_of, verified
 from raftplug.client.restore import seekable
 from raftplug.errors import InvalidArgument, MachineFailed

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from raftplug import errors, space
-from raftplug.classes.row_file import RowFile
+from raftplug.classes.store.row_file import RowFile
 from support.carts import Cart, Driven
 
 

@@ -7,8 +7,9 @@ from random import Random
 import pytest
 
 import raftplug
-from raftplug.classes import calls, changes, store
-from raftplug.classes.store import FILE, damage_of
+from raftplug.classes import calls
+from raftplug.classes.store import changes, store
+from raftplug.classes.store.store import FILE, damage_of
 from support.carts import Cart, Driven
 
 MB = 1 << 20

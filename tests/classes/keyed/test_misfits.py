@@ -13,7 +13,7 @@ from raftplug._machine.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.evolution.migration_steps import EMPTY, MigrationSteps
 from raftplug.classes.keyed.edit_check import EditCheck
-from raftplug.classes.store import FILE
+from raftplug.classes.store.store import FILE
 from support.carts import Driven
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from raftplug import codec
 from raftplug.classes.remnants import Part, Remnant, Remnants
-from raftplug.classes.row_file import FILE, RowFile
-from raftplug.classes.store import Store, Table
+from raftplug.classes.store.row_file import FILE, RowFile
+from raftplug.classes.store.store import Store, Table
 
 KEY = "alice@example.com"
 HEAD = codec.encode({"index": 1})

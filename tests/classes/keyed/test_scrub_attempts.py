@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from raftplug.classes.scrub import Scrub
+from raftplug.classes.store.scrub import Scrub
 
 
 @pytest.fixture

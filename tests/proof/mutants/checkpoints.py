@@ -39,7 +39,7 @@ MUTANTS = tuple(
     )
 )
 
-STORE, CHECKPOINTS = "classes/store.py", LAST[0]
+STORE, CHECKPOINTS = "classes/store/store.py", LAST[0]
 MUTANTS += tuple(
     Mutant(f"row writer: {name}", *fields, tests=(test,))
     for test, mutants in {

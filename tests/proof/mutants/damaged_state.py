@@ -115,7 +115,7 @@ MUTANTS = (
     ),
     Mutant(
         "damaged rows are deleted at once",
-        "classes/row_file.py",
+        "classes/store/row_file.py",
         "RowFile.fail",
         "self._set_aside()",
         "self._delete_files()",
@@ -123,7 +123,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lock is damage",
-        "classes/row_file.py",
+        "classes/store/row_file.py",
         "RowFile.saved",
         "self._is_denied(error)",
         "False",

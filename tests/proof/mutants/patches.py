@@ -2,8 +2,8 @@
 
 from mutants.mutant import Mutant
 
-STORE, PATCHES, HEALING = "classes/store.py", "classes/keyed/patches.py", "replica/agreement/resync.py"
-ROW_FILE = "classes/row_file.py"
+STORE, PATCHES, HEALING = "classes/store/store.py", "classes/keyed/patches.py", "replica/agreement/resync.py"
+ROW_FILE = "classes/store/row_file.py"
 LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/patch_source.py"
 GROUP, DISK = "tests/replica/agreement/test_patches.py::test_", "tests/classes/keyed/test_keyed_disk.py::test_"
 
@@ -22,7 +22,7 @@ MUTANTS = (
                 ("is too early", "classes/keyed/machine.py", "KeyedMachine._head", "self._steps.passed()", "True"),
             ),
             DISK + "the_record_of_changes_is_bounded_and_says_how_far_it_reaches": (
-                ("has a forgotten base", "classes/changes.py", "Changes.since", "return None", "return found"),
+                ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),
             ),
             GROUP + "a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state": (
                 ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),

@@ -10,8 +10,9 @@ import raftplug
 from raftplug import codec, logged
 from raftplug._base.constants import NOOP, PIECE
 from raftplug._base.statuses import Status
-from raftplug.classes import calls, changes
-from raftplug.classes.store import FILE
+from raftplug.classes import calls
+from raftplug.classes.store import changes
+from raftplug.classes.store.store import FILE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.skips import SKIP

@@ -8,7 +8,7 @@ import raftplug
 from raftplug._base.constants import NOOP
 from raftplug._base.settings import Settings
 from raftplug._base.statuses import Status
-from raftplug.classes.store import FILE, Store
+from raftplug.classes.store.store import FILE, Store
 from raftplug.errors import MachineFailed
 from raftplug.replica.skips import SKIP
 from support.fleet import Fleet

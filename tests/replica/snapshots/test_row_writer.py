@@ -10,9 +10,9 @@ import pytest
 import raftplug
 from raftplug._base.statuses import Status
 from raftplug.classes import calls
-from raftplug.classes import store as store_module
-from raftplug.classes.row_file import FILE, RowFile, damage_of
-from raftplug.classes.store import Store, Table
+from raftplug.classes.store import store as store_module
+from raftplug.classes.store.row_file import FILE, RowFile, damage_of
+from raftplug.classes.store.store import Store, Table
 from raftplug.core import Future
 from raftplug.errors import OutOfSpace, QueryFailed, Unavailable
 from support.fleet import Fleet

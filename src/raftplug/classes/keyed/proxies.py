@@ -15,8 +15,8 @@ from raftplug._util.foreign import short
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
-from raftplug.classes.proxies import AsyncProxy, Keyed, Proxy, proxy_class
-from raftplug.classes.proxy_requests import Calls, Route
+from raftplug.classes.calling.proxies import AsyncProxy, Keyed, Proxy, proxy_class
+from raftplug.classes.calling.proxy_requests import Calls, Route
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync

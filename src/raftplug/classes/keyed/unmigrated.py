@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import calls
 from raftplug.classes.keyed.execution import LARGEST_OBJECT, PREFIX
-from raftplug.classes.store import Row
+from raftplug.classes.store.store import Row
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
 

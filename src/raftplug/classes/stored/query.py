@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug.classes.store import Table
+from raftplug.classes.store.store import Table
 from raftplug.classes.tracking.current import here
 from raftplug.errors import TooLarge
 

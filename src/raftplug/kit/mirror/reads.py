@@ -11,7 +11,7 @@ from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
 from raftplug.arguments import seconds, whole
 from raftplug.classes.calls import WAIT
-from raftplug.classes.proxies import read_of
+from raftplug.classes.calling.proxies import read_of
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future

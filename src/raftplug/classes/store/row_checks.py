@@ -18,9 +18,9 @@ from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from raftplug.classes import changes
-from raftplug.classes.memtable import Order
-from raftplug.classes.rows import TABLES, batches_of, bytes_of, sum_of
+from raftplug.classes.store import changes
+from raftplug.classes.store.memtable import Order
+from raftplug.classes.store.rows import TABLES, batches_of, bytes_of, sum_of
 
 if TYPE_CHECKING:
     from sqlite3 import Connection

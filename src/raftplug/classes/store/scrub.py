@@ -10,7 +10,7 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftplug.classes.row_checks import is_damage
+from raftplug.classes.store.row_checks import is_damage
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
