@@ -56,6 +56,7 @@ _FOLDERS: Final = {
     ("replica.agreement", "replica.agreement"): "healing=resync",
     ("replica.snapshots", "replica.snapshots"): "donor=patch_source",
     ("storage", "_compat"): "format2 migration",
+    ("testing.simulation", "testing.simulation"): "ledger=executions",
     ("transport.redis", "transport.redis"): "answers=reply_budget connection=routes entrance=connect_probe",
 }
 MODULES: Final = {

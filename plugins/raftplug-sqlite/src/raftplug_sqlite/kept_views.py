@@ -18,7 +18,7 @@ import apsw
 from raftplug.errors import LocalFailure
 from raftplug.space import ROOM_BYTES, has_room
 from raftplug_sqlite import libraries
-from raftplug_sqlite.checksums import Ledger
+from raftplug_sqlite.checksums import FileGuard
 from raftplug_sqlite.files import PIECE_BYTES, connect, noted
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.views import Snapshot
@@ -29,7 +29,7 @@ _INDEX: Final = "view-tickets.json"
 
 def _checksum(path: Path, tickets: list[int], versions: dict[str, int]) -> bytes:
     """Covers a copy and what is stored about it."""
-    pages = Ledger.of(path.parent).files[path.name].total()
+    pages = FileGuard.of(path.parent).files[path.name].total()
     return crc32(json.dumps([tickets, versions]).encode(), pages).to_bytes(4)
 
 
@@ -55,7 +55,7 @@ def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
                 if (left := left - size) < 0 or not has_room(directory, size + ROOM_BYTES):
                     break
                 path = directory / f"view-{len(saved)}.db"
-                Ledger.of(directory).add(path)
+                FileGuard.of(directory).add(path)
                 with closing(connect(path, writes=True)) as copy:
                     with copy.backup("main", engine.db, "main") as backup:
                         backup.step()
@@ -81,5 +81,5 @@ def load(directory: Path) -> Iterator[tuple[Snapshot, list[int]]]:
             if _is_intact(path, tickets, pool.versions):
                 yield Snapshot(pool, partial(Path, path), 1), list(map(int, tickets))
     for file in directory.glob("view-*"):
-        Ledger.of(directory).forget(file)
+        FileGuard.of(directory).forget(file)
         file.unlink()

@@ -44,7 +44,7 @@ class Callers(Component):
         future.add_done_callback(ended)
         deadline = process.clock() + self.random.choice((50, 500, 2_000, 5_000)) * MS
         process.deadlines.add("a proposal", future, deadline)
-        node.propose(driver, self.world.ledger.encode(process.id, operation, future), future, deadline)
+        node.propose(driver, self.world.executions.encode(process.id, operation, future), future, deadline)
         process.wake()
         return future
 

@@ -144,7 +144,7 @@ class GroupClient:
             consistency = LEASE if world.plan.settings.lease_ms and world.random.random() < 0.7 else LINEARIZABLE
             self.loop.read(codec.encode(operation), future, deadline, consistency)
         else:
-            self.loop.propose(world.ledger.encode(self.id, operation, future), future, deadline)
+            self.loop.propose(world.executions.encode(self.id, operation, future), future, deadline)
         return self._send(future)
 
     def _begin(

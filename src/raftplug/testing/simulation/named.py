@@ -46,7 +46,7 @@ class NamedClient(GroupClient):
         if self._transitions and chance.random() < 0.1:
             return self._ask(chance.choice([*self._transitions]))
         sequence = len(self._transitions) + 1
-        self._transitions[sequence] = self.world.ledger.named(operation)
+        self._transitions[sequence] = self.world.executions.named(operation)
         self._open.add(sequence)
         return self._ask(sequence, again=False)
 
@@ -62,7 +62,7 @@ class NamedClient(GroupClient):
                 self._go_on_under_another_name()
             world.note(self.id, "sequence", sequence, type(error).__name__ if error else "ok")
 
-        world.ledger.propose(self.id, transition, future, again=again)
+        world.executions.propose(self.id, transition, future, again=again)
         deadline = self._begin(f"sequence {sequence}", future, ended)
         self.loop.propose(codec.encode(transition), future, deadline, sequence)
         return self._send(future)

@@ -13,7 +13,7 @@ from raftplug.testing.simulation.companions import Companions
 from raftplug.testing.simulation.faults.scheduler import Faults
 from raftplug.testing.simulation.invariants import Invariants
 from raftplug.testing.simulation.keys import Keys
-from raftplug.testing.simulation.ledger import Ledger
+from raftplug.testing.simulation.executions import Executions
 from raftplug.testing.simulation.liveness import Liveness
 from raftplug.testing.simulation.messages import Messages
 from raftplug.testing.simulation.named import NamedClient
@@ -62,7 +62,7 @@ class Simulation(World):
         self.messages = Messages(self)
         self.invariants = Invariants(self)
         self.companions = Companions(self)
-        self.ledger = Ledger(self)
+        self.executions = Executions(self)
         self.timeline = Timeline(self)
         self.parked = Parked(self)
         self.callers = Callers(self)
@@ -92,7 +92,7 @@ class Simulation(World):
                 self.answers.check_counters()
             for process in self.processes.values():
                 process.close_journal()
-            self.ledger.check()
+            self.executions.check()
             self.answers.check_history()
         except Violation as violation:
             report.violation = f"{violation} (event {report.events})"

@@ -100,7 +100,7 @@ class Watcher(GroupClient):
 
     def propose(self, operation: dict[str, Any]) -> Future:
         world, future = self.world, Future()
-        transition = world.ledger.named(operation)
+        transition = world.executions.named(operation)
         if operation["op"] == "set":
             self._alarms = [*self._alarms[-5:], transition["id"]]
             world.timeline.expect(transition["id"], operation["after"])
@@ -111,7 +111,7 @@ class Watcher(GroupClient):
                 world.timeline.learn(future.result(0))
             world.note(self.id, operation["op"], transition["id"], type(error).__name__ if error else "ok")
 
-        world.ledger.propose(self.id, transition, future)
+        world.executions.propose(self.id, transition, future)
         deadline = self._begin("a call", future, ended, (100, 1_000, 5_000))
         self.loop.propose(codec.encode(transition), future, deadline)
         return self._send(future)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftplug.testing.simulation.faults.scheduler import Faults
     from raftplug.testing.simulation.invariants import Invariants
     from raftplug.testing.simulation.keys import Keys
-    from raftplug.testing.simulation.ledger import Ledger
+    from raftplug.testing.simulation.executions import Executions
     from raftplug.testing.simulation.messages import Messages
     from raftplug.testing.simulation.network import Network
     from raftplug.testing.simulation.parked import Parked
@@ -34,7 +34,7 @@ class World(Run):
 
     network: Network
     keys: Keys
-    ledger: Ledger
+    executions: Executions
     timeline: Timeline
     messages: Messages
     invariants: Invariants

@@ -19,7 +19,7 @@ _READERS_MS: Final = 100  # Enough for the read of a row to end.  The reader of 
 _SPARE_BYTES: Final = 4 << 20  # Of the disk: a rewrite leaves so much to the node's log.
 
 
-class Scrub:
+class Vacuum:
     """The progress of the rewrite of one file.  The loop's thread requests it, and the thread that commits runs it.
 
     Requests are named by a log index, so that a repeated one costs nothing.

@@ -37,7 +37,7 @@ class _Call:
     was_answered: bool = False
 
 
-class Ledger:
+class Executions:
     """Gives transitions their ids, and records their proposals and executions.
 
     Args:

@@ -1,4 +1,4 @@
-"""A scrub leaves no byte of a deleted row in a store's files, and never says so too early."""
+"""A vacuum leaves no byte of a deleted row in a store's files, and never says so too early."""
 
 import shutil
 from contextlib import closing
@@ -30,9 +30,9 @@ def store(tmp_path):
 
 
 def attempt(store):
-    store.file.scrub.request(1)
+    store.file.vacuum.request(1)
     store.commit(HEAD)
-    return store.file.scrub.request(1)
+    return store.file.vacuum.request(1)
 
 
 def has_key(directory):
@@ -42,7 +42,7 @@ def has_key(directory):
 def test_it_ends_only_after_a_reader_of_the_old_pages(store, tmp_path):
     with closing(store.file.open_reader()):
         assert not attempt(store)
-        assert "still reads" in store.file.scrub.obstacle
+        assert "still reads" in store.file.vacuum.obstacle
         assert has_key(tmp_path)
     assert attempt(store)
     assert not has_key(tmp_path)
@@ -52,7 +52,7 @@ def test_it_waits_for_room_on_the_disk(store, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20))
         assert not attempt(store)
-    assert "free bytes" in store.file.scrub.obstacle
+    assert "free bytes" in store.file.vacuum.obstacle
     assert attempt(store)
     assert not has_key(tmp_path)
 
