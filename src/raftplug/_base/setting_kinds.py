@@ -1,0 +1,136 @@
+"""The kinds of settings: how a text becomes a value, and which values are valid.
+
+A field of `Settings` declares its kind with one of the functions here, as in `window_bytes: int = size(1024, least=1)`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import Field, dataclass, field
+from enum import Enum
+from typing import Any, Final
+
+from raftplug import reading
+from raftplug._util.foreign import short
+from raftplug.errors import InvalidArgument
+
+MOST: Final = (1 << 40) - 1
+"""No setting is larger."""
+
+
+class Default(int):
+    """The default value of a setting; its type tells it from an equal value that was set explicitly."""
+
+
+class Unit(Enum):
+    COUNT = "count"
+    BYTES = "bytes"
+    MILLISECONDS = "ms"
+    MICROSECONDS = "us"
+    SWITCH = "0 or 1"
+
+
+_PER_SECOND: Final = {Unit.MILLISECONDS: 10**3, Unit.MICROSECONDS: 10**6}
+
+
+@dataclass(frozen=True)
+class Number:
+    """A whole number of some unit.
+
+    Attributes:
+        least, most: its limits.
+        most_text: `most` with its unit, for an error.
+        can_be_off: whether 0 disables a feature, so that `false` or "off" may stand for it.
+    """
+
+    unit: Unit
+    least: int = 0
+    most: int = MOST
+    most_text: str = ""
+    can_be_off: bool = False
+
+    def parse(self, text: str) -> int:
+        """Return the number that a text means, or raise InvalidArgument."""
+        if self.unit is Unit.SWITCH and not text.strip().isdecimal():
+            return int(reading.boolean(text))
+        with contextlib.suppress(InvalidArgument):
+            if self.can_be_off and not reading.boolean(text):
+                return 0
+        if self.unit in _PER_SECOND:
+            return self._parse_duration(text)
+        return reading.size(text) if self.unit is Unit.BYTES else reading.integer(text)
+
+    def _parse_duration(self, text: str) -> int:
+        seconds = reading.duration(text, self.unit.value)
+        if not text.strip()[-1].isalpha():
+            return reading.integer(text)
+        number = round(seconds * _PER_SECOND[self.unit])
+        if number / _PER_SECOND[self.unit] != seconds:
+            raise InvalidArgument(f"{short(text)} is not a whole number of {self.unit.value}")
+        return number
+
+    def unmet(self, value: Any) -> str | None:
+        """Return what an invalid value must be instead; None if it is valid."""
+        if self.unit is Unit.SWITCH and type(value) is bool:
+            return None
+        if type(value) not in (int, Default) or not 0 <= value <= MOST:
+            return f"a whole number from 0 to {MOST}"
+        if value < self.least:
+            return f"at least {self.least}"
+        if value > self.most:
+            return f"at most {self.most_text or self.most}"
+        return None
+
+
+class Directory:
+    """The path of a directory; empty disables a feature."""
+
+    def parse(self, text: str) -> str:
+        """Return the path that a text means, which is empty for a word such as "off"."""
+        try:
+            is_on = reading.boolean(text)
+        except InvalidArgument:
+            return os.path.expanduser(text.strip())
+        if is_on:
+            raise InvalidArgument(f"expected the path of a directory, not {short(text)}")
+        return ""
+
+    def unmet(self, value: Any) -> str | None:
+        """Return what an invalid value must be instead; None if it is valid."""
+        is_path = isinstance(value, str | os.PathLike) and "\0" not in os.fsdecode(value)
+        return None if is_path else "a path, or empty"
+
+
+def kind_of(setting: Field[Any]) -> Number | Directory:
+    """Return the kind that a field has declared."""
+    kind: Number | Directory = setting.metadata["kind"]
+    return kind
+
+
+def count(default: int, **limits: Any) -> int:
+    return _number(default, Unit.COUNT, limits)
+
+
+def size(default: int, **limits: Any) -> int:
+    return _number(default, Unit.BYTES, limits)
+
+
+def milliseconds(default: int, **limits: Any) -> int:
+    return _number(default, Unit.MILLISECONDS, limits)
+
+
+def microseconds(default: int, **limits: Any) -> int:
+    return _number(default, Unit.MICROSECONDS, limits)
+
+
+def switch(default: int) -> int:
+    return _number(default, Unit.SWITCH, {})
+
+
+def directory() -> str:
+    return field(default="", metadata={"kind": Directory()})
+
+
+def _number(default: int, unit: Unit, limits: dict[str, Any]) -> int:
+    return field(default=default, metadata={"kind": Number(unit, **limits)})
