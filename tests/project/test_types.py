@@ -10,6 +10,8 @@ from typing import get_args, get_origin
 
 import pytest
 
+from raftplug.cli import new_plugin
+
 PROGRAM = """
 from typing import Any, assert_type
 
@@ -175,3 +177,13 @@ def test_pyright_finds_the_same_and_nothing_in_the_examples(tmp_path, pytestconf
 def test_a_future_can_be_subscripted_at_run_time(core):
     assert (get_origin(core.Future[int]), get_args(core.Future[int])) == (core.Future, (int,))
     assert not core.Future[int]().done()
+
+
+@pytest.mark.slow
+def test_a_new_plugin_of_each_kind_passes_strict_mypy(tmp_path):
+    kinds = {kind: kind for kind in new_plugin.KINDS} | {"random": "service", "path": "transport", "none": "machine"}
+    for name, kind in kinds.items():
+        new_plugin.write(tmp_path / f"raftplug-{name}", kind)
+    command = [sys.executable, "-m", "mypy", "--strict", *tmp_path.glob("*/*.py")]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout == "Success: no issues found in 14 source files\n", done.stdout + done.stderr
