@@ -172,7 +172,8 @@ def raftplug_repair(group: str, node: int | str, index: int, acknowledged: int, 
         node: id of the node.
         index: index of the last entry in its log.
         acknowledged: index of the last entry that it had acknowledged before the damage.
-        done: whether the repair is over; until then the replica has no vote.
+        done: whether the repair is over; until then the replica cannot lead, and votes only for a candidate whose log
+            has all that it had acknowledged.
     """
 
 
