@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import groupby
 
 import griffe
 from public_api import DOCS, PUBLIC, exports, find, homes, members_of, public_bases, public_members
@@ -21,6 +22,9 @@ USUAL_TWIN = re.compile(
     r"(As )?`\w+`(,? for asyncio|, but returns a future|; the future gets the \w+)\.|The asyncio form of `\w+`\."
 )
 """A description that says no more than the conventions for asyncio."""
+CONVENTIONS = "See the [conventions](index.md#conventions) for asyncio and for common arguments."
+SPLIT_PAGES = ("api", "packages")
+"""The pages whose entries stand on those of the topics."""
 LISTS = {"parameters": "Parameters", "attributes": "Attributes", "raises": "Raises"}
 
 
@@ -36,7 +40,10 @@ class Entry:
     """The member of which this one is a second name."""
     shared: dict[griffe.Class, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The members that are described under another class."""
+    module: str = ""
     page: str = ""
+    position: int = 0
+    """On the page of a topic: the place of this entry, or of its class or module, in the topic's contents."""
     anchor: str = ""
 
 
@@ -53,6 +60,16 @@ def text_of(definition: griffe.Object) -> str:
 
 
 # -------------------------------------------------------------- signatures
+
+
+def documentation_of(entry: Entry) -> str:
+    """The docstring.  A class also gets the parameters that a private base explains, since that is on no page."""
+    text = text_of(entry.definition)
+    if not (entry.definition.is_class and entry.signatures) or "Args:" in text:
+        return text
+    owner = members_of(entry.definition)["__init__"].parent
+    inherited = re.search(r"(?m)^Args:\n(    .*\n?)+", text_of(owner))
+    return f"{text}\n\n{inherited[0]}" if inherited else text
 
 
 def parameters_of(definition: griffe.Object) -> list[griffe.Parameter]:
@@ -142,21 +159,40 @@ def module_entries(public: str, owners: dict[str, griffe.Class]) -> Iterator[Ent
                 yield from member_entries(entry, owners)
 
 
+def topic_of(name: str, public: str) -> tuple[str, int]:
+    """The topic that has a name of a module, and its position there."""
+    for wanted in (name, public):
+        for page, topic in PUBLIC["topics"].items():
+            if wanted in topic["contents"]:
+                return page, topic["contents"].index(wanted)
+    raise LookupError(f"add {name} to a topic in docs/public.toml")
+
+
 @cache
 def entries() -> dict[str, list[Entry]]:
-    """The entries of each public module, with their anchors."""
+    """The entries of each public module, with their pages and anchors."""
     found = {}
     for page, modules in PUBLIC["pages"].items():
         owners = {}
-        seen = Counter()
         for public in modules:
             found[public] = list(module_entries(public, owners))
+            place = (page, 0)
             for entry in found[public]:
-                slug = entry.title.replace(".", "").lower()
-                entry.page = page
-                entry.anchor = f"{slug}-{seen[slug]}" if seen[slug] else slug  # As for `Watch` and `watch`.
-                seen[slug] += 1
+                if page in SPLIT_PAGES and entry.owner is None:  # Members follow their class.
+                    place = topic_of(entry.title, public)
+                entry.module = public
+                entry.page, entry.position = place
+    seen = Counter()
+    for entry in in_order(found):
+        slug = entry.title.replace(".", "").lower()
+        number = seen[entry.page, slug]
+        entry.anchor = f"{slug}-{number}" if number else slug  # As for `Watch` and `watch`.
+        seen[entry.page, slug] += 1
     return found
+
+
+def in_order(by_module: dict[str, list[Entry]]) -> list[Entry]:
+    return sorted((entry for module in by_module.values() for entry in module), key=lambda entry: entry.position)
 
 
 # -------------------------------------------------------------- links
@@ -271,7 +307,7 @@ def sections_of(text: str) -> list[griffe.DocstringSection]:
 
 def description(entry: Entry) -> Iterator[str]:
     """The docstring of an entry."""
-    for section in sections_of(text_of(entry.definition)):
+    for section in sections_of(documentation_of(entry)):
         kind = section.kind.value
         if kind == "text":
             yield from prose(section.value, entry)
@@ -289,7 +325,7 @@ def description(entry: Entry) -> Iterator[str]:
 def whole_description(entry: Entry) -> list[str]:
     """The same, but it fails where griffe has skipped a malformed line."""
     blocks = list(description(entry))
-    source = re.sub(r"Args:|docs/", "", text_of(entry.definition))
+    source = re.sub(r"Args:|docs/", "", documentation_of(entry))
     if lost := Counter(re.findall(r"[^\W_]+", source)) - Counter(re.findall(r"[^\W_]+", " ".join(blocks))):
         raise ValueError(f"the docstring of {entry.title} is not in Google's style, and would lose {names_of(lost)}")
     return blocks
@@ -322,9 +358,10 @@ def section(entry: Entry) -> Iterator[str]:
 
 def listing(page: str) -> Iterator[str]:
     """The modules of a page."""
-    yield "See the [conventions](index.md#conventions) for asyncio and for common arguments."
+    yield CONVENTIONS
     for public, summary in PUBLIC["pages"][page].items():
-        described = {entry.definition for entry in entries()[public]}
+        own = [entry for entry in entries()[public] if entry.page == page]
+        described = {entry.definition for entry in own}
         others = [
             link(name, targets().get((None, each)), page)
             for name, each in exports(public).items()
@@ -333,5 +370,16 @@ def listing(page: str) -> Iterator[str]:
         more = f" It {'also ' * bool(described)}exports {', '.join(others)}." if others else ""
         yield f"## {public}"
         yield paragraph(f"Provides {summary}.{more}")
-        for entry in entries()[public]:
+        for entry in own:
+            yield from section(entry)
+
+
+def topic_page(page: str) -> Iterator[str]:
+    topic = PUBLIC["topics"][page]
+    yield f"# {topic['title']}"
+    yield paragraph(f"The API for {topic['summary']}. {CONVENTIONS}")
+    own = [entry for entry in in_order(entries()) if entry.page == page]
+    for public, described in groupby(own, lambda entry: entry.module):
+        yield f"## {public}"
+        for entry in described:
             yield from section(entry)
