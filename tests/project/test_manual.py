@@ -43,21 +43,25 @@ def shell(script, cwd, **env):
     return done.stdout
 
 
+def readme(heading):
+    return (ROOT / "README.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
+
+
 def quick_start():
-    (script,) = blocks((ROOT / "README.md").read_text().split("## Quick start")[1], "sh")
-    return script
+    (script,) = blocks(readme("Quick start"), "sh")
+    return script + re.search(r"`(kill .*?)`", readme("Quick start"))[1] + "\n"
 
 
 @pytest.mark.slow
 @pytest.mark.every_commit
 def test_the_example_of_the_readme_can_be_pasted_into_a_repl(tmp_path):
-    (example,) = blocks((ROOT / "README.md").read_text(), "python")
+    (example,) = blocks(readme("Your own class"), "python")
     done = subprocess.run([sys.executable, "-i"], input=example, cwd=tmp_path, capture_output=True, text=True)
     assert done.stdout.split() == ["1", "2"] and "Error" not in done.stderr, done.stderr
 
 
 def test_the_example_of_the_readme_runs_twice(tmp_path):
-    (example,) = blocks((ROOT / "README.md").read_text(), "python")
+    (example,) = blocks(readme("Your own class"), "python")
     for _ in range(2):
         assert python("-c", example, cwd=tmp_path).split() == re.findall(r"# (\d)", example) == ["1", "2"]
 
@@ -67,8 +71,13 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
 def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     before, after = quick_start().split("redis://localhost:6379")
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
-    after = after.replace("raftplug bench", "raftplug bench --seconds 0.02")
+    (example,) = blocks(readme("Quick start"), "python")
+    (tmp_path / "example.py").write_text(example.replace("redis://localhost:6379", valkey_server.url))
+    after = after.replace("kill ", "python example.py > printed 2>&1\nkill ")
+    after += re.search(r"`(raftplug bench .*?)`", readme("Cython against pure Python"))[1]
+    after += " --seconds 0.02 --url $RAFTPLUG_REDIS"
     output = shell(before + valkey_server.url + after, tmp_path)
+    assert (tmp_path / "printed").read_text() == "3\n"
     assert "\ngreen\n" in output and "group default: leader" in output
     assert f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n" in output
     assert output.endswith("; machine kv\n")
