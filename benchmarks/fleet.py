@@ -68,9 +68,9 @@ class Load:
 # Many short runs give steadier ratios.  Those of `batch` are long enough for a snapshot in each, and those of `large`
 # for one in some.
 LOADS = {
-    "batch": Load(1, 1000, 10, 9, in_flight=256),
-    "lone": Load(1, 1000, 1, 31),
-    "fleet": Load(32, 1000, 1, 31, reads=0.5),
+    "batch": Load(1, 1000, 10, 5, in_flight=256),
+    "lone": Load(1, 1000, 1, 15),
+    "fleet": Load(32, 1000, 1, 15, reads=0.5),
     "large": Load(8, 200_000, 25, 5, pause_s=3),
     "failover": Load(1, 100, 1, 9, pause_s=1, kills=True),
 }

@@ -1,4 +1,4 @@
-"""The sections of docs/performance.md: each measures its figures, and returns them as Markdown."""
+"""The sections of the manual and of results.md: each measures its figures, and returns them as Markdown."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ LOADS = {
     "batch": "256 puts in flight",
     "lone": "One put at a time",
     "fleet": "32 clients, half puts and half gets",
-    "large": "8 clients put into 200 MB",
 }
 FIGURES = {
     "per_s": "requests per second",
@@ -72,12 +71,16 @@ def cell(runs: Sequence[float] | None, digits: int = 3) -> str:
     """Median and range."""
     if not runs:
         return "not measured"
-    low, median, high = (number(value, digits) for value in spread(list(runs)))
-    return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+    low, middle, high = (number(value, digits) for value in spread(list(runs)))
+    return middle if low == high else f"{middle} ({low}\N{EN DASH}{high})"
+
+
+def median(runs: list[float], digits: int = 3) -> str:
+    return number(spread(runs)[1], digits)
 
 
 def times(runs: list[float]) -> str:
-    return f"{number(spread(runs)[1], 2)}\N{MULTIPLICATION SIGN}"
+    return f"{median(runs, 2)}\N{MULTIPLICATION SIGN}"
 
 
 def ratios(above: Sequence[float], below: Sequence[float]) -> list[float]:
@@ -107,12 +110,12 @@ def paired_table(pairs: Iterable[Pair], found: dict[str, list[float]], digits: i
     return table(["load", "measured", "ratio"], rows)
 
 
-def script(name: str, timeout_s: float = 1_800, **options: object) -> Any:
+def script(name: str, *arguments: str, timeout_s: float = 1_800, **options: object) -> Any:
     """Run a script of this folder, and return its JSON."""
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "figures.json")
         words = [f"--{option}={value}" for option, value in {**options, "json": file}.items()]
-        command = [sys.executable, str(Path(__file__).with_name(name)), *words]
+        command = [sys.executable, str(Path(__file__).with_name(name)), *arguments, *words]
         done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s)
         if done.returncode:
             raise RuntimeError(f"{name} failed:\n{done.stderr[-2000:]}")
@@ -133,8 +136,7 @@ def cores(smoke: bool) -> Section:
     return Section(
         table(["payload", "batch", "Python", "Cython", "Cython / Python"], rows)
         + f"\n\nAn entry of 16 bytes takes {cython} bytes of memory in the compiled log, {python} in the Python log.",
-        {"core": f"{times(report.ratio_runs['core.w64.cython_over_python'])} the entries per second"},
-        report.records,
+        records=report.records,
     )
 
 
@@ -194,7 +196,7 @@ def run_load(name: str, smoke: bool) -> fleet.Figures:
 
 def etcd_row(label: str, found: fleet.Figures, what: str, *, with_ratios: bool = True) -> list[str]:
     over = [cell(found[f"{each}_over_etcd"].get(what), 2) if with_ratios else "" for each in transports()]
-    return [label, *(cell(found[each][what]) for each in (*transports(), "etcd")), *over]
+    return [label, *(median(found[each][what]) for each in (*transports(), "etcd")), *over]
 
 
 def etcd_table(rows: list[list[str]]) -> str:
@@ -206,13 +208,20 @@ def etcd_table(rows: list[list[str]]) -> str:
 def beside_etcd(smoke: bool) -> Section:
     rows, headlines = [], {}
     for name, title in LOADS.items():
-        load, found = fleet.LOADS[name], run_load(name, smoke)
-        rows.append([f"**{title}**, {load.runs} shuffled runs of {load.seconds:g} s"])
-        for what, label in FIGURES.items():
-            rows.append(etcd_row(label, found, what, with_ratios=(name, what) != ("large", "resident_mb")))
+        found = run_load(name, smoke)
+        rows.append([f"**{title}**"])
+        first = {"p50_ms": "median latency, ms"} if name == "lone" else {"per_s": FIGURES["per_s"]}
+        labels = first | {what: FIGURES[what] for what in ("p99_ms", "server_cpu_us")}
+        rows += [etcd_row(label, found, what) for what, label in labels.items()]
         rates = (f"{times(found[f'{each}_over_etcd']['per_s'])} over {text}" for each, text in transports().items())
         headlines[name] = f"throughput against etcd: {', '.join(rates)}"
     return Section(etcd_table(rows), headlines)
+
+
+def large_store(smoke: bool) -> Section:
+    found = run_load("large", smoke)
+    rows = [etcd_row(label, found, what, with_ratios=what != "resident_mb") for what, label in FIGURES.items()]
+    return Section(etcd_table(rows))
 
 
 def failover(smoke: bool) -> Section:
@@ -318,23 +327,42 @@ def sql(smoke: bool) -> Section:
     )
 
 
-def per_key(smoke: bool) -> Section:
+def run_carts(smoke: bool, *loads: str) -> Any:
     if not Postgres.is_installed():
         raise RuntimeError(f"this section needs {Postgres.needs}: see benchmarks/README.md")
-    found = script("per_key.py", **({"rounds": 1, "seconds": 0.1, "carts": 100} if smoke else {}))
-    head = ["", "raftplug", *CART_PEERS.values(), *(f"raftplug / {label}" for label in CART_PEERS.values())]
-    digits = {"raftplug": 3, **dict.fromkeys(CART_PEERS, 3), **{f"over_{name}": 2 for name in CART_PEERS}}
+    small = {"rounds": 1, "seconds": 0.1, "carts": 100} if smoke else {}
+    return script("per_key.py", *(f"--load={load}" for load in loads), **small)
+
+
+def cart_table(title: str, rows: list[list[str]], found: Any) -> str:
+    head = [title, "raftplug", *CART_PEERS.values(), *(f"raftplug / {label}" for label in CART_PEERS.values())]
+    text = f"{found['rounds']} shuffled runs of {found['seconds']:g} s each, beside {found['versions']['statement']}."
+    return f"{table(head, rows)}\n\n{text}"
+
+
+def per_key(smoke: bool) -> Section:
+    found = run_carts(smoke, "lone", "hot", "spread", "read")
     rows, headlines = [], {}
+    for load, runs in found["loads"].items():
+        rates = [median(runs[name]["per_s"]) for name in ("raftplug", *CART_PEERS)]
+        over = {label: runs[f"over_{name}"]["per_s"] for name, label in CART_PEERS.items()}
+        rows.append([CART_LOADS[load], *rates, *(cell(each, 2) for each in over.values())])
+        gains = ", ".join(f"{times(each)} {label}" for label, each in over.items())
+        headlines[f"per_key.{load}"] = f"throughput against PostgreSQL: {gains}"
+    return Section(cart_table("calls per second", rows, found), headlines)
+
+
+def per_key_more(smoke: bool) -> Section:
+    found = run_carts(smoke, "retried", "fleet", "large")
+    digits = {"raftplug": 3, **dict.fromkeys(CART_PEERS, 3), **{f"over_{name}": 2 for name in CART_PEERS}}
+    rows = []
     for load, runs in found["loads"].items():
         rows.append([f"**{CART_LOADS[load]}**", *[""] * len(digits)])
         for what, label in CART_FIGURES.items():
             cells = [cell(runs[name][what], digits[name]) if what in runs[name] else "" for name in digits]
             if any(cells):
                 rows.append([label, *cells])
-        rates = (f"{times(runs[f'over_{name}']['per_s'])} {label}" for name, label in CART_PEERS.items())
-        headlines[f"per_key.{load}"] = f"throughput against PostgreSQL: {', '.join(rates)}"
-    text = f"{found['rounds']} shuffled runs of {found['seconds']:g} s each, beside {found['versions']['statement']}."
-    return Section(f"{table(head, rows)}\n\n{text}", headlines)
+    return Section(cart_table("", rows, found))
 
 
 def objects(smoke: bool) -> Section:
@@ -347,20 +375,6 @@ def objects(smoke: bool) -> Section:
             f"resident memory with {few:,} objects, MB",
             "memory",
             f"resident memory with {count:,} objects, MB",
-            f"that with {few:,}",
-        ),
-        Pair(
-            "killed_base",
-            f"a start after a kill with {few:,} objects, s",
-            "killed",
-            f"a start after a kill with {count:,} objects, s",
-            f"that with {few:,}",
-        ),
-        Pair(
-            "stopped_base",
-            f"a start after a clean stop with {few:,} objects, s",
-            "stopped",
-            f"a start after a clean stop with {count:,} objects, s",
             f"that with {few:,}",
         ),
         Pair(
@@ -520,7 +534,7 @@ def tls(smoke: bool) -> Section:
 
 def restart(smoke: bool) -> Section:
     found = script("restart.py", **({"scale": 0.01, "rounds": 1} if smoke else {}))["states"]
-    rows = [[state, *(number(spread(runs)[1], 2) for runs in times.values())] for state, times in found.items()]
+    rows = [[state, *(median(runs, 2) for runs in each.values())] for state, each in found.items()]
     return Section(table(["state", "clean stop, s", "start after it, s", "start after a kill, s"], rows))
 
 
@@ -528,10 +542,12 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "core": cores,
     "e2e": end_to_end,
     "etcd": beside_etcd,
+    "large": large_store,
     "distance": network,
     "failover": failover,
     "peers": libraries,
     "per_key": per_key,
+    "per_key_more": per_key_more,
     "objects": objects,
     "bulk": bulk,
     "passes": passes,
