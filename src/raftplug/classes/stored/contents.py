@@ -13,8 +13,8 @@ from raftplug.classes.evolution import history, undeclared
 from raftplug.classes.keyed.execution import PREFIX
 from raftplug.classes.keyed.group import GroupState
 from raftplug.classes.keyed.steps import Steps
-from raftplug.classes.store.rows import Frames
 from raftplug.classes.snapshots import FORMAT
+from raftplug.classes.store.rows import Frames
 from raftplug.classes.stored.additions import Conversion, conversions
 from raftplug.classes.stored.json_forms import to_json
 from raftplug.classes.stored.values import Body, BodyDecoder, Instance, Pairs, from_plain

@@ -10,8 +10,8 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple, overl
 from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
 from raftplug.arguments import seconds, whole
-from raftplug.classes.calls import WAIT
 from raftplug.classes.calling.proxies import read_of
+from raftplug.classes.calls import WAIT
 from raftplug.classes.tracking.containers import tracked_copy
 from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future

@@ -15,7 +15,7 @@ From the bottom up:
 
 - `report`, `plan`, `machines`, `alarms`, `files`, `disk`, `account`, `deadlines`: the result, the parameters, the
   state machines, the files and rows of a disk and the record of their content, the futures with their deadlines.
-- `run`: time, random numbers and trace.  `network`, `keys`, `executions`, `timeline`, `observer` need no more than that.
+- `run`: time, random numbers and trace.  `network`, `keys`, `executions`, `timeline`, `observer` need only that.
 - `host`: a node or a client on that time and network, for both kinds of run.
 - `world`: the run's components, through which the files above it call each other.
 - `process`, `client`, `named`, `watcher`: the participants.  `callers`, `answers`, `parked`, `companions`: the load.

@@ -10,10 +10,10 @@ from raftplug.testing.simulation.answers import Answers
 from raftplug.testing.simulation.callers import Callers
 from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.companions import Companions
+from raftplug.testing.simulation.executions import Executions
 from raftplug.testing.simulation.faults.scheduler import Faults
 from raftplug.testing.simulation.invariants import Invariants
 from raftplug.testing.simulation.keys import Keys
-from raftplug.testing.simulation.executions import Executions
 from raftplug.testing.simulation.liveness import Liveness
 from raftplug.testing.simulation.messages import Messages
 from raftplug.testing.simulation.named import NamedClient
