@@ -14,6 +14,7 @@ import pytest
 from raftplug import Client
 from raftplug.cli.dev import _Cluster
 from support.dev import COMMAND, dev
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 PUT, GET = {"op": "put", "key": "a", "value": 1}, {"op": "get", "key": "a"}
@@ -103,3 +104,38 @@ def test_silent_nodes_are_no_reason_to_stop():
         finally:
             os.kill(cluster.nodes["n1"]["pid"], signal.SIGCONT)
         assert client.read(GET, timeout=60) == 1
+
+
+SLOW_TO_SAVE = """
+import pathlib, time, raftplug
+class Slow(raftplug.StateMachine):
+    count = 0
+    def apply_transition(self, transition):
+        self.count += 1
+    def stream_snapshot(self, index, term):
+        return self.parts()
+    def parts(self):
+        while self.count and not pathlib.Path("go").exists():
+            time.sleep(0.05)
+            yield b" "
+        yield b"%d" % self.count
+    def load_snapshot(self, index, term, pieces):
+        self.count = int(b"".join(pieces))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_patient", [True, False])
+def test_a_kept_cluster_gets_its_last_snapshot_unless_the_user_insists(tmp_path, capfd, is_patient):
+    (tmp_path / "slow.py").write_text(SLOW_TO_SAVE)
+    with dev("kept", "--nodes", 1, "--machine", "slow:Slow", cwd=tmp_path) as cluster:
+        cluster.shell("raftplug propose 1 --group slow")
+        cluster.process.terminate()
+        wait_until(lambda: "Ctrl-C again" in capfd.readouterr().err, "it says why it waits")
+        if is_patient:
+            (tmp_path / "go").touch()
+        else:
+            cluster.process.terminate()
+        assert cluster.process.wait(60) == 0
+    log = (tmp_path / "kept/n1.log").read_text()
+    assert (log.endswith("stopped\n") and "no final snapshot" not in log) == is_patient
