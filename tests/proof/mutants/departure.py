@@ -31,7 +31,13 @@ MUTANTS = (
             ("leave: no election", "node/loop.py", "NodeLoop._may_campaign", "Phase.LEAVING", "None"),
             ("drain: entries are stored", SHUTDOWN, "Shutdown._has_left", "phase is Phase.DRAINING", "False"),
             ("drain: only committed seals", DEPARTURE, "Departure.step", "self._verifier.drain()", "pass"),
-            ("stop: progress does not count", SHUTDOWN, "Shutdown._obstacle", "self._advanced_at", "self._began"),
+            (
+                "stop: progress does not count",
+                SHUTDOWN,
+                "Shutdown._obstacle",
+                "_advanced_at >= self.",
+                "_began >= self.",
+            ),
             ("stop: a capture is cut off", SHUTDOWN, "_patience_of", "_is_in_long_call(driver)", "False"),
         )
     ),

@@ -10,7 +10,7 @@ from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.agreement.entries import Act
 from support.fleet import Bank, Fleet, Plain, doubling
 from support.lone_replica import START, Replica
-from support.world import IDS
+from support.world import IDS, Counter, World
 
 
 def harmless():
@@ -235,3 +235,35 @@ def test_one_call_for_a_snapshot_gets_a_minute(core, took_us, is_saved):
     waiting.pop()()
     fleet.until(shutdown.step)
     assert (not shutdown.unsaved) == is_saved
+
+
+@pytest.mark.parametrize(("call_s", "is_saved"), [(1, True), (7, False)])
+def test_a_stop_tells_a_run_of_slow_calls_from_one_that_does_not_return(core, call_s, is_saved):
+    class Slow(Counter):
+        def apply_transition(self, transition):
+            for _ in range(transition["add"]):  # As the loop goes on beside a machine in its own thread.
+                world.now += 1_000_000
+                loop.turn()
+                stops[:] = stops or [Shutdown(loop)]
+                stops[0].step()
+            return super().apply_transition(transition)
+
+    def work():
+        while jobs:
+            job, done = jobs.pop()
+            job()
+            loop.call(None, done, None)
+        return True
+
+    world, stops, jobs = World(core, machine=Slow), [], []
+    world.nodes.clear()
+    world.make("n1", ["n1"])
+    world.boot("n1", apply=lambda *job: jobs.append(job))
+    loop = world.nodes["n1"]
+    for _ in range(10):  # Quick calls make the runs long.
+        future = world.propose("n1", {"add": 0})
+        world.until(lambda future=future: work() and future.done())
+    for _ in range(30):
+        world.propose("n1", {"add": call_s})
+    world.until(lambda: work() and stops and stops[0].step())
+    assert (not stops[0].unsaved) == is_saved
