@@ -28,6 +28,7 @@ _FOLDERS: Final = {
     ("classes", "classes.store"): "store",
     ("classes", "classes.tracking"): "carried collector commit constants containers current records sharing sizes",
     ("classes.evolution", "classes.evolution"): "lineage=timer_matching shapes=schemas",
+    ("classes.keyed", "classes.calling"): "proxies=keyed_proxies",
     ("classes.keyed", "classes.evolution"): "migration_steps",
     ("classes.keyed", "classes.keyed"): "editions=schema_versions",
     ("classes.ledger", "classes.ledger"): "marks=request_fingerprints receipts=idempotency_records",

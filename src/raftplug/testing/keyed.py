@@ -16,7 +16,7 @@ from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import local
 from raftplug.classes.base import Replicated
-from raftplug.classes.keyed import proxies
+from raftplug.classes.calling import keyed_proxies
 from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import QueryFailed, TransitionFailed
 
@@ -52,9 +52,9 @@ def _done(failed: type[TransitionFailed | QueryFailed], execute: Callable[[Any],
     return future
 
 
-def objects(kind: type[R]) -> proxies.Objects[R]:
+def objects(kind: type[R]) -> keyed_proxies.Objects[R]:
     """Return new keyed objects that no node runs, with the methods, results and errors of `raftplug.objects`.
 
     `advance` and `emitted` take the result.  A wait returns at once.
     """
-    return proxies.objects(kind, cast("Any", LocalClient(kind)))
+    return keyed_proxies.objects(kind, cast("Any", LocalClient(kind)))

@@ -19,5 +19,6 @@ sweep.py            takes all rows through these in the background
 edit_check.py       refuses edited code at its first start
 inspected.py        loads and migrates copies of objects, to rehearse an edit
 patches.py          resynchronizes a replica by the rows that changed
-proxies.py          the caller's side
+
+The caller's side is ../calling/keyed_proxies.py.
 """

@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
+from raftplug.classes.calling.keyed_proxies import async_objects
 from raftplug.classes.calling.proxies import async_proxy, idempotent
-from raftplug.classes.keyed.proxies import async_objects
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, UpgradePending
 from raftplug.testing.simulation.deployments import model
