@@ -184,6 +184,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         "read": lambda c: ("request", True),
         "ready": lambda c: (True,),
         "resign": lambda c: (),
+        "ask_all": lambda c: (),
         "resume": lambda c: (1,),
         "quiesce": lambda c: (),
         "repair": lambda c: (7, 1),
