@@ -13,6 +13,7 @@ from raftplug.testing.kits import CheckFailed, machine, run
 from raftplug.transport.memory import open_memory
 from support import stored_sum
 from support.stored_sum import Configured, LateIndex, StoredSum
+from support.waiting import wait_until
 
 
 def node(path, **more):
@@ -97,6 +98,18 @@ def test_a_close_that_raises_keeps_nothing_else_open(tmp_path, caplog):
     for _ in range(2):
         node(tmp_path, groups={"a": Failing, "b": Failing}).start().stop()
     assert caplog.text.count("closing the state machine failed") == 4
+    assert f"(at {__file__}:" in caplog.text
+
+
+def test_a_stop_names_a_slow_close_and_waits_for_its_end(tmp_path, caplog, monkeypatch):
+    class Slow(StoredSum):
+        def close(self):
+            wait_until(lambda: caplog.text.count("the state machine of group b to close") >= 2, "two warnings")
+            super().close()
+
+    monkeypatch.setattr("raftplug.node.teardown.REPORT_US", 10_000)
+    node(tmp_path, groups={"a": StoredSum, "b": Slow}).start().stop()
+    assert (tmp_path / "n1/machines/group-b/closed").read_text() == "once"
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,8 @@ from raftplug import system
 from raftplug._base.ids import Id, listed
 from raftplug._machine import machine_factory
 from raftplug._machine.state_machine import abilities
-from raftplug._util.foreign import described, short
+from raftplug._util.faults import located
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
 from raftplug.plugins import Plugins
 from raftplug.storage import owner
@@ -43,6 +44,7 @@ class Machines(dict[str, Any]):
         names: the plugin's name for each group whose machine comes from a plugin.
         renewable: a function that makes a new, empty machine, for each group that has one.  A machine that was given as
             an object has none, nor has one that keeps files.
+        closing: the group whose machine is in its `close`, or None.
 
     Raises:
         InvalidArgument, UnknownMachine: an argument is invalid.
@@ -67,6 +69,7 @@ class Machines(dict[str, Any]):
             if isinstance(given, str) and not machine_factory.is_import_path(given)
         }
         self.renewable: dict[str, Callable[..., Any]] = {}
+        self.closing: str | None = None
         self._root = None if data_dir is None else Path(data_dir, "machines")
         self._factories: dict[str, Callable[..., Any]] = {}  # Those that `opening` calls.
         self._directories: dict[str, Path] = {}  # For the factories that ask for one.
@@ -153,10 +156,12 @@ class Machines(dict[str, Any]):
         for group in self._factories:
             machine = self[group]
             self[group] = None
+            self.closing = group
             try:
                 machine_factory.close(machine)
             except BaseException as error:  # The other machines and the storage must still be closed.
-                _logger.error("group %s: closing the state machine failed: %s", group, described(error))
+                _logger.error("group %s: closing the state machine failed: %s", group, located(error))
+        self.closing = None
         self._keep_owner()
 
     def _keep_owner(self) -> None:

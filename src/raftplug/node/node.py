@@ -329,7 +329,9 @@ class Node(forks.OfOneProcess):
         self._save(loop, thread)
         runtime.is_stopping = True
         loop.cluster.wake()
-        if not thread.join(closing_s):
+        if closing_s is None:
+            self._teardown.wait_for_close(thread)
+        elif not thread.join(closing_s):
             _logger.error("node %s has not stopped after %g s: not waiting for it", self.id, closing_s)
             return
         self._teardown.wait_for_observers()

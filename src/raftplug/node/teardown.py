@@ -10,7 +10,8 @@ Then the loop ends, as it also does after a fatal error:
 3. `close`, in the loop's thread, answers the pending calls and closes everything.
 4. `wait_for_observers`, in a thread that waits for the node, lets the last events and callbacks be delivered.
 
-State machines, services and callbacks are the program's code, and may hang.  So every wait for them is bounded.
+State machines, services and callbacks are the program's code, and may hang.  So the waits for them are bounded.  The
+exception is a machine's `close`, which may be writing its files: after `Node.stop`, programs reopen or copy those.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from raftplug.errors import InvariantViolated, RaftplugError
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.runtime import Runtime
-from raftplug.node.shutdown import LIMIT_US, Shutdown
+from raftplug.node.shutdown import LIMIT_US, REPORT_US, Shutdown
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Storage
 
@@ -210,6 +211,13 @@ class Teardown:
         """Close the state machines, unless one is still at work: a machine never gets two calls at a time."""
         if self._are_machines_idle:
             self._runtime.machines.close()
+
+    def wait_for_close(self, thread: LoopThread) -> None:
+        """Wait until the loop's thread has closed everything, and say now and then what holds it up."""
+        while not thread.join(REPORT_US / 1e6):
+            group = self._runtime.machines.closing
+            cause = "its files and connections" if group is None else f"the state machine of group {group}"
+            _logger.warning("node %s still waits for %s to close", self._runtime.id, cause)
 
     def wait_for_observers(self) -> None:
         """Wait a bounded time for the observers of events and the callbacks of futures."""

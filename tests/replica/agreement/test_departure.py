@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from raftplug._base.statuses import Status
-from raftplug.node.shutdown import CAPTURE_US, LIMIT_US, Shutdown
+from raftplug.node.shutdown import CAPTURE_US, LIMIT_US, REPORT_US, Shutdown
 from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.agreement.entries import Act
 from support.fleet import Bank, Fleet, Plain, doubling
@@ -157,7 +157,8 @@ def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
 @pytest.mark.parametrize(
     ("parts", "is_saved"), [([b" "] * 70, True), ([b""] * 30, True), ((b"" for _ in count()), False)]
 )
-def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, parts, is_saved):
+def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, caplog, parts, is_saved):
+    caplog.set_level("INFO", "raftplug")
     fleet = Fleet(core, Streaming)
     fleet.add(1)
     for name, value in {"fleet": fleet, "parts": parts, "part_us": LIMIT_US // 10}.items():
@@ -166,6 +167,7 @@ def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, pa
     fleet.until(shutdown.step)
     assert (not shutdown.unsaved) == is_saved
     assert LIMIT_US < fleet.now - began < CAPTURE_US + 2 * LIMIT_US
+    assert 1 <= caplog.text.count("still waits for the final snapshot") <= (fleet.now - began) // REPORT_US
 
 
 @pytest.mark.slow_cases

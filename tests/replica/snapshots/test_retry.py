@@ -35,6 +35,11 @@ def fleet(core):
     return fleet
 
 
+def test_the_log_names_the_line_that_failed(fleet, caplog):
+    logged = [record.getMessage() for record in caplog.get_records("setup")]
+    assert sum(f"made no snapshot: ValueError: not now (at {__file__}:" in line for line in logged) == len(IDS)
+
+
 @pytest.mark.slow
 def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fleet, caplog):
     for _ in range(60):
