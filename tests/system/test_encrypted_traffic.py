@@ -91,9 +91,8 @@ def use_class(client, monitor):
 
 @pytest.mark.parametrize("key", [SIGNING, ENCRYPTING], ids=["signing", "encrypting"])
 def test_redis_sees_the_data_only_with_a_signing_key(server, tmp_path, key, caplog, monkeypatch):
-    monkeypatch.setattr(
-        "raftplug.classes.store.rows._is_incompressible", lambda data: True
-    )  # zlib would hide the marker.
+    # zlib would hide the marker.
+    monkeypatch.setattr("raftplug.classes.store.rows._is_incompressible", lambda data: True)
     caplog.set_level("INFO", "raftplug")
     with Monitor(server) as monitor, ExitStack() as stack:
         groups = {"carts": raftplug.keyed(Cart), **{name: name for name in PLUGINS}}
