@@ -52,6 +52,17 @@ MUTANTS = (
         deployments="migrations",
     ),
     Mutant(
+        "migrate: an inherited call keeps the followers unready",
+        "replica/agreement/agreement.py",
+        "Agreement._last_decided",
+        "min(seals.sealed, self._confirmed_index)",
+        "self._confirmed_index",
+        tests=(
+            "tests/replica/agreement/test_pending_migration.py"
+            "::test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration",
+        ),
+    ),
+    Mutant(
         "migrate: no member is waited for",
         "replica/agreement/migration.py",
         "Migration.wait",

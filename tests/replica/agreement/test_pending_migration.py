@@ -389,3 +389,17 @@ def test_without_source_only_a_rename_avoids_the_pause(parts, is_pending):
     namespace = {"__name__": "edited"}
     exec(source_of(*parts), namespace)  # noqa: S102
     assert pauses(namespace["Edited"]) == is_pending
+
+
+@pytest.mark.slow_cases
+def test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration(wallets):
+    leader = wallets.client().status()["leader"]
+    follower, absent = (id for id in IDS if id != leader)
+    wallets.stop(absent)
+    wallets.stop(follower)
+    wallets.nodes[leader].propose(wallets.request(["deposit", 5]), timeout=0.1).exception(1)  # Only logged.
+    wallets.deploy(Cents, leader)
+    wallets.roll_out(Cents, follower)
+    assert wallets.nodes[follower].status("a")["machine_version"] == 1
+    wallets.roll_out(Cents, absent)
+    assert (wallets.euros(), wallets.version()) == (100, 2)  # The new code refuses a call that precedes `migrate`.

@@ -297,10 +297,19 @@ class Agreement:
         if raft.role == LEADER:
             required = verifier.seals.sealed
         elif self._confirmed_term == raft.term:
-            required = self._confirmed_index
+            required = self._last_decided()
         else:
             return False
         return verifier.proven() >= max(required, grant.end)
+
+    def _last_decided(self) -> int:
+        """Return the last entry that the leader may have decided before it knew this replica's code."""
+        seals = self.verifier.seals
+        report = self.reports.current().get(self._raft.leader)
+        if report is not None and report.awaits_migration and seals.scanned >= self._confirmed_index:
+            # Rule Migrate: that leader leaves the unsealed calls in its log undecided until the rollout is complete.
+            return min(seals.sealed, self._confirmed_index)
+        return self._confirmed_index
 
     def notes(self) -> list[str]:
         """Return the notes for `status`: signs of a machine that is not deterministic, and why writes are slower."""
