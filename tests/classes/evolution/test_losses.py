@@ -628,3 +628,17 @@ def test_a_lazy_proxy_that_a_method_names_is_not_evaluated(group):
     group.start(wallet(more=more, above=above))
     group.deploy(wallet(more=more, above=above, init="self.balance = 0; self.new = 1", read="self.new"))
     assert b"usage" in b"".join(group.driven.snapshot()) and group.read() == 1
+
+
+@pytest.mark.slow_cases
+def test_a_withdrawn_version_with_a_property_does_not_excuse_a_method_of_that_name(group):
+    def dropping(member):
+        return rows("frozen", f"note: str = ''\n{member}", made="Row()", read="0", version=2)
+
+    old = rows("frozen", "note: str = ''\namount: int = 0")
+    with_property = dropping("@property\ndef amount(self): return 0")
+    group.start(old, protocol=7)
+    for source in (with_property, old, with_property, old):
+        group.deploy(source, upgrades=False)
+        group.driven.lead()
+    group.refuses(dropping("def amount(self): return 0"), "a property or method of that name")

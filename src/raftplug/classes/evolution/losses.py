@@ -109,13 +109,22 @@ class LossCheck:
         has_same_outline = self._stored.get("shape") == self._own["shape"]
         if has_same_outline and USAGE not in self._stored:
             return False  # Nothing else is recorded that could differ.
-        if history.is_rollback(self._stored, self._own):
+        if history.is_rollback(self._stored, self._own) and not self._upgrade_hides_method():
             return False  # A rollback must always be possible.  The state keeps what the later code has added.
         has_lost_names = bool(self._was_assigned and self._was_assigned - self._usage.assigned)
         has_other_fields = "shape" in self._stored and not has_same_outline
         # A new method may have the name of an attribute that an earlier version has dropped.
         has_new_methods = "unused" in self._stored and self._methods(self._own) - self._methods(self._stored)
         return bool(self._added or self._removed or has_lost_names or has_other_fields or has_new_methods)
+
+    def _upgrade_hides_method(self) -> bool:
+        """Return whether this later version gives a stored name to a method, so that its migration would fail.
+
+        It only looks like an earlier deployment: a schema does not tell a nested class's method from a property.
+        """
+        left = [place for place in self._removed if not self._will_migrate(name_of(place))]
+        members = [self._member(place) for place in left if owner_of(place) in self._classes]
+        return self._is_newer and any(map(inspect.isfunction, members))
 
     def could_refuse(self, nested: Mapping[str, InnerClass], may_be_migrated: bool) -> bool:
         """Return whether a state would be refused that held a value in every place which the stored class could fill.
