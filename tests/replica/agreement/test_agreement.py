@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftplug import Replicated, Types, codec, replicated
+from raftplug import Replicated, Types, Wait, codec, replicated
 from raftplug._base.constants import SEAL, STALE, TRANSITION
 from raftplug._base.operations import Administer
 from raftplug._base.settings import Settings
@@ -42,6 +42,22 @@ def test_equal_code_answers_before_any_seal_also_after_a_failover(core):
     assert fleet.acts() == [Act.GRANT]
     fleet.run(3_000)
     assert fleet.acts() == [Act.GRANT, Act.SEAL]
+
+
+def test_a_replica_that_differs_ends_its_waiting_queries(core):
+    class Watched(Plain):  # Without snapshots, the replica cannot heal.
+        def query(self, request):
+            return Wait("a topic that nothing touches")
+
+    fleet, waiting = Fleet(core, Watched), Future()
+    id = fleet.followers[0]
+    fleet.deploy(lambda: Watched("new", 2), id)
+    driver = fleet.driver(id)
+    fleet.nodes[id].call(driver, driver.wait, codec.encode(None), waiting, fleet.now + 60_000_000)
+    fleet.until(driver.waits.parked)
+    fleet.add(1)
+    fleet.until(waiting.done, 1_000)
+    assert isinstance(waiting.exception(0), Diverged)
 
 
 def test_a_new_strict_group_seals_its_first_answer_also_while_a_member_is_silent(core):
