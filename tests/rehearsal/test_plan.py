@@ -148,6 +148,14 @@ def test_the_only_changed_field_of_a_dict_is_not_repeated():
     assert example.strip() == 'e.g. d["net"]: 1 -> 2'
 
 
+def test_a_sum_that_includes_a_secret_is_hidden():
+    plan = Plan()
+    for code in (1, 4711, 2):
+        plan.compare(None, *(Instance("A", {"pin": Secret("4711"), "code": value}) for value in (0, code)))
+    (change,) = plan.changes()
+    assert change.after.sum == "**********"
+
+
 def test_a_wiped_secret_shows_as_none():
     plan = Plan()
     plan.compare(None, Instance("A", {"pin": Secret("4711")}), Instance("A", {"pin": None}))

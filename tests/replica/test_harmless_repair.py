@@ -57,6 +57,17 @@ def test_only_the_files_of_the_first_finding_are_kept(tmp_path, monkeypatch, lim
     assert not files.exist() and os.listdir(tmp_path) == ["group-a"]
 
 
+def test_a_small_damaged_file_is_copied_and_a_large_one_linked(tmp_path):
+    (directory := tmp_path / "group-a").mkdir()
+    (directory / "small").write_text("the last copy")
+    (directory / "large").touch()
+    os.truncate(directory / "large", 64 << 20)
+    DamagedDirectory(directory).keep()
+    (directory / "small").write_text("")  # A `reset` may empty it in place.
+    assert (tmp_path / "damaged-group-a/small").read_text() == "the last copy"
+    assert (tmp_path / "damaged-group-a/large").samefile(directory / "large")
+
+
 @cases("is_damaged", [False, True])
 def test_a_file_that_a_start_sets_aside_counts_as_one_repair(tmp_path, is_damaged):
     with alone(tmp_path, raftplug.keyed(Cart)) as d:

@@ -89,6 +89,13 @@ def test_two_histories_are_never_joined(tmp_path, first):
         read(tmp_path)
 
 
+def test_two_histories_that_differ_only_in_their_last_entry_are_refused(tmp_path):
+    add(tmp_path, 1, 1)
+    add(tmp_path, 1, 1, "b", term=2)
+    with pytest.raises(ArchiveError, match="they differ in entry 1"):
+        read(tmp_path)
+
+
 def test_the_most_reliable_time_wins(tmp_path):
     add(tmp_path, 1, 1, "a", 30, Source.LEADER)
     add(tmp_path, 1, 2, "b", 20, Source.FOLLOWER)

@@ -202,7 +202,7 @@ def test_a_backup_without_a_cluster_id_is_not_continued_by_a_cluster_restored_fr
     History().archive(tmp_path, (21, 40), cluster=THEIRS)
     backup = History().backup(tmp_path / "backup", 20, cluster=b"")
     words = "restore", backup, "--archive", tmp_path, "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "n1"
-    assert "another cluster" in run(*words).stderr
+    assert "may be of another cluster" in run(*words).stderr
     History().archive(tmp_path, (1, 20))
     assert "up to entry 20 " in succeeded(run(*words)).stdout
 
@@ -222,6 +222,12 @@ def test_pruning_deletes_just_what_precedes_the_oldest_backup_of_that_cluster_an
     assert all(file.last >= min(indexes) for file in reader.files(OURS, "g"))
     assert all(path.exists() for path in others)
     succeeded(run("verify", tmp_path))
+
+
+def test_pruning_keeps_the_file_that_ends_with_the_backup(tmp_path):
+    older, last = History().archive(tmp_path, (1, 19), (20, 20))
+    succeeded(run("prune", History().backup(tmp_path / "backup", 20), "--archive", tmp_path))
+    assert last.exists() and not older.exists()
 
 
 def test_a_backup_on_standard_input_prunes_the_configured_archive_of_a_node(tmp_path):
