@@ -15,6 +15,8 @@ from unittest import mock
 from bad_disk_faults import BadDisk
 from bad_disk_loads import MISTAKE, SUFFIX, Files, Keyed, Sql, small_caches
 from raftplug import Settings
+from raftplug.classes.store import row_checks
+from raftplug.classes.store.row_file import RowFile
 from raftplug.errors import RaftplugError, StorageFailed
 from raftplug.storage.disk import DirectoryStorage
 from support.deployment import Deployment
@@ -43,12 +45,13 @@ class DamagedGroup:
         self.random = random.Random(seed)
         self.model = dict.fromkeys(KEYS, "")
         self.can_read_snapshots = True
+        self.intact: dict[str, set[bytes]] = {}  # By node, the texts that a repair must not delete.
         self.acts: list[str] = []
 
     def run(self, obstacle: Obstacle) -> str:
         self.fill()
-        with self.hindered_by(obstacle):
-            intact = self.damage()
+        with self.hindered_by(obstacle), self.excusing(RowFile, "_execute"), self.excusing(row_checks, "stamp"):
+            self.damage()
             self.d.sleep(3 * SCRUB_S)
             serves = all([self.answers(id) for id in self.ids])  # noqa: C419 - Each node's answers are checked.
             if obstacle in (Obstacle.NONE, Obstacle.CHECK):
@@ -56,7 +59,7 @@ class DamagedGroup:
                 self.keep_writing()
             if not serves:
                 for id in self.ids:
-                    lost = intact[id] - self.texts_in_files(id)
+                    lost = self.intact[id] - self.texts_in_files(id)
                     assert self.answers(id) or not lost, f"a failed repair has deleted {len(lost)} intact texts on {id}"
                 for id in [*self.d.nodes]:
                     self.d.kill(id)
@@ -114,8 +117,26 @@ class DamagedGroup:
 
         return piece
 
+    def excusing(self, owner, name):
+        """Do not count what the statements of a method overwrite in a write-ahead log before the damage is found.
+
+        SQLite reuses that log, whose obsolete frames hold texts only by chance.
+        """
+        original = getattr(owner, name)
+
+        def method(*arguments):
+            before = {id: self.texts_in_files(id, "*.db-wal") for id in self.intact}
+            try:
+                return original(*arguments)
+            finally:
+                for id, texts in before.items():
+                    if not any((self.d.root / id).rglob("*damaged*")):
+                        self.intact[id] -= texts - self.texts_in_files(id)
+
+        return mock.patch.object(owner, name, method)
+
     def damage(self):
-        """Strike each node alike, and return the texts that its files still hold."""
+        """Strike each node alike, and note the texts that its files still hold."""
         # Only keyed objects use their files again after a start.
         stopped = [id for id in self.ids if isinstance(self.load, Keyed) and self.random.random() < 0.3]
         for id in stopped:
@@ -124,14 +145,13 @@ class DamagedGroup:
             disk = BadDisk(self.d.root / id / "machines", self.seed)
             fault, path, at = disk.strike((disk.flip, disk.zero, disk.truncate))
             self.acts.append(f"[{fault} {path.name} at {at} on {id}{', stopped' * (id in stopped)}]")
-        intact = {id: self.texts_in_files(id) for id in self.ids}
+        self.intact = {id: self.texts_in_files(id) for id in self.ids}
         for id in stopped:
             with contextlib.suppress(RaftplugError):
                 self.d.start(id)
-        return intact
 
-    def texts_in_files(self, id):
-        files = [path for path in (self.d.root / id / "machines").rglob("*") if path.is_file()]
+    def texts_in_files(self, id, pattern="*"):
+        files = [path for path in (self.d.root / id / "machines").rglob(pattern) if path.is_file()]
         return {text for path in files for text in re.findall(rb"<[0-9a-f]{16}>", path.read_bytes())}
 
     def answers(self, id):
