@@ -87,6 +87,7 @@ class Operator:
                 self.d.sleep(self.random.choice((0, 0, 0.05, 0.4)))
                 self.observe()
             self.recover()
+            self.disk.end_transient_faults()  # One that no read has met would be blamed on the next fault.
         self.verify_directories()
 
     def fill(self):
@@ -184,7 +185,6 @@ class Operator:
     def verify_directories(self):
         ids = list(self.d.nodes)
         self.d.forget_clients()
-        self.disk.end_transient_faults()
         for id in ids:
             self.d.kill(id)  # A last snapshot could hide damage that the scrub has missed.
         for id in ids:
