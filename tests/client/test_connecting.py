@@ -194,7 +194,9 @@ def test_a_slow_query_runs_once_whatever_the_nodes_timeout(valkey_server, tmp_pa
             time.sleep(seconds)
 
     runs, url = [], valkey_server.url
-    with node_of(url, tmp_path, Reports(), settings=Settings(election_timeout_ms=30_000)), Client(url, "g") as client:
+    settings = Settings(election_timeout_ms=30_000)
+    with node_of(url, tmp_path, Reports(), settings=settings) as node, Client(url, "g") as client:
+        node.propose(1).result(PATIENCE_S)  # While the cluster is being founded, a client's request may be lost.
         client.read(0, PATIENCE_S)
         client.read(3, 5)
         client.read(0, PATIENCE_S)
