@@ -3,8 +3,9 @@
     python plugins/raftplug-primitives/tests/shared_locks.py --seeds 500
 
 *Requests* acquire the lock, and hand the work on to a *job*, which looks at the lock and releases it.  Meanwhile the
-lock is lost.  No job may see a later token than its own, or end an acquisition that another job still works under.  A
-job with a thread or task of its own must also find the lock that it holds.  Last, a periodic job must survive losses.
+lock is lost, and a request that has stayed may release it.  No job may see a later token than its own, or end an
+acquisition that another job still works under.  A job with a thread or task of its own must also find the lock that it
+holds.  Last, a periodic job must survive losses.
 """
 
 import argparse
@@ -68,6 +69,7 @@ class Job:
     actor: Actor | None  # None while it waits for the pool.
     is_known: bool  # Whether the lock can tell that it belongs to its acquisition.
     is_lost: bool = False
+    supervisor: Actor | None = None  # Its request, if that stays to release the lock.
 
 
 async def result_of(call):
@@ -88,6 +90,7 @@ class Search:
         self.dispatcher = self.actor() if self.random.random() < 0.4 else None  # It makes all requests.
         self.pool = [self.actor() for _ in range(self.random.choice([0, 0, 1, 3]))]
         self.idle = deque(self.pool)
+        self.supervised = 0 if self.pool else self.random.choice([0, 0.5, 1])  # The share of the jobs.
 
     def actor(self):
         self.actors.append(Actor(self.cluster, self.is_async))
@@ -120,8 +123,22 @@ class Search:
             self.trace.append(f"{job.token}: {way}")
             assert [job.token] == await self.holders()
             self.jobs.append(job)
-        if actor is not self.dispatcher and not (job and way == "keep"):
+        if actor is self.dispatcher or (job and way == "keep"):
+            return
+        if job and way == "start" and self.random.random() < self.supervised:
+            job.supervisor = actor
+            job.is_known = self.is_async or self.jobs == [job]  # A former holder could have started this thread too.
+        else:
             await self.end(actor)
+
+    async def give_up(self):
+        """Requests release their lost locks, while their jobs still run."""
+        for job in self.jobs:
+            if job.supervisor and job.is_lost and self.random.random() < 0.7:
+                self.trace.append(f"{job.token}: given up")
+                await job.supervisor.do(lambda: self.call(self.lock.release))
+                await self.end(job.supervisor)
+                job.supervisor = None
 
     async def lose(self):
         await self.oracle.break_lock()
@@ -147,12 +164,14 @@ class Search:
             assert is_held, f"job {job.token} does not find its lock"
 
     async def finish(self, job):
-        await job.actor.do(lambda: self.call(self.lock.release))
+        await (job.supervisor or job.actor).do(lambda: self.call(self.lock.release))
         self.jobs.remove(job)
         holders = await self.holders()
         for other in self.jobs:
             assert other.is_lost or other.token in holders, f"job {job.token} has released the lock of {other.token}"
         assert not (job.is_known and job.token in holders), f"job {job.token} could not release its lock"
+        if job.supervisor:
+            await self.end(job.supervisor)
         if job.actor in self.pool:
             self.idle.append(job.actor)
         else:
@@ -167,6 +186,7 @@ class Search:
         job = [self.random.choice(running)] if act in (self.look, self.finish) else []
         self.trace.append(" ".join([act.__name__, *(str(each.token) for each in job)]))
         await act(*job)
+        await self.give_up()
 
     async def periodic_job(self):
         async def tick():

@@ -6,10 +6,11 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock
-from raftplug_primitives.callers import idle_pool_threads, waits_for_job
+from raftplug_primitives.stacks import idle_pool_threads, stacks_of, waits_above, waits_at_queue
 from shared_locks import Actor, run_seed
 
 from support.waiting import wait_until
@@ -57,21 +58,101 @@ def test_a_pool_that_was_idle_at_the_loss_works_under_the_next_acquisition(clien
         assert pool.submit(lock.release).result()
 
 
-@pytest.mark.parametrize("sees_loss", [True, False])
-def test_a_thread_at_its_queue_works_under_the_next_acquisition_only_if_it_has_seen_the_loss(client, sees_loss):
-    lock, jobs, results = Lock(client, f"standing {sees_loss}", ttl=1), queue.Queue(), queue.Queue()
-    worker = threading.Thread(target=lambda: [results.put(job()) for job in iter(jobs.get, None)], daemon=True)
-    worker.start()
-    lock.acquire()
+def started(function):
+    thread = threading.Thread(target=function, daemon=True)
+    thread.start()
+    return thread
+
+
+def wait_until_idle(*workers):
+    def are_idle():
+        return all(waits_at_queue(each) or waits_above(each, sys.maxsize) for each in stacks_of(workers).values())
+
+    wait_until(are_idle, "the workers are idle")
+
+
+def lose_unseen(lock):
     lock.break_lock()
     wait_until(lambda: "lost" in repr(lock), "the loss is known")
-    jobs.put(lock.is_held if sees_loss else bool)
-    assert not results.get()
-    wait_until(lambda: waits_for_job(worker), "the worker is idle")
+
+
+@pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
+@pytest.mark.parametrize("sees_loss", [True, False])
+def test_threads_at_their_queues_work_under_the_next_acquisition_only_if_one_has_seen_the_loss(client, kind, sees_loss):
+    lock, inboxes, results = Lock(client, f"standing {kind} {sees_loss}", ttl=1), [kind(), kind()], queue.Queue()
+
+    def work(inbox):
+        while True:
+            if not (job := inbox.get()):
+                return
+            results.put(job())
+
+    workers = [started(partial(work, each)) for each in inboxes]
     lock.acquire()
-    jobs.put(lock.release)
-    jobs.put(None)
-    assert results.get() == sees_loss
+    lose_unseen(lock)
+    inboxes[0].put(lock.is_held if sees_loss else bool)
+    assert not results.get()
+    wait_until_idle(*workers)
+    lock.acquire()
+    for inbox, job in zip(inboxes, [lock.is_held, lock.release], strict=True):
+        inbox.put(job)
+        inbox.put(None)
+        assert results.get() == sees_loss
+
+
+@pytest.mark.parametrize("case", ["standing", "started for it", "within its job"])
+def test_of_the_threads_that_wait_for_a_signal_only_a_standing_one_between_jobs_gets_the_next_acquisition(client, case):
+    lock, signal, results = Lock(client, f"signal {case}", ttl=1), threading.Semaphore(0), queue.Queue()
+
+    def work():
+        for _ in range(1 if case == "within its job" else 2):
+            signal.acquire()
+            results.put(lock.is_held())
+        if case == "within its job":
+            signal.acquire()
+            results.put(lock.is_held())
+
+    worker = None if case == "started for it" else started(work)
+    lock.acquire()
+    worker = worker or started(work)
+    lose_unseen(lock)
+    signal.release()
+    assert not results.get()
+    wait_until_idle(worker)
+    lock.acquire()
+    signal.release()
+    assert results.get() == (case == "standing")
+
+
+@pytest.mark.parametrize("is_seen", [True, False])
+def test_a_job_in_a_pool_that_outlives_its_request_does_not_pass_for_the_next_request(client, caplog, is_seen):
+    lock, has_begun, may_end = (
+        Lock(client, f"outlived {is_seen}", ttl=1 if is_seen else 60),
+        threading.Event(),
+        threading.Event(),
+    )
+
+    def job():
+        has_begun.set()
+        may_end.wait(60)
+        return lock.is_held(), lock.release()
+
+    def request():
+        lock.acquire()
+        running = jobs.submit(job)
+        has_begun.wait()
+        lose_unseen(lock) if is_seen else lock.break_lock()
+        assert not lock.release()
+        return running
+
+    with ThreadPoolExecutor(1) as requests, ThreadPoolExecutor(1) as jobs:
+        first = requests.submit(request).result()
+        assert requests.submit(lock.acquire).result()
+        may_end.set()
+        assert first.result() == (False, False)
+        assert lock.is_held()
+        assert jobs.submit(job).result() == (True, True)
+    assert caplog.text.count("its own Lock object") == 1
 
 
 def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisition(virtual):

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import sys
 import threading
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
-from types import CoroutineType, FrameType, MethodType
+from types import CoroutineType, MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftplug.kit.forks import notice, on_fork
@@ -28,8 +27,6 @@ Owner = threading.Thread | asyncio.Task[Any]
 _Method = TypeVar("_Method")  # With a bound, pyright would infer Any for the result of a decorated method.
 _Use = tuple[weakref.ref[Any], weakref.ref[Any]]  # An object, and a task that has used it.
 
-_POOL_LOOP: Final = ("concurrent.futures.thread", "_worker")
-_QUEUE_GET: Final = ("queue", "get")
 _MOST_USES: Final = 64  # That a context remembers.
 _uses: ContextVar[tuple[_Use, ...]] = ContextVar("raftplug_primitives_uses", default=())  # The latest first.
 # Objects, each with a cell for the id of the latest ticket that this context has acquired.  The latest comes first.
@@ -45,18 +42,19 @@ def process_identity() -> str:
     return _process.get(None) or _process.setdefault(None, secrets.token_hex(8))
 
 
-def _is_thread(owner: Owner) -> TypeIs[threading.Thread]:
+def is_thread(owner: Owner) -> TypeIs[threading.Thread]:
+    """Whether it is a thread, and not a task."""
     return not asyncio.isfuture(owner)  # gevent replaces the class Thread, so `isinstance` would miss its greenlets.
 
 
 def has_ended(owner: Owner) -> bool:
     """Whether a thread or task has ended."""
-    return not owner.is_alive() if _is_thread(owner) else owner.done()
+    return not owner.is_alive() if is_thread(owner) else owner.done()
 
 
 def lineage_of(caller: Owner, resource: object) -> list[Owner]:
     """Note that the caller uses an object.  Return it, and then those of its ancestor tasks that have used it too."""
-    if _is_thread(caller):
+    if is_thread(caller):
         return [caller]
     uses = _uses.get()
     lineage = [task for used, user in uses if used() is resource and (task := user()) is not None]
@@ -70,27 +68,6 @@ def running_callers() -> list[Owner]:
     """All threads, and the tasks of the caller's event loop."""
     loop = asyncio._get_running_loop()
     return [*threading.enumerate(), *(asyncio.all_tasks(loop) if loop else ())]
-
-
-def _function_of(frame: FrameType) -> tuple[str | None, str]:
-    """The names of the module and the function that a frame runs."""
-    return frame.f_globals.get("__name__"), frame.f_code.co_name
-
-
-def idle_pool_threads() -> list[Owner]:
-    """The threads of executors that wait for a job.  Their queues are empty, so they work under no acquisition."""
-    places = {id: _function_of(top) for id, top in sys._current_frames().items()}
-    return [thread for thread in threading.enumerate() if places.get(thread.ident or 0) == _POOL_LOOP]
-
-
-def waits_for_job(worker: Owner) -> bool:
-    """Whether a thread or task waits in `get` of a `queue.Queue` or an `asyncio.Queue`."""
-    if not _is_thread(worker):
-        awaited = getattr(worker.get_coro(), "cr_await", None)
-        return getattr(awaited, "cr_code", None) is asyncio.Queue.get.__code__
-    top = sys._current_frames().get(worker.ident or 0)
-    below = None if top is None else top.f_back  # The top frame is the wait of the queue's condition.
-    return below is not None and _function_of(below) == _QUEUE_GET
 
 
 def context_ticket(resource: object) -> int:
@@ -120,7 +97,7 @@ def _add_cell(resource: object) -> None:
 
 def principal_of(caller: Owner) -> Owner:
     """The task that called a method, if the caller is a task that only runs this method; otherwise the caller."""
-    if _is_thread(caller) or caller.get_coro() not in _makers:
+    if is_thread(caller) or caller.get_coro() not in _makers:
         return caller
     return _makers[caller.get_coro()]() or caller
 
@@ -131,7 +108,7 @@ def waiter_of(caller: Owner) -> Owner:
     Only Python 3.11 starts a task there.  Any other task may go on beside its principal, and so is its rival.
     """
     principal = principal_of(caller)
-    if _is_thread(principal):
+    if is_thread(principal):
         return caller
     step: object = principal.get_coro()
     while isinstance(step, CoroutineType) and step.cr_frame is not None:
@@ -148,7 +125,7 @@ class _NotingCaller(partial[Any]):
     def __call__(self, resource: Any, /, *args: Any, **kwargs: Any) -> Any:
         caller = resource._lineage()[0]
         call = self.func(resource, *args, **kwargs)
-        if not _is_thread(caller):
+        if not is_thread(caller):
             _makers[call] = weakref.ref(caller)
             _add_cell(resource)
         return call

@@ -33,14 +33,12 @@ from raftplug_primitives.arguments import Duration, check_place, holder_of, lead
 from raftplug_primitives.callers import (
     Owner,
     context_ticket,
-    idle_pool_threads,
     lineage_of,
     principal_of,
     process_identity,
     running_callers,
     set_context_ticket,
     waiter_of,
-    waits_for_job,
 )
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
 from raftplug_primitives.requests import (
@@ -55,6 +53,8 @@ from raftplug_primitives.requests import (
     read,
     waited,
 )
+from raftplug_primitives.stacks import idle_pool_threads, job_of, own_stack
+from raftplug_primitives.stragglers import Stragglers
 from raftplug_primitives.tickets import Ticket, candidates, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
@@ -136,6 +136,7 @@ class Contender:
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
+        self._stragglers = Stragglers()
         self._has_advised = False
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
@@ -160,7 +161,7 @@ class Contender:
         if hold is None:
             return False
         if not hold.is_held():
-            hold.last_told = self._caller()
+            hold.tell(self._caller())
             return False
         return not hold.is_hidden(self._lineage())
 
@@ -198,6 +199,10 @@ class Contender:
     def _holder(self) -> str:
         return holder_of(self._given_holder)  # The default names the process, which a fork changes.
 
+    @property
+    def _is_exclusive(self) -> bool:
+        return self._limit == 1 and self._kind != "queue"
+
     def _caller(self) -> Owner:
         if self._is_async:
             with suppress(RuntimeError):  # No event loop runs in this thread.
@@ -222,8 +227,10 @@ class Contender:
 
     def _candidates(self) -> list[Ticket]:
         """The acquisitions that the caller may mean; the last is the one to act on."""
-        granted, abandoned = self._granted.copy(), self._abandoned.copy()
-        started_under = {each.id: each for each in granted + abandoned}.get(context_ticket(self))
+        caller, id = self._caller(), context_ticket(self)
+        granted = self._stragglers.allowed(self._granted.copy(), caller, id)
+        abandoned = self._stragglers.allowed(self._abandoned.copy(), caller, id)
+        started_under = {each.id: each for each in granted + abandoned}.get(id)
         if self._kind == "queue" and started_under in granted and started_under and started_under.user():
             started_under = None  # It may have been fetched in the background, while its user works on another item.
         return candidates(granted, self._lineage(), abandoned, started_under)
@@ -307,30 +314,45 @@ class Contender:
                 if worker is not caller and lost.has_worker(worker):
                     successor.hide_from(worker)
 
+    def _note_stragglers(self, lost: Ticket) -> None:
+        """If the caller releases a lost ticket that it has acquired, the jobs that it has started may still run."""
+        caller = self._caller()
+        if self._is_single or job_of(principal_of(caller), own_stack(caller)) is not lost.acquirer:
+            return
+        self._stragglers.add_tasks(lost)
+        if context_ticket(self) == lost.id:
+            set_context_ticket(caller, self, 0)
+        if self._is_exclusive:  # Otherwise another holder may have started a thread.
+            self._stragglers.add_threads(lost)
+
     def _supersede(self, successor: Ticket) -> None:
         """Settle who may still work under each lost ticket, now that the caller has acquired again."""
         caller = self._caller()
         # An item that was fetched in the background must not take the place of the one that is being worked on.
         acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
         later: set[Owner | None] = set()
-        idle: list[Owner] | None = None
-        for old in dict.fromkeys([*self._granted[::-1], *self._abandoned]):
-            if self._limit == 1 and self._kind != "queue" and old.token < successor.token:
+        tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
+        for old in tickets:
+            if self._is_exclusive and old.token < successor.token:
                 old.deadline = 0.0  # The grant proves a loss that no renewal has reported yet.
+        idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
+        for old in tickets:
             user = acquirer if old.user() is caller else old.user()
             if not old.is_held():
-                idle = idle_pool_threads() if idle is None else idle
-                has_been_told = old.has_worker(acquirer)
-                self._suspect_running(old)
-                old.is_superseded = True
-                old.dismiss(acquirer, *idle)
-                if old.last_told is not None and waits_for_job(old.last_told):
-                    old.dismiss(old.last_told)  # It has seen the loss, and given up that job.
-                if user is acquirer and has_been_told:
-                    self._forget_if_lost(old)  # It regains the resource, and its helpers follow it.
+                is_regained = user is acquirer and old.has_worker(acquirer)  # It has been told of the loss.
+                self._settle_workers(old, acquirer, *idle)
+                if is_regained:
+                    self._forget_if_lost(old)  # Its helpers follow it.
                 elif user is None or user in later:
                     self._abandon(old)
             later.add(user)
+
+    def _settle_workers(self, lost: Ticket, *exempt: Owner) -> None:
+        """Decide for good who may work under a lost ticket."""
+        self._suspect_running(lost)
+        lost.is_superseded = True
+        lost.dismiss(*exempt)
+        lost.dismiss_told()
 
     def _suspect_running(self, lost: Ticket) -> None:
         """Count all who run now as workers of a lost ticket, except those for which the caller acquires."""
@@ -533,6 +555,7 @@ class Contender:
                     self._granted.append(hold)
                 self._waiting.remove(hold)
             if hold.token:
+                hold.older_threads = threading.enumerate()
                 set_context_ticket(self._caller(), self, hold.id)
                 if len(self._granted) > 1 or self._abandoned:
                     self._supersede(hold)
@@ -600,6 +623,7 @@ class Contender:
             return False
         if not hold.is_held():
             self._bar_workers(hold)
+            self._note_stragglers(hold)
             self._withdraw(hold, None)
             return False
         timeout = max(hold.ttl, left_until(self._client, until))
@@ -612,6 +636,7 @@ class Contender:
         if not was_held:
             hold.report_loss()
             self._deny_others(hold)
+            self._note_stragglers(hold)
         return bool(was_held)
 
     def _withdraw(self, hold: Ticket, asked: Future | None, op: str = "release") -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
-from raftplug_primitives.callers import Owner, has_ended, principal_of
+from raftplug_primitives.callers import Owner, has_ended, is_thread, principal_of, running_callers
+from raftplug_primitives.stacks import Stack, job_of, lines_of, own_stack, stacks_of, waits_above, waits_at_queue
 
 _ID_BYTES: Final = 9  # Encoded.
 
@@ -28,18 +29,20 @@ class Ticket(Hold):
         may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
+        acquirer: the principal's job, as `job_of` gives it.
+        older_threads: those that ran when it was granted, and so were not started for it.
         refused: None, or those who failed to acquire the same object while this ticket existed.
         heirs: those to whom it passes when the owner ends, the nearest first.
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
         workers: None, or those who may work under it without having asked for it.  After its loss they keep getting
             this ticket, and not a successor.  Its user is among them once it has been told of the loss.
         is_superseded: whether the object has acquired again since its loss.  Nobody becomes a worker after that.
-        last_told: None, or the last caller whose `is_held` has shown its loss.
+        told: None, or those whose `is_held` has shown its loss, each with the line of its own function at that time.
     """
 
     __slots__ = (
-        *("heirs", "is_superseded", "item", "last_told", "may_expire"),
-        *("owner", "principal", "refused", "rivals", "workers"),
+        *("acquirer", "heirs", "is_superseded", "item", "may_expire", "older_threads"),
+        *("owner", "principal", "refused", "rivals", "told", "workers"),
     )
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
@@ -48,12 +51,14 @@ class Ticket(Hold):
         self.may_expire = False
         self.owner = owner
         self.principal = principal_of(owner)
+        self.acquirer = job_of(self.principal, own_stack(owner))
+        self.older_threads: Sequence[Owner] = ()
         self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
         self.workers: WeakSet[Owner] | None = None
         self.is_superseded = False
-        self.last_told: Owner | None = None
+        self.told: WeakKeyDictionary[Owner, int] | None = None
 
     def report_loss(self) -> None:
         """Warn of a loss, unless it is an intended expiry."""
@@ -90,6 +95,28 @@ class Ticket(Hold):
         """Undo `add_workers`."""
         if self.workers is not None:
             self.workers.difference_update(callers)
+
+    def tell(self, caller: Owner) -> None:
+        """Note that a caller has seen the loss."""
+        told = self.told = self.told or WeakKeyDictionary()
+        stack = own_stack(caller)
+        told[caller] = stack[0].f_lineno if stack else 0
+
+    def dismiss_told(self) -> None:
+        """Dismiss the workers that have seen the loss since the last call, if they wait for their next job."""
+        told, self.told = self.told, None
+        if not told:
+            return
+        stacks = stacks_of(running_callers())
+        idle = [each for each, stack in stacks.items() if each in told and self._awaits_job(each, stack, told[each])]
+        # Workers of one kind wait at the same place, and only the one that had the job has seen the loss.
+        places = [lines_of(stacks[each]) for each in idle]
+        self.dismiss(*[each for each, stack in stacks.items() if lines_of(stack) in places])
+
+    def _awaits_job(self, worker: Owner, stack: Stack, told_at: int) -> bool:
+        # A thread that was started for this ticket only pauses at an event.  Such a task is bound by its context.
+        is_standing = not is_thread(worker) or worker in self.older_threads
+        return waits_at_queue(stack) or (is_standing and waits_above(stack, told_at))
 
     def deny(self, rival: Owner) -> None:
         """Never let a thread or task act on this ticket in place of its user."""
