@@ -1,16 +1,18 @@
 """One lock object among threads and tasks that hand work on; `shared_locks.py` is the search."""
 
 import asyncio
+import gc
 import queue
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock
-from raftplug_primitives.stacks import idle_pool_threads, stacks_of, waits_above, waits_at_queue
+from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, Semaphore
+from raftplug_primitives.stacks import idle_pool_threads, stacks_of, waits_at_queue, waits_for_signal
 from shared_locks import Actor, run_seed
 
 from support.waiting import wait_until
@@ -66,7 +68,7 @@ def started(function):
 
 def wait_until_idle(*workers):
     def are_idle():
-        return all(waits_at_queue(each) or waits_above(each, sys.maxsize) for each in stacks_of(workers).values())
+        return all(waits_at_queue(each) or waits_for_signal(each) for each in stacks_of(workers).values())
 
     wait_until(are_idle, "the workers are idle")
 
@@ -173,6 +175,146 @@ def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisi
 
     virtual.run(run())
     assert held == [True, False, True]
+
+
+class Gate:
+    """A step of a job, which lasts until the test ends it."""
+
+    def __init__(self):
+        self._meeting = threading.Barrier(2, timeout=60)
+        self.reached = self.open = self._meeting.wait
+
+    def __call__(self):
+        self.reached()
+        self.open()
+
+
+@pytest.mark.parametrize("waits_at", ["queue", "semaphore"])
+@pytest.mark.parametrize("reads_token", [True, False])
+def test_a_standing_worker_is_kept_from_other_acquirers_only_during_the_job_that_read_a_lost_token(
+    client, waits_at, reads_token
+):
+    lock, gate = Lock(client, f"reader {waits_at} {reads_token}"), Gate()
+    jobs, results, signal = queue.Queue(), queue.Queue(), threading.Semaphore(9 if waits_at == "queue" else 1)
+
+    def write():
+        return reads_token and lock.token
+
+    def job():
+        write()
+        gate()
+        return lock.is_held()
+
+    def work():
+        for _ in range(2):
+            signal.acquire()
+            results.put(jobs.get()())
+
+    worker = started(work)
+    lock.acquire()
+    jobs.put(job)
+    gate.reached()
+    lock.break_lock()
+    assert not lock.release()
+    started(lock.acquire).join()
+    gate.open()
+    assert results.get() != reads_token
+    assert lock.release()
+    wait_until_idle(worker)
+    started(lock.acquire).join()
+    jobs.put(lock.release)
+    signal.release()
+    assert results.get()
+
+
+def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_queue(client):
+    lock, jobs = Lock(client, "lazy thread"), queue.Queue()
+    lock.acquire()
+    worker = started(lambda: jobs.get()())
+    wait_until_idle(worker)
+    lock.break_lock()
+    assert not lock.release()
+    started(lock.acquire).join()
+    jobs.put(lock.release)
+    worker.join()
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize("case", ["job", "standing", "started later", "regained by a child"])
+def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtual, case):
+    lock, jobs = AsyncLock(virtual.client, "tasks"), asyncio.Queue()
+
+    async def work():
+        await (jobs.get() if case == "standing" else asyncio.sleep(1))
+        return await lock.release()
+
+    async def regain():
+        await lock.acquire()
+
+    async def request():
+        await lock.acquire()
+        task = None if case == "started later" else asyncio.create_task(work())
+        await lock.break_lock()
+        assert not await lock.release()
+        if case == "regained by a child":
+            await asyncio.create_task(regain())
+        return task or asyncio.create_task(work())
+
+    async def run():
+        task = await asyncio.create_task(request())
+        if not await lock.locked():
+            await lock.acquire()
+        jobs.put_nowait(None)
+        return await task
+
+    assert virtual.run(run()) == (case != "job")
+
+
+@pytest.mark.parametrize("case", ["semaphore", "released by another"])
+def test_a_thread_is_not_taken_for_a_job_where_another_caller_may_have_started_it(client, case):
+    lock, gate = Semaphore(client, case, 2 if case == "semaphore" else 1), Gate()
+    lock.acquire()
+    helper = started(lambda: (gate(), lock.release()))
+    gate.reached()
+    lock.break_lock()
+    lock.release() if case == "semaphore" else started(lock.release).join()
+    started(lock.acquire).join()
+    gate.open()
+    helper.join()
+    assert not lock.holders()
+
+
+def test_a_pause_between_the_steps_of_a_job_is_not_a_wait_for_the_next_job():
+    stop = threading.Event()
+    workers = [started(lambda timeout=each: stop.wait(timeout)) for each in (60, None)]
+    wait_until(lambda: all(len(each) > 1 for each in stacks_of(workers).values()), "both wait")
+    assert list(map(waits_for_signal, stacks_of(workers).values())) == [False, True]
+    stop.set()
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_reading_stacks_runs_no_finalizer_and_leaves_the_collector_as_it_was(monkeypatch, request, is_enabled):
+    states = []
+    monkeypatch.setattr(sys, "_current_frames", lambda: states.append(gc.isenabled()) or {})
+    request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
+    gc.enable() if is_enabled else gc.disable()
+    stacks_of([])
+    idle_pool_threads()
+    assert states == [is_enabled and sys.version_info >= (3, 12)] * 2
+    assert gc.isenabled() == is_enabled
+
+
+def test_a_held_lock_keeps_no_ended_thread_or_call_alive(client):
+    lock, gate, argument = Lock(client, "references"), Gate(), Gate()
+    older = started(gate)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lambda _: lock.acquire(), argument).result()
+    gate()
+    older.join()
+    references = [weakref.ref(older), weakref.ref(argument)]
+    del older, argument
+    gc.collect()
+    assert [each() for each in references] == [None, None]
 
 
 GREENLETS = """

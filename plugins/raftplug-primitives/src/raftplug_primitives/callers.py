@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
-from types import CoroutineType, MethodType
+from types import CoroutineType, FrameType, MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftplug.kit.forks import notice, on_fork
@@ -110,13 +110,21 @@ def waiter_of(caller: Owner) -> Owner:
     principal = principal_of(caller)
     if is_thread(principal):
         return caller
-    step: object = principal.get_coro()
-    while isinstance(step, CoroutineType) and step.cr_frame is not None:
-        is_wait_for = step.cr_code is asyncio.tasks.wait_for.__code__
-        if is_wait_for and id(caller) in map(id, step.cr_frame.f_locals.values()):
+    for frame in suspended_frames(principal):
+        if frame.f_code is asyncio.tasks.wait_for.__code__ and id(caller) in map(id, frame.f_locals.values()):
             return principal
-        step = step.cr_await
     return caller
+
+
+def suspended_frames(task: asyncio.Task[Any]) -> list[FrameType]:
+    """The frames of the coroutines in which a task waits, the outermost first.  A task that runs has none."""
+    frames = []
+    step: object = task.get_coro()
+    # Reading `cr_await` of a running coroutine can crash Python 3.11.
+    while isinstance(step, CoroutineType) and step.cr_suspended and step.cr_frame is not None:
+        frames.append(step.cr_frame)
+        step = step.cr_await
+    return frames
 
 
 class _NotingCaller(partial[Any]):

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import threading
+import weakref
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -53,7 +54,7 @@ from raftplug_primitives.requests import (
     read,
     waited,
 )
-from raftplug_primitives.stacks import idle_pool_threads, job_of, own_stack
+from raftplug_primitives.stacks import idle_pool_threads, own_job
 from raftplug_primitives.stragglers import Stragglers
 from raftplug_primitives.tickets import Ticket, candidates, renew_tickets
 
@@ -172,7 +173,7 @@ class Contender:
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        return self._held().token
+        return self._held().show_token(self._caller())
 
     @property
     def lost(self) -> Future[None]:
@@ -317,13 +318,11 @@ class Contender:
     def _note_stragglers(self, lost: Ticket) -> None:
         """If the caller releases a lost ticket that it has acquired, the jobs that it has started may still run."""
         caller = self._caller()
-        if self._is_single or job_of(principal_of(caller), own_stack(caller)) is not lost.acquirer:
+        if self._is_single or lost.acquirer() not in (own_job(caller), *self._lineage()):
             return
-        self._stragglers.add_tasks(lost)
+        self._stragglers.add(lost, is_exclusive=self._is_exclusive)
         if context_ticket(self) == lost.id:
-            set_context_ticket(caller, self, 0)
-        if self._is_exclusive:  # Otherwise another holder may have started a thread.
-            self._stragglers.add_threads(lost)
+            set_context_ticket(caller, self, 0)  # What it starts from now on is no job of that ticket.
 
     def _supersede(self, successor: Ticket) -> None:
         """Settle who may still work under each lost ticket, now that the caller has acquired again."""
@@ -555,7 +554,8 @@ class Contender:
                     self._granted.append(hold)
                 self._waiting.remove(hold)
             if hold.token:
-                hold.older_threads = threading.enumerate()
+                hold.older_threads = list(map(weakref.ref, threading.enumerate()))
+                self._stragglers.review()
                 set_context_ticket(self._caller(), self, hold.id)
                 if len(self._granted) > 1 or self._abandoned:
                     self._supersede(hold)

@@ -51,7 +51,7 @@ class AsyncLock(Contender):
     _is_async = True
 
     acquire = noting_caller(guarded(coroutine(Contender._acquire), Contender._plan_taking))
-    release = noting_caller(guarded(coroutine(Contender._release), Contender._plan_release))
+    release = guarded(coroutine(Contender._release), Contender._plan_release)
     locked = coroutine(Contender._locked)
     extend = coroutine(Contender._extend)
     holders = coroutine(Contender._holders)
@@ -78,6 +78,8 @@ class RLock(Reentrant, Lock):
 
 class AsyncRLock(Reentrant, AsyncLock):
     """As `RLock`, for asyncio: the owner is a task."""
+
+    release = noting_caller(AsyncLock.release)
 
 
 class WriteLock(Lock):

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-import threading
-from typing import Final
-from weakref import ReferenceType, WeakKeyDictionary, ref
+from types import CodeType
+from typing import Final, NamedTuple
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet
 
-from raftplug_primitives.callers import Owner
-from raftplug_primitives.stacks import job_of, own_stack, stacks_of, waits_at_queue
+from raftplug_primitives.callers import Owner, is_thread, running_callers
+from raftplug_primitives.stacks import common_function, job_of, own_job, stacks_of, waits_at_queue
 from raftplug_primitives.tickets import Ticket
 
 _MOST_TICKETS: Final = 1024
+
+
+class _Straggler(NamedTuple):
+    acquirer: ReferenceType[object]
+    function: CodeType | None = None  # In a standing worker, the job lasts as long as this runs.
 
 
 class Stragglers:
@@ -20,31 +25,52 @@ class Stragglers:
     """
 
     def __init__(self) -> None:
-        # Both give the acquirer.  A task inherits the id of its ticket; a thread inherits nothing.
-        self._by_ticket: dict[int, ReferenceType[object]] = {}
-        self._by_job: WeakKeyDictionary[object, ReferenceType[object]] = WeakKeyDictionary()
+        self._by_ticket: dict[int, _Straggler] = {}  # A task inherits the id of its ticket; a thread inherits nothing.
+        self._by_job: WeakKeyDictionary[object, _Straggler] = WeakKeyDictionary()
+        self._standing: WeakSet[Owner] = WeakSet()  # They take jobs from a queue, whatever id they have inherited.
+        self._needs_review = False
 
-    def add_tasks(self, lost: Ticket) -> None:
-        """Note the tasks that were started under a ticket."""
-        self._by_ticket[lost.id] = ref(lost.acquirer)
+    def add(self, lost: Ticket, *, is_exclusive: bool) -> None:
+        """Note the jobs of a ticket.  Unless the resource is exclusive, a new thread may be another holder's job."""
+        self._by_ticket[lost.id] = _Straggler(lost.acquirer)
         for oldest in list(self._by_ticket)[:-_MOST_TICKETS]:
             self._by_ticket.pop(oldest, None)
+        for worker, stack in stacks_of(running_callers()).items():
+            if lost.is_superseded and not lost.has_worker(worker):
+                continue
+            job = job_of(worker, stack)
+            function = common_function(stack, lost.readers.get(worker, []))
+            if is_exclusive and is_thread(worker) and not lost.is_older(job):
+                self._by_job.setdefault(job, _Straggler(lost.acquirer))
+            elif function is not None:
+                self._by_job.setdefault(job, _Straggler(lost.acquirer, function))
+        self._needs_review = True
 
-    def add_threads(self, lost: Ticket) -> None:
-        """Note the busy threads that were started since a ticket was granted, and the running calls of executors."""
-        for thread, stack in stacks_of(threading.enumerate()).items():
-            job = job_of(thread, stack)
-            is_older = job in lost.older_threads
-            is_later = lost.is_superseded and not lost.has_worker(thread)
-            if not (is_older or is_later or waits_at_queue(stack)):
-                self._by_job.setdefault(job, ref(lost.acquirer))
+    def review(self) -> None:
+        """At a grant, free the workers whose jobs have ended.  This reads all stacks, so it needs a cause."""
+        if not self._needs_review:
+            return
+        self._needs_review = False
+        for worker, stack in stacks_of(running_callers()).items():
+            job = job_of(worker, stack)
+            straggler = self._by_job.get(job)
+            if waits_at_queue(stack):
+                self._standing.add(worker)
+                self._by_job.pop(job, None)
+            elif straggler and straggler.function not in (None, *[frame.f_code for frame in stack]):
+                self._by_job.pop(job, None)
 
     def allowed(self, tickets: list[Ticket], caller: Owner, started_under: int) -> list[Ticket]:
         """Those of the tickets on which the caller may act; `started_under` is the id that its context names."""
-        acquirer = self._by_ticket.get(started_under)
-        if acquirer is None and self._by_job:
-            acquirer = self._by_job.get(job_of(caller, own_stack(caller)))
-        if acquirer is None:
+        foreign = [each for each in tickets if each.principal is not caller and each.id != started_under]
+        straggler = self._find(caller, started_under) if foreign and self._by_ticket else None
+        if straggler is None:
             return tickets
-        own = [each for each in tickets if each.principal is caller or each.id == started_under]
-        return [each for each in tickets if each in own or acquirer() in (each.acquirer, *each.heirs)]
+        barred = [each for each in foreign if not each.is_acquired_for(straggler.acquirer())]
+        if barred:
+            self._needs_review = True
+        return [each for each in tickets if each not in barred]
+
+    def _find(self, caller: Owner, started_under: int) -> _Straggler | None:
+        inherited = None if caller in self._standing else self._by_ticket.get(started_under)
+        return inherited or self._by_job.get(own_job(caller))

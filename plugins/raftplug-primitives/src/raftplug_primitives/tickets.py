@@ -5,13 +5,24 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
 from raftplug_primitives.callers import Owner, has_ended, is_thread, principal_of, running_callers
-from raftplug_primitives.stacks import Stack, job_of, lines_of, own_stack, stacks_of, waits_above, waits_at_queue
+from raftplug_primitives.stacks import (
+    Place,
+    Stack,
+    has_looped_back,
+    lines_of,
+    own_job,
+    own_stack,
+    place_of,
+    stacks_of,
+    waits_at_queue,
+    waits_for_signal,
+)
 
 _ID_BYTES: Final = 9  # Encoded.
 
@@ -29,20 +40,21 @@ class Ticket(Hold):
         may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
-        acquirer: the principal's job, as `job_of` gives it.
-        older_threads: those that ran when it was granted, and so were not started for it.
+        readers: the others who have read its token, each with the place where it did so last.
+        acquirer: a weak reference to the principal's job, as `job_of` gives it.
+        older_threads: weak references to those that ran when it was granted.
         refused: None, or those who failed to acquire the same object while this ticket existed.
         heirs: those to whom it passes when the owner ends, the nearest first.
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
         workers: None, or those who may work under it without having asked for it.  After its loss they keep getting
             this ticket, and not a successor.  Its user is among them once it has been told of the loss.
         is_superseded: whether the object has acquired again since its loss.  Nobody becomes a worker after that.
-        told: None, or those whose `is_held` has shown its loss, each with the line of its own function at that time.
+        told: None, or those whose `is_held` has shown its loss, each with the place of that call.
     """
 
     __slots__ = (
         *("acquirer", "heirs", "is_superseded", "item", "may_expire", "older_threads"),
-        *("owner", "principal", "refused", "rivals", "told", "workers"),
+        *("owner", "principal", "readers", "refused", "rivals", "told", "workers"),
     )
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
@@ -51,14 +63,15 @@ class Ticket(Hold):
         self.may_expire = False
         self.owner = owner
         self.principal = principal_of(owner)
-        self.acquirer = job_of(self.principal, own_stack(owner))
-        self.older_threads: Sequence[Owner] = ()
+        self.acquirer = ref(own_job(self.principal))
+        self.older_threads: Sequence[ReferenceType[object]] = ()
+        self.readers: WeakKeyDictionary[Owner, Place] = WeakKeyDictionary()
         self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
         self.workers: WeakSet[Owner] | None = None
         self.is_superseded = False
-        self.told: WeakKeyDictionary[Owner, int] | None = None
+        self.told: WeakKeyDictionary[Owner, Place] | None = None
 
     def report_loss(self) -> None:
         """Warn of a loss, unless it is an intended expiry."""
@@ -96,11 +109,16 @@ class Ticket(Hold):
         if self.workers is not None:
             self.workers.difference_update(callers)
 
+    def show_token(self, caller: Owner) -> int:
+        """Return the token, and note that the caller works with it."""
+        if caller is not self.principal:
+            self.readers[caller] = place_of(own_stack(caller))
+        return self.token
+
     def tell(self, caller: Owner) -> None:
         """Note that a caller has seen the loss."""
         told = self.told = self.told or WeakKeyDictionary()
-        stack = own_stack(caller)
-        told[caller] = stack[0].f_lineno if stack else 0
+        told[caller] = place_of(own_stack(caller))
 
     def dismiss_told(self) -> None:
         """Dismiss the workers that have seen the loss since the last call, if they wait for their next job."""
@@ -109,14 +127,25 @@ class Ticket(Hold):
             return
         stacks = stacks_of(running_callers())
         idle = [each for each, stack in stacks.items() if each in told and self._awaits_job(each, stack, told[each])]
-        # Workers of one kind wait at the same place, and only the one that had the job has seen the loss.
+        self.dismiss(*idle)
+        # Standing workers of one kind wait at the same place, and only the one that had the job has seen the loss.
         places = [lines_of(stacks[each]) for each in idle]
-        self.dismiss(*[each for each, stack in stacks.items() if lines_of(stack) in places])
+        self.dismiss(*[each for each, stack in stacks.items() if lines_of(stack) in places and self._is_standing(each)])
 
-    def _awaits_job(self, worker: Owner, stack: Stack, told_at: int) -> bool:
-        # A thread that was started for this ticket only pauses at an event.  Such a task is bound by its context.
-        is_standing = not is_thread(worker) or worker in self.older_threads
-        return waits_at_queue(stack) or (is_standing and waits_above(stack, told_at))
+    def _awaits_job(self, worker: Owner, stack: Stack, told_at: Place) -> bool:
+        is_waiting = waits_at_queue(stack) or (self._is_standing(worker) and waits_for_signal(stack))
+        return is_waiting and has_looped_back(stack, told_at)
+
+    def _is_standing(self, worker: Owner) -> bool:
+        return not is_thread(worker) or self.is_older(worker)  # A task that was started for it is bound by its context.
+
+    def is_older(self, job: object) -> bool:
+        """Whether a job is a thread that ran before the grant, and so was not started for this ticket."""
+        return ref(job) in self.older_threads
+
+    def is_acquired_for(self, job: object) -> bool:
+        """Whether a job, or a task that it has started, has acquired this ticket.  None is a job that has ended."""
+        return job is not None and job in (self.acquirer(), *self.heirs)
 
     def deny(self, rival: Owner) -> None:
         """Never let a thread or task act on this ticket in place of its user."""
