@@ -7,6 +7,7 @@ import shutil
 import sys
 import time
 from datetime import UTC, datetime
+from itertools import islice
 from unittest.mock import Mock
 
 import pytest
@@ -20,8 +21,9 @@ from raftplug._machine.fingerprint import code_of
 from raftplug._machine.machine_factory import for_node
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import main
+from raftplug.cli.replaying.span import Span
 from raftplug.client.backup_origin import clusters_of
-from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.errors import InvalidArgument, LocalFailure, RaftplugError
 from raftplug.storage.archive.files import Contents, Source, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import IDS, Deployment, Ledger
@@ -400,6 +402,55 @@ def test_an_entry_that_the_group_has_skipped_is_skipped_again(tmp_path):
         assert site.state(site.restore(machine="Poisoned")) == ["one", "two", "three"]
         result = site.restore("--before", index + 1, machine="Poisoned", name="early")
         assert site.state(result, name="early") == ["one", "two"]
+
+
+class Failing(Ledger):
+    def apply_transition(self, transition):
+        if os.environ.get("FAULT") == "disk":
+            raise LocalFailure("the disk is gone")
+
+    def set_snapshot(self, snapshot):
+        if os.environ.get("FAULT") == "format":
+            raise KeyError("items")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("original", "fault"), [(Failing, "format"), (Ledger, "format"), (Ledger, "disk")])
+def test_a_machine_that_stops_asks_for_other_code_only_if_that_could_help(tmp_path, original, fault):
+    with Site(tmp_path, {"a": original}) as site:
+        site.begin("one")
+        site.write("two")
+        site.end()
+        error = site.refusal(machine="Failing", env={"FAULT": fault})
+        assert ("stopped at entry" if fault == "disk" else "cannot be loaded") in error and "the same code" not in error
+        assert ("needs the code" in error) == ((original, fault) == (Ledger, "format"))
+
+
+@pytest.mark.slow
+def test_saved_progress_is_used_only_if_it_is_the_users_own_and_on_the_way(site, monkeypatch):
+    saved, progress, point = site.root / "saved", site.root / "past.replay", site.entry("four").index
+    assert site.restore("--before", point, "--save", saved, name="first").exit_code == 0
+    shutil.copy(site.backup, progress)
+    assert "not from your earlier replay" in site.refusal()
+    shutil.copy(saved, progress)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftplug.cli.replaying.point_in_time.os", Mock(wraps=os, geteuid=lambda: os.geteuid() + 1))
+        assert "not from your earlier replay" in site.refusal()
+    assert site.state(site.restore("--before", site.entry("three").index)) == ["one", "two"]
+    shutil.copy(saved, site.root / "exact.replay")
+    result = site.restore("--before", point, machine="Shouting", name="exact")  # Nothing is left to execute.
+    assert site.state(result, name="exact") == ["one", "two", "three"]
+
+
+@pytest.mark.slow
+def test_an_archive_that_is_pruned_during_the_replay_or_empty_is_refused(site, monkeypatch):
+    whole = Span.entries
+    limits = iter([None, 1])  # For the survey, and for the replay.
+    monkeypatch.setattr(Span, "entries", lambda *arguments: islice(whole(*arguments), next(limits)))
+    assert "during the replay" in site.refusal()
+    shutil.rmtree(site.archive)
+    site.archive.mkdir()
+    assert "the archive is empty" in site.refusal()
 
 
 class Taxed(Ledger):

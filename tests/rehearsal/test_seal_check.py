@@ -1,0 +1,154 @@
+"""A replay is confirmed only by seals that vouch for its state.  Here each entry's checksum is 0."""
+
+from array import array
+from types import SimpleNamespace
+from zlib import crc32
+
+import pytest
+
+from raftplug import core
+from raftplug._machine.fingerprint import STABLE
+from raftplug._machine.identity import Code, Identity
+from raftplug.cli.replaying.seal_check import NotReproduced, SealCheck
+from raftplug.replica.agreement.entries import Act, Seal, Sums
+from raftplug.replica.agreement.seals import Seals
+
+OWN, OTHER, THIRD, ANY = (
+    Code(b"own code", "own"),
+    Code(b"other...", "other"),
+    Code(b"third...", "third"),
+    Code(STABLE, ""),
+)
+FIRST = 2  # The position of the group's first SEAL entry.
+WRONG = 1
+
+
+def seal(index, code=OWN, is_unordered=False, **sums):
+    right = crc32(bytes(4 * (index - FIRST)))
+    return index + 1, Seal(Act.SEAL, code, Sums(index, right, right)._replace(**sums), is_unordered)
+
+
+def waiver(position):
+    return position, Seal(Act.WAIVE, OWN)
+
+
+def execute(trail, last, digest=-1):
+    checksums = array("I", [0] * (last - trail.last))
+    trail.append(checksums, checksums, last, digest)
+
+
+def begun(*seals, target=99, start=FIRST, accepts=False):
+    waived = max((position for position, each in seals if each.act is Act.WAIVE), default=0)
+    entries = [(position, each.encode()) for position, each in seals]
+    span = SimpleNamespace(target=target, waived=waived, seal_entries=lambda: entries)
+    agreement = None
+    if start >= FIRST:
+        trail = core.Trail(True)
+        trail.begin(FIRST)
+        execute(trail, start)
+        agreement = [True, *OWN.plain(), trail.plain(), Seals(None).plain()]
+    snapshot = SimpleNamespace(snapshot=SimpleNamespace(index=start), agreement=agreement)
+    return SealCheck(span, snapshot, Identity(OWN), accepts)
+
+
+def advance(check, digest=-1, tracks=False):
+    execute(check.trail, check.limit(), digest)
+    check.reach_limit(tracks)
+    return check
+
+
+@pytest.mark.parametrize("differing", [seal(10, results=WRONG), seal(10, digest=WRONG), seal(10, OTHER, orders=WRONG)])
+def test_a_difference_in_any_checksum_stops_the_replay(differing):
+    with pytest.raises(NotReproduced, match="differs"):
+        advance(begun(differing), digest=7)
+
+
+@pytest.mark.parametrize("matching", [seal(10, orders=WRONG), seal(10, OTHER, True, orders=WRONG)])
+def test_the_order_of_items_does_not_count_where_equal_code_may_vary_it(matching):
+    assert advance(begun(matching), tracks=True).confirmed == 10
+
+
+@pytest.mark.parametrize(
+    ("sums", "own", "target", "is_shown"),
+    [
+        ({"digest": 7}, {"digest": 7}, 10, True),
+        ({"digest": 7}, {"digest": 7}, 9, False),
+        ({"digest": 7}, {}, 10, False),
+        ({}, {"digest": 7}, 10, False),
+        ({"digest": 0}, {"digest": 0}, 10, False),
+        ({}, {"tracks": True}, 9, True),
+        ({"results": -1}, {"tracks": True}, 10, False),
+    ],
+)
+def test_other_code_is_confirmed_by_tracked_changes_or_by_a_digest_up_to_the_target(sums, own, target, is_shown):
+    check = advance(begun(seal(10, OTHER, **sums), target=target), **own)
+    assert (check.doubt is None, check.confirmed, check.own_seal) == (is_shown, target if is_shown else FIRST, FIRST)
+
+
+@pytest.mark.parametrize(("target", "own_seal"), [(10, 10), (9, FIRST)])
+def test_progress_ends_at_the_last_own_seal_up_to_the_target(target, own_seal):
+    assert advance(begun(seal(10), target=target)).own_seal == own_seal
+
+
+def test_the_error_names_the_code_of_the_first_doubt():
+    check = advance(begun(seal(10, OTHER), seal(20, THIRD, results=WRONG)))
+    with pytest.raises(NotReproduced) as stop:
+        advance(check)
+    assert stop.value.code.label == "other"
+
+
+@pytest.mark.parametrize(("code", "own_seal"), [(OWN, 0), (THIRD, FIRST)])
+def test_a_difference_at_a_waiver_stops_the_replay_and_voids_undoubted_progress(code, own_seal):
+    check = advance(begun(seal(10, code), waiver(20), seal(20, OTHER, results=WRONG)))
+    with pytest.raises(NotReproduced):
+        advance(check)
+    assert check.own_seal == own_seal
+
+
+@pytest.mark.parametrize("code", [OWN, OTHER])
+def test_only_the_code_that_waived_an_outcome_clears_its_doubt(code):
+    check = advance(begun(seal(10, results=WRONG), waiver(15), seal(20, code)))
+    assert (advance(check).doubt is None) == (code is OWN)
+
+
+def test_any_schema_takes_effect_in_entries_that_were_given_up():
+    check = begun(seal(10, results=WRONG), seal(20, OTHER), waiver(25), seal(30))
+    assert check.schema_author(5) == OWN.id
+    advance(check)
+    assert [check.schema_author(index) for index in (15, 25)] == [b"", OTHER.id]
+    check = begun(waiver(25), seal(30))
+    assert [check.schema_author(index) for index in (24, 25)] == [b"", OWN.id]
+    assert begun(seal(10, ANY)).schema_author(5) == b""
+
+
+@pytest.mark.parametrize(("code", "index", "is_refused"), [(OTHER, 6, True), (OTHER, 5, False), (OWN, 6, False)])
+def test_a_changed_outcome_before_a_migration_is_refused_only_for_other_code_after_a_waiver(code, index, is_refused):
+    check = begun(waiver(5), seal(10, code, results=WRONG), accepts=True)
+    check.note_unmigrated(index)
+    if is_refused:
+        with pytest.raises(NotReproduced):
+            advance(check)
+    else:
+        assert advance(check).doubt is not None
+
+
+def test_the_entries_of_a_backup_need_no_code_although_their_seal_comes_later():
+    check = begun(seal(10, OTHER), seal(20), start=10)
+    assert (check.trail.verified, check.limit()) == (10, 20)
+    assert advance(check).confirmed == 20
+
+
+def test_a_backup_from_before_the_first_seal_is_checked_from_that_seal_on():
+    assert begun(start=1).is_own(begun(start=1).start_author)
+    check = begun((FIRST, Seal(Act.GRANT, OWN)), seal(10), start=1)
+    assert (check.plain(), check.limit()) == (None, FIRST)
+    check.reach_limit(False)
+    assert advance(check).confirmed == 10
+
+
+def test_entries_after_the_last_seal_need_the_code_that_had_the_grant():
+    check = begun((3, Seal(Act.GRANT, OTHER)), (8, Seal(Act.REVOKE, OWN)))
+    check.finish(FIRST)
+    check.finish(8)
+    with pytest.raises(NotReproduced, match="it decided entry 7"):
+        check.finish(7)
