@@ -152,3 +152,23 @@ def test_entries_after_the_last_seal_need_the_code_that_had_the_grant():
     check.finish(8)
     with pytest.raises(NotReproduced, match="it decided entry 7"):
         check.finish(7)
+
+
+def test_a_later_seal_of_this_code_does_not_clear_a_doubt():
+    assert advance(advance(begun(seal(10, OTHER), seal(20)))).confirmed == FIRST
+
+
+def test_a_seal_is_passed_for_good_whether_it_matches_or_its_difference_is_accepted():
+    check = begun(seal(10), seal(20, OTHER), seal(30, results=WRONG), accepts=True)
+    assert advance(check).trail.verified == 10
+    check.note_unmigrated(15)
+    advance(check, tracks=True)
+    assert (advance(check).trail.verified, check.confirmed, check.own_seal) == (30, 20, 10)
+
+
+def test_a_replay_hands_on_the_grant_and_the_code_that_it_knows():
+    check = begun((FIRST, Seal(Act.GRANT, OTHER)), start=1)
+    check.reach_limit(False)
+    saved = SimpleNamespace(snapshot=SimpleNamespace(index=FIRST), agreement=check.plain())
+    resumed = SealCheck(SimpleNamespace(seal_entries=list), saved, Identity(THIRD), False)
+    assert (resumed.start_author.label, resumed.author(5).label) == ("own", "other")

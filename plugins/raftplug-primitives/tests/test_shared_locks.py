@@ -284,6 +284,58 @@ def test_a_thread_is_not_taken_for_a_job_where_another_caller_may_have_started_i
     assert not lock.holders()
 
 
+def test_a_thread_that_was_started_for_a_lost_lock_is_not_freed_by_what_its_sibling_has_seen(client):
+    lock, inboxes, held = Lock(client, "siblings", ttl=1), [queue.Queue(), queue.Queue()], queue.Queue()
+
+    def consume(inbox):
+        while inbox.get():
+            held.put(lock.is_held())
+
+    lock.acquire()
+    workers = [started(partial(consume, each)) for each in inboxes]
+    lose_unseen(lock)
+    inboxes[0].put(True)
+    assert not held.get()
+    wait_until_idle(*workers)
+    lock.acquire()
+    for inbox, has_seen_loss in zip(inboxes, [True, False], strict=True):
+        inbox.put(True)
+        inbox.put(False)
+        assert held.get() == has_seen_loss
+
+
+def test_a_task_works_under_each_lock_that_was_held_at_its_start(virtual):
+    first, second = (AsyncSemaphore(virtual.client, name, 2) for name in ("first", "second"))
+
+    async def job(*tokens):
+        await asyncio.sleep(1)
+        assert (first.token, second.token) == tokens
+
+    async def run():
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(2):
+                await first.acquire()
+                await second.acquire()
+                tasks.create_task(job(first.token, second.token))
+
+    virtual.run(run())
+
+
+def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, request):
+    def job(_):
+        with Lock(client, "arguments"):
+            raise ValueError
+
+    request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
+    gc.disable()
+    argument = Gate()
+    reference = weakref.ref(argument)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(job, argument)
+    del argument
+    assert reference() is None
+
+
 def test_a_pause_between_the_steps_of_a_job_is_not_a_wait_for_the_next_job():
     stop = threading.Event()
     workers = [started(lambda timeout=each: stop.wait(timeout)) for each in (60, None)]
