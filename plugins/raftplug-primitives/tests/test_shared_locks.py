@@ -240,7 +240,7 @@ def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_
     assert not lock.locked()
 
 
-@pytest.mark.parametrize("case", ["job", "standing", "started later", "regained by a child"])
+@pytest.mark.parametrize("case", ["job", "standing", "started earlier", "started later", "regained by a child"])
 def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtual, case):
     lock, jobs = AsyncLock(virtual.client, "tasks"), asyncio.Queue()
 
@@ -252,8 +252,10 @@ def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtua
         await lock.acquire()
 
     async def request():
+        task = asyncio.create_task(work()) if case == "started earlier" else None
         await lock.acquire()
-        task = None if case == "started later" else asyncio.create_task(work())
+        if not case.startswith("started"):
+            task = asyncio.create_task(work())
         await lock.break_lock()
         assert not await lock.release()
         if case == "regained by a child":
@@ -334,6 +336,42 @@ def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, requ
         pool.submit(job, argument)
     del argument
     assert reference() is None
+
+
+def test_a_request_that_arrived_during_a_lost_lock_holds_what_it_acquires(client):
+    lock, gate, results = Lock(client, "next request"), Gate(), []
+    lock.acquire()
+    request = started(lambda: (gate(), results.extend([lock.acquire(), lock.is_held(), lock.release()])))
+    gate.reached()
+    lock.break_lock()
+    assert not lock.release()
+    gate.open()
+    request.join()
+    assert results == [True] * 3
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_a_standing_task_that_has_seen_the_loss_is_idle_at_an_event_but_not_in_a_sleep(virtual, is_idle):
+    lock, signal, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Event(), []
+
+    async def work():
+        for _ in range(2):
+            await (signal.wait() if is_idle else asyncio.sleep(3))
+            signal.clear()
+            held.append(lock.is_held())
+
+    async def run():
+        worker = asyncio.create_task(work())
+        await lock.acquire()
+        for change in (lock.break_lock, lock.acquire):
+            await change()
+            await asyncio.sleep(2)
+            signal.set()
+            await asyncio.sleep(2)
+        await worker
+
+    virtual.run(run())
+    assert held == [False, is_idle]
 
 
 def test_a_pause_between_the_steps_of_a_job_is_not_a_wait_for_the_next_job():
