@@ -1,6 +1,7 @@
 """One lock object among threads and tasks that hand work on; `shared_locks.py` is the search."""
 
 import asyncio
+import contextvars
 import gc
 import queue
 import subprocess
@@ -372,6 +373,20 @@ def test_a_standing_task_that_has_seen_the_loss_is_idle_at_an_event_but_not_in_a
 
     virtual.run(run())
     assert held == [False, is_idle]
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_an_unknown_reader_of_a_token_gets_the_remedy_once_after_a_lost_lock_was_released(client, caplog, is_lost):
+    lock = Lock(client, f"unknown {is_lost}")
+    lock.acquire()
+    if is_lost:
+        lock.break_lock()
+    lock.release()
+    with lock, ThreadPoolExecutor(1) as pool:
+        assert lock.token == pool.submit(contextvars.copy_context().run, lambda: lock.token).result()
+        assert "a new Lock" not in caplog.text
+        assert list(pool.map(lambda _: lock.token, range(2))) == [lock.token] * 2
+    assert caplog.text.count("a new Lock") == is_lost
 
 
 def test_a_pause_between_the_steps_of_a_job_is_not_a_wait_for_the_next_job():

@@ -139,6 +139,7 @@ class Contender:
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
         self._stragglers = Stragglers()
         self._has_advised = False
+        self._has_warned = False
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
         self._taking: dict[str, object] = {}  # By process: the call in which a single participant waits.
@@ -173,7 +174,9 @@ class Contender:
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        return self._held().show_token(self._caller())
+        hold = self._held()
+        self._warn_if_unknown(hold)
+        return hold.show_token(self._caller())
 
     @property
     def lost(self) -> Future[None]:
@@ -256,6 +259,18 @@ class Contender:
             _logger.warning(
                 "%r was lost and acquired again, and this caller may still work under the lost acquisition, so it does "
                 "not get the new one: give work that is handed to another thread or task its own %s object",
+                self.name,
+                type(self).__name__,
+            )
+
+    def _warn_if_unknown(self, hold: Ticket) -> None:
+        """Say once that a caller may be a straggler after all, such as a job that had not begun at the release."""
+        is_known = hold.principal is self._caller() or hold.id == context_ticket(self)
+        if not (is_known or self._has_warned) and self._stragglers.may_remain():
+            self._has_warned = True
+            _logger.warning(
+                "%r was lost and released earlier, so an unfinished job of that time could read a later holder's "
+                "token: make a new %s for each job that you hand on",
                 self.name,
                 type(self).__name__,
             )

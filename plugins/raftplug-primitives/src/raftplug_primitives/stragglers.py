@@ -63,13 +63,17 @@ class Stragglers:
     def allowed(self, tickets: list[Ticket], caller: Owner, started_under: int) -> list[Ticket]:
         """Those of the tickets on which the caller may act; `started_under` is the id that its context names."""
         foreign = [each for each in tickets if each.principal is not caller and each.id != started_under]
-        straggler = self._find(caller, started_under) if foreign and self._by_ticket else None
+        straggler = self._find(caller, started_under) if foreign and self.may_remain() else None
         if straggler is None:
             return tickets
         barred = [each for each in foreign if not each.is_acquired_for(straggler.acquirer())]
         if barred:
             self._needs_review = True
         return [each for each in tickets if each not in barred]
+
+    def may_remain(self) -> bool:
+        """Whether an acquirer has ever released a lost ticket.  Not all of its jobs can be recognised."""
+        return bool(self._by_ticket)
 
     def _find(self, caller: Owner, started_under: int) -> _Straggler | None:
         inherited = None if caller in self._standing else self._by_ticket.get(started_under)
