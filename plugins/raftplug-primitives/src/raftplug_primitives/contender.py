@@ -138,8 +138,8 @@ class Contender:
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
         self._stragglers = Stragglers()
-        self._has_advised = False
-        self._has_warned = False
+        self._has_warned_of_refusal = False
+        self._has_warned_of_stragglers = False
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
         self._taking: dict[str, object] = {}  # By process: the call in which a single participant waits.
@@ -254,8 +254,8 @@ class Contender:
 
     def _advise(self) -> None:
         """Say once what to do, if a caller is kept from an acquisition that may have been meant for it."""
-        if not self._has_advised and [each for each in self._granted.copy() if each.is_held()]:
-            self._has_advised = True
+        if not self._has_warned_of_refusal and [each for each in self._granted.copy() if each.is_held()]:
+            self._has_warned_of_refusal = True
             _logger.warning(
                 "%r was lost and acquired again, and this caller may still work under the lost acquisition, so it does "
                 "not get the new one: give work that is handed to another thread or task its own %s object",
@@ -266,8 +266,8 @@ class Contender:
     def _warn_if_unknown(self, hold: Ticket) -> None:
         """Say once that a caller may be a straggler after all, such as a job that had not begun at the release."""
         is_known = hold.principal is self._caller() or hold.id == context_ticket(self)
-        if not (is_known or self._has_warned) and self._stragglers.may_remain():
-            self._has_warned = True
+        if not (is_known or self._has_warned_of_stragglers) and self._stragglers.may_remain():
+            self._has_warned_of_stragglers = True
             _logger.warning(
                 "%r was lost and released earlier, so an unfinished job of that time could read a later holder's "
                 "token: make a new %s for each job that you hand on",

@@ -1,4 +1,8 @@
-"""What a worker's stack tells about its job.  A worker outlives its jobs, so its identity alone does not tell."""
+"""What a worker's stack tells about its job.  A worker outlives its jobs, so its identity alone does not tell.
+
+A *worker* is a thread or a task, and its *own function* is the one that it was started with.  A *standing* worker takes
+one job after another, instead of being started for a single acquisition.
+"""
 
 from __future__ import annotations
 

@@ -7,15 +7,21 @@ from typing import Final, NamedTuple
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet
 
 from raftplug_primitives.callers import Owner, is_thread, running_callers
-from raftplug_primitives.stacks import common_function, job_of, own_job, stacks_of, waits_at_queue
+from raftplug_primitives.stacks import Stack, common_function, job_of, own_job, stacks_of, waits_at_queue
 from raftplug_primitives.tickets import Ticket
 
 _MOST_TICKETS: Final = 1024
 
 
 class _Straggler(NamedTuple):
+    """Whose later tickets a job may still use, and how its end shows."""
+
     acquirer: ReferenceType[object]
     function: CodeType | None = None  # In a standing worker, the job lasts as long as this runs.
+
+    def has_returned(self, stack: Stack) -> bool:
+        """Whether its worker has left the job's function."""
+        return self.function is not None and self.function not in [frame.f_code for frame in stack]
 
 
 class Stragglers:
@@ -37,7 +43,7 @@ class Stragglers:
             self._by_ticket.pop(oldest, None)
         for worker, stack in stacks_of(running_callers()).items():
             if lost.is_superseded and not lost.has_worker(worker):
-                continue
+                continue  # It began after the next grant, or was idle then.
             job = job_of(worker, stack)
             function = common_function(stack, lost.readers.get(worker, []))
             if is_exclusive and is_thread(worker) and not lost.is_older(job):
@@ -57,7 +63,7 @@ class Stragglers:
             if waits_at_queue(stack):
                 self._standing.add(worker)
                 self._by_job.pop(job, None)
-            elif straggler and straggler.function not in (None, *[frame.f_code for frame in stack]):
+            elif straggler and straggler.has_returned(stack):
                 self._by_job.pop(job, None)
 
     def allowed(self, tickets: list[Ticket], caller: Owner, started_under: int) -> list[Ticket]:
