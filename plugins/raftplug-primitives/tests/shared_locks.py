@@ -5,7 +5,8 @@
 *Requests* acquire the lock, and hand the work on to a *job*, which looks at the lock and releases it.  Meanwhile the
 lock is lost, and a request that has stayed may release it.  No job may see a later token than its own, or end an
 acquisition that another job still works under.  A job with a thread or task of its own must also find the lock that it
-holds.  Last, a periodic job must survive losses.
+holds.  Helpers must not be taken for such jobs: a *monitor* that polls the lock finds it again, and a *bystander* that
+was started under a released lock can release a later one.  Last, a periodic job must survive losses.
 """
 
 import argparse
@@ -69,6 +70,9 @@ class Job:
     actor: Actor | None  # None while it waits for the pool.
     is_known: bool  # Whether the lock can tell that it belongs to its acquisition.
     is_lost: bool = False
+    is_given_up: bool = False  # Its request has released the lock.
+    has_looked: bool = False
+    losses_seen: int = 0
     supervisor: Actor | None = None  # Its request, if that stays to release the lock.
 
 
@@ -87,9 +91,12 @@ class Search:
         self.actors = []
         self.jobs = []
         self.trace = []
+        self.has_shielded_acquire = False
         self.dispatcher = self.actor() if self.random.random() < 0.4 else None  # It makes all requests.
         self.pool = [self.actor() for _ in range(self.random.choice([0, 0, 1, 3]))]
         self.idle = deque(self.pool)
+        self.monitor = self.actor()
+        self.has_heir = self.is_async and self.random.random() < 0.3  # The parent of all tasks uses the lock too.
         self.supervised = 0 if self.pool else self.random.choice([0, 0.5, 1])  # The share of the jobs.
 
     def actor(self):
@@ -103,7 +110,9 @@ class Search:
     async def call(self, method, *arguments):
         """Call a method of the lock; in asyncio sometimes through a task that ends at once."""
         made = method(*arguments)
-        return await (asyncio.shield(made) if self.is_async and self.random.random() < 0.3 else result_of(made))
+        is_shielded = self.is_async and self.random.random() < 0.3
+        self.has_shielded_acquire |= is_shielded and method == self.lock.acquire
+        return await (asyncio.shield(made) if is_shielded else result_of(made))
 
     async def holders(self):
         return [each.token for each in await self.oracle.holders()]
@@ -138,7 +147,7 @@ class Search:
                 self.trace.append(f"{job.token}: given up")
                 await job.supervisor.do(lambda: self.call(self.lock.release))
                 await self.end(job.supervisor)
-                job.supervisor = None
+                job.supervisor, job.is_given_up = None, True
 
     async def lose(self):
         await self.oracle.break_lock()
@@ -156,15 +165,27 @@ class Search:
         async def seen_by_a_subtask():
             return await asyncio.create_task(seen())
 
+        async def seen_in_its_clean_up():
+            return await seen()
+
         has_subtask = self.is_async and job.is_known and self.random.random() < 0.3
-        is_held, token = await job.actor.do(seen_by_a_subtask if has_subtask else seen)
+        # If such a job kept polling after the loss, it would make exactly the calls of a monitor.
+        has_stopped = job.losses_seen and (job.actor in self.pool or job.is_given_up)
+        if has_stopped and job.losses_seen > 1:
+            return
+        way = seen_by_a_subtask if has_subtask else seen_in_its_clean_up if has_stopped else seen
+        is_held, token = await job.actor.do(way)
+        if not has_subtask:
+            job.has_looked = True
+            job.losses_seen += not is_held
         assert token <= job.token, f"job {job.token} has got the token {token}"
         assert token == job.token or not is_held
         if job.is_known and not job.is_lost:
             assert is_held, f"job {job.token} does not find its lock"
 
     async def finish(self, job):
-        await (job.supervisor or job.actor).do(lambda: self.call(self.lock.release))
+        if job.has_looked or not job.is_given_up:  # Otherwise a second release would be exactly that of a bystander.
+            await (job.supervisor or job.actor).do(lambda: self.call(self.lock.release))
         self.jobs.remove(job)
         holders = await self.holders()
         for other in self.jobs:
@@ -188,6 +209,30 @@ class Search:
         await act(*job)
         await self.give_up()
 
+    async def poll(self):
+        return self.lock.is_held()
+
+    async def by_a_new_actor(self, function):
+        actor = self.actor()
+        result = await actor.do(function)
+        await self.end(actor)
+        return result
+
+    async def bystander(self):
+        async def first_term():
+            assert await self.call(self.lock.acquire, 0)
+            return self.actor()
+
+        await self.oracle.break_lock()
+        request = self.actor()
+        bystander = await request.do(first_term)
+        await self.lose()
+        await request.do(self.poll)
+        await request.do(lambda: result_of(self.lock.release()))
+        await self.end(request)
+        assert await self.by_a_new_actor(lambda: self.call(self.lock.acquire, 0))
+        assert await bystander.do(lambda: self.call(self.lock.release)), "a bystander cannot release"
+
     async def periodic_job(self):
         async def tick():
             return self.lock.is_held() or await self.call(self.lock.acquire, 0)
@@ -196,21 +241,25 @@ class Search:
             await self.oracle.break_lock()
             await asyncio.sleep(TTL / 2)
             for number in range(3):
-                actor = self.actor()
-                assert await actor.do(tick), f"tick {number} after a loss does not run"
-                await self.end(actor)
+                assert await self.by_a_new_actor(tick), f"tick {number} after a loss does not run"
+            for _ in range(1 + self.trace.count("lose") + bool(self.pool)):  # It is told of each unreleased loss once.
+                await self.monitor.do(self.poll)
+            # While a running heir has not released a lost lock, that is the one which other callers get.
+            assert await self.monitor.do(self.poll) or self.has_heir, "a monitor does not find the lock again"
 
     async def run(self):
         try:
-            if self.random.random() < 0.3:
-                assert not self.lock.is_held()  # So the parent of all tasks has used the lock too.
+            if self.has_heir:
+                assert not self.lock.is_held()
             for _ in range(30):
                 await self.step([self.request, self.request, self.lose, self.look, self.look, self.finish])
             while self.jobs:
                 await self.step([self.finish])
-            # A worker of a pool that has read a lost token counts as its holder, and may not release the successor.
-            if self.dispatcher or not self.pool:
+            # If the task that ran `acquire` has ended, the job that reads the token counts as the holder.  A worker of
+            # the pool may release that job's lost lock, but the job may not release the worker's in turn.
+            if not self.pool or (self.dispatcher and not self.has_shielded_acquire):
                 assert not await self.holders(), "the lock stays held after its last job"
+            await self.bystander()
             await self.periodic_job()
         except AssertionError as error:
             error.add_note(f"{self.lock}, pool of {len(self.pool)}, dispatcher {bool(self.dispatcher)}: {self.trace}")

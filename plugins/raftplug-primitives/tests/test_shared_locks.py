@@ -10,10 +10,12 @@ import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.pool import ThreadPool
+from unittest import mock
 
 import pytest
-from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, Semaphore
-from raftplug_primitives.stacks import idle_pool_threads, stacks_of, waits_at_queue, waits_for_signal
+from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, NotHeld, Semaphore
+from raftplug_primitives.stacks import consumers_among, idle_pool_threads, jobs_of
 from shared_locks import Actor, run_seed
 
 from support.waiting import wait_until
@@ -23,6 +25,11 @@ from support.waiting import wait_until
 def test_whoever_has_lost_a_lock_never_passes_for_its_next_holder(virtual, first):
     for seed in range(first, first + 10):
         run_seed(virtual, seed)
+
+
+@pytest.mark.parametrize("seed", [50, 102, 212, 250, 1053])
+def test_a_job_that_gets_the_lost_lock_of_another_job_passes_for_no_later_holder(virtual, seed):
+    run_seed(virtual, seed)
 
 
 @pytest.mark.parametrize("notice", ["is_held", "lost", "release", None])
@@ -42,7 +49,7 @@ def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the
         if notice in ("is_held", "release"):
             assert not getattr(lock, notice)()
         lock.acquire()
-        assert [await helper.do(is_held) for _ in range(2)] == [bool(notice)] * 2
+        assert [await helper.do(is_held) for _ in range(3)] == [bool(notice)] * 3
         await helper.end()
 
     virtual.run(run())
@@ -68,10 +75,7 @@ def started(function):
 
 
 def wait_until_idle(*workers):
-    def are_idle():
-        return all(waits_at_queue(each) or waits_for_signal(each) for each in stacks_of(workers).values())
-
-    wait_until(are_idle, "the workers are idle")
+    wait_until(lambda: len(consumers_among(workers)) == len(workers), "the workers are idle")
 
 
 def lose_unseen(lock):
@@ -81,7 +85,7 @@ def lose_unseen(lock):
 
 @pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
 @pytest.mark.parametrize("sees_loss", [True, False])
-def test_threads_at_their_queues_work_under_the_next_acquisition_only_if_one_has_seen_the_loss(client, kind, sees_loss):
+def test_standing_threads_take_the_next_job_if_they_are_seen_idle_or_one_has_seen_the_loss(client, kind, sees_loss):
     lock, inboxes, results = Lock(client, f"standing {kind} {sees_loss}", ttl=1), [kind(), kind()], queue.Queue()
 
     def work(inbox):
@@ -95,12 +99,14 @@ def test_threads_at_their_queues_work_under_the_next_acquisition_only_if_one_has
     lose_unseen(lock)
     inboxes[0].put(lock.is_held if sees_loss else bool)
     assert not results.get()
-    wait_until_idle(*workers)
+    if kind is queue.Queue:  # The other's wait is written in C, and has no frame.
+        wait_until_idle(*workers)
     lock.acquire()
-    for inbox, job in zip(inboxes, [lock.is_held, lock.release], strict=True):
+    for inbox, job in zip([*inboxes, inboxes[1]], [lock.is_held, lock.is_held, lock.release], strict=True):
         inbox.put(job)
+        assert results.get() == (sees_loss or kind is queue.Queue)
+    for inbox in inboxes:
         inbox.put(None)
-        assert results.get() == sees_loss
 
 
 @pytest.mark.parametrize("case", ["standing", "started for it", "within its job"])
@@ -121,7 +127,6 @@ def test_of_the_threads_that_wait_for_a_signal_only_a_standing_one_between_jobs_
     lose_unseen(lock)
     signal.release()
     assert not results.get()
-    wait_until_idle(worker)
     lock.acquire()
     signal.release()
     assert results.get() == (case == "standing")
@@ -136,6 +141,7 @@ def test_a_job_in_a_pool_that_outlives_its_request_does_not_pass_for_the_next_re
     )
 
     def job():
+        assert lock.is_held()
         has_begun.set()
         may_end.wait(60)
         return lock.is_held(), lock.release()
@@ -178,6 +184,36 @@ def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisi
     assert held == [True, False, True]
 
 
+@pytest.mark.parametrize("through", [asyncio.shield, partial(asyncio.wait_for, timeout=5), asyncio.create_task])
+def test_a_standing_task_releases_its_lost_lock_and_not_the_next_one_through_another_task(virtual, through):
+    lock = AsyncLock(virtual.client, "shielded")
+
+    async def request():
+        await lock.break_lock()
+        await lock.acquire()
+
+    async def run():
+        worker = Actor(virtual, is_task=True)
+        for _ in range(2):
+            await asyncio.create_task(request())
+        assert not await worker.do(lambda: through(lock.release()))
+        assert await lock.locked()
+        await worker.end()
+
+    virtual.run(run())
+
+
+@pytest.mark.parametrize("autospec", [None, True])
+def test_release_is_mocked_like_any_coroutine_method(virtual, autospec):
+    fake = mock.create_autospec(AsyncLock, instance=True)
+    virtual.run(fake.release())
+    fake.release.assert_awaited_once_with()
+    lock = AsyncLock(virtual.client, "mocked")
+    with mock.patch.object(AsyncLock, "release", autospec=autospec) as release:
+        virtual.run(lock.release())
+    release.assert_awaited_once_with(*[lock] * bool(autospec))
+
+
 class Gate:
     """A step of a job, which lasts until the test ends it."""
 
@@ -190,48 +226,84 @@ class Gate:
         self.open()
 
 
-@pytest.mark.parametrize("waits_at", ["queue", "semaphore"])
-@pytest.mark.parametrize("reads_token", [True, False])
-def test_a_standing_worker_is_kept_from_other_acquirers_only_during_the_job_that_read_a_lost_token(
-    client, waits_at, reads_token
-):
-    lock, gate = Lock(client, f"reader {waits_at} {reads_token}"), Gate()
-    jobs, results, signal = queue.Queue(), queue.Queue(), threading.Semaphore(9 if waits_at == "queue" else 1)
+def token_of(lock):
+    try:
+        return lock.token
+    except NotHeld:
+        return None
 
-    def write():
-        return reads_token and lock.token
+
+@pytest.mark.parametrize("runs_in", ["thread", "executor", "standing thread"])
+@pytest.mark.parametrize("use", ["before", "token", "polls", None])
+def test_after_the_release_of_a_lost_lock_its_jobs_are_kept_out_but_not_monitors_and_bystanders(client, runs_in, use):
+    lock, gate, jobs, results = Lock(client, f"{runs_in} {use}"), Gate(), queue.Queue(), queue.Queue()
 
     def job():
-        write()
+        if use in ("before", "polls"):
+            lock.is_held()
         gate()
-        return lock.is_held()
+        tokens = [token_of(lock) for _ in range(2 * (use == "token"))]
+        held = [lock.is_held() for _ in range(2 if use == "polls" else 1)]
+        results.put({*map(bool, tokens), held[-1], lock.release()})
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(bool).result()
+        started(lambda: jobs.get()())
+        lock.acquire()
+        {"thread": started, "executor": pool.submit, "standing thread": jobs.put}[runs_in](job)
+        jobs.put(bool)
+        gate.reached()
+        lock.break_lock()
+        assert not lock.release()
+        started(lock.acquire).join()
+        gate.open()
+        assert results.get() == {runs_in == "standing thread" or use in ("polls", None)}
+
+
+@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
+def test_a_job_in_a_pool_that_polls_its_lost_lock_never_gets_the_next_one(client, kind):
+    lock, gate, results = Lock(client, f"polled {kind}"), Gate(), queue.Queue()
+    with kind(1) as pool:
+        submit = pool.apply_async if kind is ThreadPool else pool.submit
+        submit(gate)
+        gate()
+        lock.acquire()
+        submit(lambda: (gate(), results.put([lock.is_held() for _ in range(3)])))
+        gate.reached()
+        lock.break_lock()
+        lock.acquire(0)
+        gate.open()
+        assert results.get() == [False] * 3
+
+
+def test_a_standing_thread_gets_the_next_token_at_the_start_of_the_job_after_a_loss(client):
+    lock, gate, seen = Lock(client, "rounds", ttl=1), Gate(), []
 
     def work():
         for _ in range(2):
-            signal.acquire()
-            results.put(jobs.get()())
+            gate()
+            seen.append(lock.token)
+            gate()
+            seen.append(lock.is_held())
 
     worker = started(work)
     lock.acquire()
-    jobs.put(job)
+    first = lock.token
+    gate()
     gate.reached()
-    lock.break_lock()
-    assert not lock.release()
-    started(lock.acquire).join()
+    lose_unseen(lock)
+    lock.acquire()
     gate.open()
-    assert results.get() != reads_token
-    assert lock.release()
-    wait_until_idle(worker)
-    started(lock.acquire).join()
-    jobs.put(lock.release)
-    signal.release()
-    assert results.get()
+    gate()
+    gate()
+    worker.join()
+    assert seen == [first, False, lock.token, True]
 
 
 def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_queue(client):
     lock, jobs = Lock(client, "lazy thread"), queue.Queue()
     lock.acquire()
-    worker = started(lambda: jobs.get()())
+    worker = started(lambda: lock.token and jobs.get()())
     wait_until_idle(worker)
     lock.break_lock()
     assert not lock.release()
@@ -241,13 +313,17 @@ def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_
     assert not lock.locked()
 
 
-@pytest.mark.parametrize("case", ["job", "standing", "started earlier", "started later", "regained by a child"])
+@pytest.mark.parametrize(
+    "case", ["job", "bystander", "standing", "started earlier", "started later", "regained by a child"]
+)
 def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtual, case):
     lock, jobs = AsyncLock(virtual.client, "tasks"), asyncio.Queue()
 
     async def work():
         await (jobs.get() if case == "standing" else asyncio.sleep(1))
-        return await lock.release()
+        if case != "bystander":
+            token_of(lock)
+        return await asyncio.shield(lock.release())
 
     async def regain():
         await lock.acquire()
@@ -277,7 +353,7 @@ def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtua
 def test_a_thread_is_not_taken_for_a_job_where_another_caller_may_have_started_it(client, case):
     lock, gate = Semaphore(client, case, 2 if case == "semaphore" else 1), Gate()
     lock.acquire()
-    helper = started(lambda: (gate(), lock.release()))
+    helper = started(lambda: (lock.token, gate(), lock.release()))
     gate.reached()
     lock.break_lock()
     lock.release() if case == "semaphore" else started(lock.release).join()
@@ -352,7 +428,7 @@ def test_a_request_that_arrived_during_a_lost_lock_holds_what_it_acquires(client
 
 
 @pytest.mark.parametrize("is_idle", [True, False])
-def test_a_standing_task_that_has_seen_the_loss_is_idle_at_an_event_but_not_in_a_sleep(virtual, is_idle):
+def test_a_standing_task_that_has_seen_the_loss_finds_the_lock_in_its_next_round(virtual, is_idle):
     lock, signal, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Event(), []
 
     async def work():
@@ -372,7 +448,7 @@ def test_a_standing_task_that_has_seen_the_loss_is_idle_at_an_event_but_not_in_a
         await worker
 
     virtual.run(run())
-    assert held == [False, is_idle]
+    assert held == [False, True]
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
@@ -389,12 +465,17 @@ def test_an_unknown_reader_of_a_token_gets_the_remedy_once_after_a_lost_lock_was
     assert caplog.text.count("a new Lock") == is_lost
 
 
-def test_a_pause_between_the_steps_of_a_job_is_not_a_wait_for_the_next_job():
-    stop = threading.Event()
-    workers = [started(lambda timeout=each: stop.wait(timeout)) for each in (60, None)]
-    wait_until(lambda: all(len(each) > 1 for each in stacks_of(workers).values()), "both wait")
-    assert list(map(waits_for_signal, stacks_of(workers).values())) == [False, True]
-    stop.set()
+def test_a_wait_at_a_queue_within_a_job_is_not_a_wait_for_the_next_job():
+    connections = queue.Queue()
+
+    def job():
+        connections.get()
+
+    workers = [started(job), started(lambda: [job()])]
+    wait_until(lambda: len(connections.not_empty._waiters) == 2, "both wait")
+    assert consumers_among(workers) == workers[:1]
+    for each in workers:
+        connections.put(each)
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
@@ -403,9 +484,10 @@ def test_reading_stacks_runs_no_finalizer_and_leaves_the_collector_as_it_was(mon
     monkeypatch.setattr(sys, "_current_frames", lambda: states.append(gc.isenabled()) or {})
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
     gc.enable() if is_enabled else gc.disable()
-    stacks_of([])
+    jobs_of([])
+    consumers_among([])
     idle_pool_threads()
-    assert states == [is_enabled and sys.version_info >= (3, 12)] * 2
+    assert states == [is_enabled and sys.version_info >= (3, 12)] * 3
     assert gc.isenabled() == is_enabled
 
 

@@ -4,6 +4,10 @@ machine.py      the state machine "primitives"
 fields.py       what its transitions and queries must be
 items.py        its maps
 tickets.py      the client's side of a ticket
+callers.py      which thread or task calls, and for whom
+stacks.py       what a stack tells about a job
+workers.py      who may work under a ticket
+acquisitions.py which ticket a caller means
 arguments.py    validates the arguments of the client classes
 requests.py     sends requests and explains refusals
 observer.py     the iterators of `observe`

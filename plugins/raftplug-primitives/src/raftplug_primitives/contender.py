@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
-import threading
-import weakref
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -30,17 +27,9 @@ from raftplug.kit.closing import finish_before_close, is_closing
 from raftplug.kit.guards import Repair
 from raftplug.kit.keepalive import clock, keepalive
 from raftplug.outcomes import may_take_effect, set_executed
+from raftplug_primitives.acquisitions import Acquisitions
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
-from raftplug_primitives.callers import (
-    Owner,
-    context_ticket,
-    lineage_of,
-    principal_of,
-    process_identity,
-    running_callers,
-    set_context_ticket,
-    waiter_of,
-)
+from raftplug_primitives.callers import principal_of, process_identity, waiter_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
 from raftplug_primitives.requests import (
     REQUEST_S,
@@ -54,16 +43,13 @@ from raftplug_primitives.requests import (
     read,
     waited,
 )
-from raftplug_primitives.stacks import idle_pool_threads, own_job
-from raftplug_primitives.stragglers import Stragglers
-from raftplug_primitives.tickets import Ticket, candidates, renew_tickets
+from raftplug_primitives.tickets import Ticket, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
 
 _ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
 _RETRY_S: Final = 0.2
 _LEAST_S: Final = 1.0  # For a request that does not wait: a brief wait for the lock must not make it fail.
-_MOST_ABANDONED: Final = 64  # A worker of an older ticket that still runs is also a worker of the later ones.
 _HELD_PARTS: Final = {"queue": "its item of ", "group": "its place in ", "barrier": "its place in "}
 _TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
 
@@ -82,7 +68,7 @@ class Holder(NamedTuple):
     token: int
 
 
-class Contender:
+class Contender(Acquisitions):
     """Contends for one resource.  Threads or tasks may share the object: each acquisition takes its own ticket.
 
     Methods act on the caller's own acquisition; if it has none, on another of the object, and on a lost one first.
@@ -106,11 +92,6 @@ class Contender:
         InvalidArgument: an argument is invalid.
     """
 
-    _kind = "lock"
-    _limit = 1
-    _is_async = False  # Whether tickets belong to tasks instead of threads.
-    _is_single = False  # Whether the object stands for one participant, and so has one ticket at most.
-
     def __init__(
         self,
         client: Client,
@@ -124,7 +105,7 @@ class Contender:
         release_on_close: bool = False,
     ) -> None:
         check_place(client, name)
-        self.name = name
+        super().__init__(name, keepalive(client, renew_tickets))
         self._client = client
         self._ttl = ttl_of(ttl)
         self._timeout = seconds_of(timeout)
@@ -133,15 +114,6 @@ class Contender:
         self._given_holder = None if holder is None else holder_of(holder)
         self._value = value
         self._release_on_close = release_on_close
-        self._keepalive = keepalive(client, renew_tickets)
-        # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
-        self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
-        self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
-        self._stragglers = Stragglers()
-        self._has_warned_of_refusal = False
-        self._has_warned_of_stragglers = False
-        self._waiting: list[Ticket] = []
-        self._blocks: list[Ticket] = []  # One for each open `with` block.
         self._taking: dict[str, object] = {}  # By process: the call in which a single participant waits.
         self._is_cancelled = False
 
@@ -159,13 +131,8 @@ class Contender:
 
     def is_held(self) -> bool:
         """Whether this object certainly holds the resource.  It sends no request."""
-        hold = self._hold
-        if hold is None:
-            return False
-        if not hold.is_held():
-            hold.tell(self._caller())
-            return False
-        return not hold.is_hidden(self._lineage())
+        hold = self._look(is_for_token=False)
+        return hold is not None and hold.is_held()
 
     @property
     def token(self) -> int:
@@ -174,9 +141,12 @@ class Contender:
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        hold = self._held()
+        hold = self._look(is_for_token=True)
+        if hold is None:
+            raise NotHeld(self.name)
+        hold.claim(self._lineage())
         self._warn_if_unknown(hold)
-        return hold.show_token(self._caller())
+        return hold.token
 
     @property
     def lost(self) -> Future[None]:
@@ -186,7 +156,7 @@ class Contender:
             NotHeld: the resource was not acquired, or was released.
         """
         hold = self._held()
-        hold.add_workers(self._caller())  # It will be told of the loss.
+        hold.workers.add(self._caller())  # It will be told of the loss.
         return hold.lost
 
     def cancel(self) -> None:
@@ -202,191 +172,6 @@ class Contender:
     @property
     def _holder(self) -> str:
         return holder_of(self._given_holder)  # The default names the process, which a fork changes.
-
-    @property
-    def _is_exclusive(self) -> bool:
-        return self._limit == 1 and self._kind != "queue"
-
-    def _caller(self) -> Owner:
-        if self._is_async:
-            with suppress(RuntimeError):  # No event loop runs in this thread.
-                return asyncio.current_task() or threading.current_thread()
-        return threading.current_thread()
-
-    def _lineage(self) -> list[Owner]:
-        return lineage_of(self._caller(), self)
-
-    def _own(self, tickets: list[Ticket]) -> Ticket | None:
-        """The caller's latest ticket."""
-        caller = self._caller()
-        for each in tickets[::-1]:  # No generator: Python discards a signal's exception while it closes one.
-            if each.owner is caller and not each.is_inherited():
-                return each
-        return None
-
-    def _meant(self, tickets: list[Ticket]) -> Ticket | None:
-        """The ticket on which the caller acts."""
-        found = candidates(tickets.copy(), self._lineage())
-        return found[-1] if found else None
-
-    def _candidates(self) -> list[Ticket]:
-        """The acquisitions that the caller may mean; the last is the one to act on."""
-        caller, id = self._caller(), context_ticket(self)
-        granted = self._stragglers.allowed(self._granted.copy(), caller, id)
-        abandoned = self._stragglers.allowed(self._abandoned.copy(), caller, id)
-        started_under = {each.id: each for each in granted + abandoned}.get(id)
-        if self._kind == "queue" and started_under in granted and started_under and started_under.user():
-            started_under = None  # It may have been fetched in the background, while its user works on another item.
-        return candidates(granted, self._lineage(), abandoned, started_under)
-
-    @property
-    def _hold(self) -> Ticket | None:
-        """The acquisition on which the caller acts."""
-        found, caller = self._candidates(), self._caller()
-        hold = found[-1] if found else None
-        is_held = hold is not None and hold.is_held()
-        is_own = hold is not None and hold.principal is caller
-        if hold is not None and not (is_own and is_held):
-            hold.add_workers(caller)
-        if not (is_own or is_held):
-            self._advise()
-        return hold
-
-    def _advise(self) -> None:
-        """Say once what to do, if a caller is kept from an acquisition that may have been meant for it."""
-        if not self._has_warned_of_refusal and [each for each in self._granted.copy() if each.is_held()]:
-            self._has_warned_of_refusal = True
-            _logger.warning(
-                "%r was lost and acquired again, and this caller may still work under the lost acquisition, so it does "
-                "not get the new one: give work that is handed to another thread or task its own %s object",
-                self.name,
-                type(self).__name__,
-            )
-
-    def _warn_if_unknown(self, hold: Ticket) -> None:
-        """Say once that a caller may be a straggler after all, such as a job that had not begun at the release."""
-        is_known = hold.principal is self._caller() or hold.id == context_ticket(self)
-        if not (is_known or self._has_warned_of_stragglers) and self._stragglers.may_remain():
-            self._has_warned_of_stragglers = True
-            _logger.warning(
-                "%r was lost and released earlier, so an unfinished job of that time could read a later holder's "
-                "token: make a new %s for each job that you hand on",
-                self.name,
-                type(self).__name__,
-            )
-
-    def _held(self, *, even_if_refused: bool = False) -> Ticket:
-        hold = self._hold
-        if hold is None or (not even_if_refused and hold.is_hidden(self._lineage())):
-            raise NotHeld(self.name)
-        hold.claim(self._lineage())
-        return hold
-
-    def _releasable(self) -> Ticket | None:
-        return self._hold
-
-    def _of_block(self) -> tuple[Ticket | None, Ticket | None]:
-        """The ticket with which the ending `with` block began, and the one that it has to release."""
-        block = self._meant(self._blocks)
-        if block in self._granted:
-            return block, block
-        # It was released inside the block, and perhaps acquired again.
-        return block, self._own([each for each in self._granted.copy() if each not in self._blocks])
-
-    def _forget(self, hold: Ticket) -> bool:
-        """Stop tracking and renewing a granted ticket.  Returns False if another thread did so first."""
-        try:
-            (self._abandoned if hold in self._abandoned else self._granted).remove(hold)
-        except ValueError:
-            return False
-        if hold.is_held():  # Otherwise the keepalive still has to complete `lost`.
-            self._keepalive.remove(hold)
-        else:
-            self._deny_others(hold)
-        return True
-
-    def _deny_others(self, lost: Ticket) -> None:
-        """Keep the user of a lost ticket from those of its successors, also after it has released its own."""
-        user = lost.user()
-        if user is not None and not self._is_single:
-            for other in (*self._waiting, *self._granted):
-                other.deny(user)
-
-    def _bar_workers(self, lost: Ticket) -> None:
-        """Keep the workers of a lost ticket from its successors, now that the caller releases it."""
-        caller = self._caller()
-        is_known = lost.id == context_ticket(self)
-        if not lost.is_superseded or lost.owner is caller:
-            return
-        for successor in (*self._abandoned, *self._granted):
-            if successor.token <= lost.token:
-                continue
-            if is_known:
-                successor.deny(caller)
-                continue
-            # The caller may have been the successor's job, so that the lost one's still runs.  That may release the
-            # successor in turn, but must not see its token.
-            for worker in running_callers():
-                if worker is not caller and lost.has_worker(worker):
-                    successor.hide_from(worker)
-
-    def _note_stragglers(self, lost: Ticket) -> None:
-        """If the caller releases a lost ticket that it has acquired, the jobs that it has started may still run."""
-        caller = self._caller()
-        if self._is_single or lost.acquirer() not in (own_job(caller), *self._lineage()):
-            return
-        self._stragglers.add(lost, is_exclusive=self._is_exclusive)
-        if context_ticket(self) == lost.id:
-            set_context_ticket(caller, self, 0)  # What it starts from now on is no job of that ticket.
-
-    def _supersede(self, successor: Ticket) -> None:
-        """Settle who may still work under each lost ticket, now that the caller has acquired again."""
-        caller = self._caller()
-        # An item that was fetched in the background must not take the place of the one that is being worked on.
-        acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
-        later: set[Owner | None] = set()
-        tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
-        for old in tickets:
-            if self._is_exclusive and old.token < successor.token:
-                old.deadline = 0.0  # The grant proves a loss that no renewal has reported yet.
-        idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
-        for old in tickets:
-            user = acquirer if old.user() is caller else old.user()
-            if not old.is_held():
-                is_regained = user is acquirer and old.has_worker(acquirer)  # It has been told of the loss.
-                self._settle_workers(old, acquirer, *idle)
-                if is_regained:
-                    self._forget_if_lost(old)  # Its helpers follow it.
-                elif user is None or user in later:
-                    self._abandon(old)
-            later.add(user)
-
-    def _settle_workers(self, lost: Ticket, *exempt: Owner) -> None:
-        """Decide for good who may work under a lost ticket."""
-        self._suspect_running(lost)
-        lost.is_superseded = True
-        lost.dismiss(*exempt)
-        lost.dismiss_told()
-
-    def _suspect_running(self, lost: Ticket) -> None:
-        """Count all who run now as workers of a lost ticket, except those for which the caller acquires."""
-        lineage = self._lineage()
-        is_claimed = lost.is_orphan() and lost.user() not in (None, *lineage)  # Then its job has shown itself.
-        if not lost.is_superseded and not is_claimed:
-            lost.add_workers(*[each for each in running_callers() if each not in lineage])
-            if lost.has_worker(lineage[0]) or lost.owner is lineage[0]:
-                # The caller keeps the resource for the whole program, whose main thread watches it and releases it.
-                lost.dismiss(threading.main_thread())
-
-    def _abandon(self, lost: Ticket) -> None:
-        """Leave a lost ticket to its workers.  Perhaps nobody will release it, so it must not hide its successors."""
-        if lost in self._granted and self._forget_if_lost(lost) and lost not in self._granted:
-            self._abandoned.append(lost)
-            del self._abandoned[:-_MOST_ABANDONED]
-
-    def _forget_if_lost(self, hold: Ticket) -> bool:
-        is_counted = self._kind == "semaphore" and hold in self._blocks  # Its block must still raise LockLost.
-        return not is_counted and not hold.is_held() and self._forget(hold)
 
     # -- plans for `guarded`: each notes how often a ticket is to be listed after an interrupted call ---------------
 
@@ -544,14 +329,7 @@ class Contender:
     def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
         limit = limit_of(self._client, until)
-        for old in (*self._granted, *self._abandoned):
-            if old.is_inherited():
-                self._forget(old)
-            elif self._is_single:
-                self._forget_if_lost(old)
-            elif old in self._granted and old.user() is None and not old.is_held():
-                self._suspect_running(old)
-                self._abandon(old)
+        self._clear_away()
         while not self._is_cancelled:
             hold = Ticket(self._ttl, *self._lineage())
             hold.may_expire = not self._renew
@@ -569,11 +347,7 @@ class Contender:
                     self._granted.append(hold)
                 self._waiting.remove(hold)
             if hold.token:
-                hold.older_threads = list(map(weakref.ref, threading.enumerate()))
-                self._stragglers.review()
-                set_context_ticket(self._caller(), self, hold.id)
-                if len(self._granted) > 1 or self._abandoned:
-                    self._supersede(hold)
+                self._note_grant(hold)
                 return hold
             if answer is not None and not self._is_cancelled:
                 return answer

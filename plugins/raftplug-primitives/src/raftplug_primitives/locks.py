@@ -9,7 +9,7 @@ from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.facade import coroutine, sync
 from raftplug.kit.guards import guarded
-from raftplug_primitives.callers import noting_caller
+from raftplug_primitives.callers import noting_caller, noting_worker
 from raftplug_primitives.contender import Contender, Reentrant
 
 
@@ -51,7 +51,7 @@ class AsyncLock(Contender):
     _is_async = True
 
     acquire = noting_caller(guarded(coroutine(Contender._acquire), Contender._plan_taking))
-    release = guarded(coroutine(Contender._release), Contender._plan_release)
+    release = noting_worker(guarded(coroutine(Contender._release), Contender._plan_release))
     locked = coroutine(Contender._locked)
     extend = coroutine(Contender._extend)
     holders = coroutine(Contender._holders)

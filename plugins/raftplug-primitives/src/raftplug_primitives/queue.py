@@ -16,7 +16,7 @@ from raftplug.kit.guards import Repair, guarded
 from raftplug.kit.keepalive import clock
 from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
-from raftplug_primitives.callers import noting_caller
+from raftplug_primitives.callers import noting_caller, noting_worker
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.parts import written
 from raftplug_primitives.requests import REQUEST_S, TRY_S, bounded, end_of, limit_of, proposed, read
@@ -194,8 +194,8 @@ class AsyncLockingQueue(_LockedItem, _AsyncShared):
     _is_async = True
 
     get = noting_caller(guarded(coroutine(_LockedItem._get), Contender._plan_taking))
-    consume = guarded(coroutine(_LockedItem._consume), _LockedItem._plan_consume)
-    release = guarded(coroutine(Contender._release), Contender._plan_release)
+    consume = noting_worker(guarded(coroutine(_LockedItem._consume), _LockedItem._plan_consume))
+    release = noting_worker(guarded(coroutine(Contender._release), Contender._plan_release))
     extend = coroutine(Contender._extend)
 
 

@@ -5,24 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from typing import Any, Final
-from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
+from weakref import WeakSet
 
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
-from raftplug_primitives.callers import Owner, has_ended, is_thread, principal_of, running_callers
-from raftplug_primitives.stacks import (
-    Place,
-    Stack,
-    has_looped_back,
-    lines_of,
-    own_job,
-    own_stack,
-    place_of,
-    stacks_of,
-    waits_at_queue,
-    waits_for_signal,
-)
+from raftplug_primitives.callers import Owner, has_ended, principal_of
+from raftplug_primitives.workers import Workers
 
 _ID_BYTES: Final = 9  # Encoded.
 
@@ -40,22 +29,13 @@ class Ticket(Hold):
         may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
-        readers: the others who have read its token, each with the place where it did so last.
-        acquirer: a weak reference to the principal's job, as `job_of` gives it.
-        older_threads: weak references to those that ran when it was granted.
         refused: None, or those who failed to acquire the same object while this ticket existed.
         heirs: those to whom it passes when the owner ends, the nearest first.
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
-        workers: None, or those who may work under it without having asked for it.  After its loss they keep getting
-            this ticket, and not a successor.  Its user is among them once it has been told of the loss.
-        is_superseded: whether the object has acquired again since its loss.  Nobody becomes a worker after that.
-        told: None, or those whose `is_held` has shown its loss, each with the place of that call.
+        workers: those who may work under it.  Its user is among them once it has been told of the loss.
     """
 
-    __slots__ = (
-        *("acquirer", "heirs", "is_superseded", "item", "may_expire", "older_threads"),
-        *("owner", "principal", "readers", "refused", "rivals", "told", "workers"),
-    )
+    __slots__ = ("heirs", "item", "may_expire", "owner", "principal", "refused", "rivals", "workers")
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
         super().__init__(new_ticket(), ttl)
@@ -63,15 +43,10 @@ class Ticket(Hold):
         self.may_expire = False
         self.owner = owner
         self.principal = principal_of(owner)
-        self.acquirer = ref(own_job(self.principal))
-        self.older_threads: Sequence[ReferenceType[object]] = ()
-        self.readers: WeakKeyDictionary[Owner, Place] = WeakKeyDictionary()
         self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
-        self.workers: WeakSet[Owner] | None = None
-        self.is_superseded = False
-        self.told: WeakKeyDictionary[Owner, Place] | None = None
+        self.workers = Workers(self.id, self.principal)
 
     def report_loss(self) -> None:
         """Warn of a loss, unless it is an intended expiry."""
@@ -93,59 +68,9 @@ class Ticket(Hold):
         if self.is_orphan() and self.is_held() and self.user() in (None, *lineage):
             self.heirs = tuple(lineage)
 
-    def add_workers(self, *callers: Owner) -> None:
-        """Note threads or tasks that may work under this ticket."""
-        if self.workers is None:
-            self.workers = WeakSet()
-        if not self.is_superseded:
-            self.workers.update(callers)
-
-    def has_worker(self, caller: Owner) -> bool:
-        """Whether a thread or task may work under this ticket."""
-        return self.workers is not None and caller in self.workers
-
-    def dismiss(self, *callers: Owner) -> None:
-        """Undo `add_workers`."""
-        if self.workers is not None:
-            self.workers.difference_update(callers)
-
-    def show_token(self, caller: Owner) -> int:
-        """Return the token, and note that the caller works with it."""
-        if caller is not self.principal:
-            self.readers[caller] = place_of(own_stack(caller))
-        return self.token
-
-    def tell(self, caller: Owner) -> None:
-        """Note that a caller has seen the loss."""
-        told = self.told = self.told or WeakKeyDictionary()
-        told[caller] = place_of(own_stack(caller))
-
-    def dismiss_told(self) -> None:
-        """Dismiss the workers that have seen the loss since the last call, if they wait for their next job."""
-        told, self.told = self.told, None
-        if not told:
-            return
-        stacks = stacks_of(running_callers())
-        idle = [each for each, stack in stacks.items() if each in told and self._awaits_job(each, stack, told[each])]
-        self.dismiss(*idle)
-        # Standing workers of one kind wait at the same place, and only the one that had the job has seen the loss.
-        places = [lines_of(stacks[each]) for each in idle]
-        self.dismiss(*[each for each, stack in stacks.items() if lines_of(stack) in places and self._is_standing(each)])
-
-    def _awaits_job(self, worker: Owner, stack: Stack, told_at: Place) -> bool:
-        is_waiting = waits_at_queue(stack) or (self._is_standing(worker) and waits_for_signal(stack))
-        return is_waiting and has_looped_back(stack, told_at)
-
-    def _is_standing(self, worker: Owner) -> bool:
-        return not is_thread(worker) or self.is_older(worker)  # A task that was started for it is bound by its context.
-
-    def is_older(self, job: object) -> bool:
-        """Whether a job is a thread that ran before the grant, and so was not started for this ticket."""
-        return ref(job) in self.older_threads
-
     def is_acquired_for(self, job: object) -> bool:
         """Whether a job, or a task that it has started, has acquired this ticket.  None is a job that has ended."""
-        return job is not None and job in (self.acquirer(), *self.heirs)
+        return job is not None and job in (self.workers.acquirer(), *self.heirs)
 
     def deny(self, rival: Owner) -> None:
         """Never let a thread or task act on this ticket in place of its user."""
@@ -194,7 +119,7 @@ def candidates(
             return [each for each in own if each.owner is caller] or own
         if started_under is not None:
             return [started_under]
-        if lost := [each for each in (*abandoned, *tickets) if each.has_worker(caller) and not each.is_held()]:
+        if lost := [each for each in (*abandoned, *tickets) if caller in each.workers and not each.is_held()]:
             return [min(lost, key=lambda each: each.token)]  # A token that is too low does no harm.
         tickets = [each for each in tickets if caller not in (each.rivals or ())]
         if lent := [each for each in tickets if caller in each.heirs and each.is_orphan()]:
