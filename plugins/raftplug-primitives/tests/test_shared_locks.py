@@ -14,7 +14,7 @@ from multiprocessing.pool import ThreadPool
 from unittest import mock
 
 import pytest
-from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, NotHeld, Semaphore
+from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, LockingQueue, LockLost, NotHeld, RLock, Semaphore
 from raftplug_primitives.stacks import consumers_among, idle_pool_threads, jobs_of
 from shared_locks import Actor, run_seed
 
@@ -32,7 +32,7 @@ def test_a_job_that_gets_the_lost_lock_of_another_job_passes_for_no_later_holder
     run_seed(virtual, seed)
 
 
-@pytest.mark.parametrize("notice", ["is_held", "lost", "release", None])
+@pytest.mark.parametrize("notice", ["is_held", "lost", "release", "extend", None])
 def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the_remedy(virtual, caplog, notice):
     lock = Lock(virtual.client, "leader", ttl=1)
 
@@ -45,6 +45,9 @@ def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the
         assert await helper.do(is_held)
         lost = lock.lost if notice == "lost" else None
         lock.break_lock()
+        if notice == "extend":
+            with pytest.raises(LockLost):
+                lock.extend()
         await (lost or asyncio.sleep(1))
         if notice in ("is_held", "release"):
             assert not getattr(lock, notice)()
@@ -78,12 +81,19 @@ def wait_until_idle(*workers):
     wait_until(lambda: len(consumers_among(workers)) == len(workers), "the workers are idle")
 
 
+class Inbox(queue.Queue):
+    """A wait here does not show that a worker is idle."""
+
+    def get(self):
+        return super().get()
+
+
 def lose_unseen(lock):
     lock.break_lock()
     wait_until(lambda: "lost" in repr(lock), "the loss is known")
 
 
-@pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
+@pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue, Inbox])
 @pytest.mark.parametrize("sees_loss", [True, False])
 def test_standing_threads_take_the_next_job_if_they_are_seen_idle_or_one_has_seen_the_loss(client, kind, sees_loss):
     lock, inboxes, results = Lock(client, f"standing {kind} {sees_loss}", ttl=1), [kind(), kind()], queue.Queue()
@@ -99,12 +109,12 @@ def test_standing_threads_take_the_next_job_if_they_are_seen_idle_or_one_has_see
     lose_unseen(lock)
     inboxes[0].put(lock.is_held if sees_loss else bool)
     assert not results.get()
-    if kind is queue.Queue:  # The other's wait is written in C, and has no frame.
+    if kind is not Inbox:
         wait_until_idle(*workers)
     lock.acquire()
     for inbox, job in zip([*inboxes, inboxes[1]], [lock.is_held, lock.is_held, lock.release], strict=True):
         inbox.put(job)
-        assert results.get() == (sees_loss or kind is queue.Queue)
+        assert results.get() == (sees_loss or kind is not Inbox)
     for inbox in inboxes:
         inbox.put(None)
 
@@ -300,8 +310,160 @@ def test_a_standing_thread_gets_the_next_token_at_the_start_of_the_job_after_a_l
     assert seen == [first, False, lock.token, True]
 
 
-def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_queue(client):
-    lock, jobs = Lock(client, "lazy thread"), queue.Queue()
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_a_call_in_a_busy_pool_gets_the_next_lock_only_if_it_was_submitted_after_the_grant(client, is_queued):
+    lock, gate = Lock(client, f"busy {is_queued}"), Gate()
+    with ThreadPoolExecutor(1) as pool:
+        lock.acquire()
+        pool.submit(gate)
+        gate.reached()
+        call = is_queued and pool.submit(lock.release)
+        lock.break_lock()
+        lock.acquire(0)
+        call = call or pool.submit(lock.release)
+        gate.open()
+        assert call.result() != is_queued
+
+
+@pytest.mark.parametrize("case", ["job", "bystander", "item", "released"])
+def test_a_job_does_not_end_what_its_scheduler_has_acquired_after_seeing_the_loss(client, caplog, case):
+    gate = Gate()
+    if case == "item":
+        shared = LockingQueue(client, "scheduled", ttl=1, renew=False)
+        shared.put("a")
+        take, end = shared.get, shared.consume
+    else:
+        shared = Lock(client, f"scheduled {case}", ttl=1, renew=False)
+        take, end = shared.acquire, shared.release
+
+    def job():
+        assert case in ("bystander", "item") or shared.token
+        gate()
+        return end(), end()
+
+    with ThreadPoolExecutor(1) as pool:
+        take()
+        running = pool.submit(job)
+        gate.reached()
+        shared.lost.result(60)
+        if case == "released":
+            end()
+        take()
+        shared.extend(60)
+        gate.open()
+        is_refused = case in ("job", "item")
+        assert running.result() == (not is_refused, is_refused)
+    assert caplog.text.count("may still work") == is_refused
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_job_does_not_get_what_its_dispatcher_acquires_in_the_background(virtual, slots):
+    semaphore = AsyncSemaphore(virtual.client, "prefetched", slots)
+
+    async def job(prefetch):
+        await prefetch
+        return semaphore.token
+
+    async def run():
+        await semaphore.acquire()
+        token = semaphore.token
+        running = asyncio.create_task(job(asyncio.create_task(semaphore.acquire(5))))
+        if slots == 1:
+            await semaphore.break_lock()
+        assert await running == token
+
+    virtual.run(run())
+
+
+def test_a_block_whose_lock_passes_to_another_thread_right_after_the_grant_raises(client, caplog):
+    class Paused(Lock):
+        def _note_grant(self, hold):
+            if len(self._granted) == 1:
+                self.break_lock()
+                started(self.acquire).join()
+            super()._note_grant(hold)
+
+    def block():
+        with Paused(client, "paused", ttl=60):
+            pass
+
+    with ThreadPoolExecutor(1) as pool:
+        assert isinstance(pool.submit(block).exception(), LockLost)
+    assert "its lease has ended" in caplog.text
+
+
+def test_a_lost_lock_that_an_ended_thread_had_reentered_hides_no_successor(virtual):
+    lock = RLock(virtual.client, "reentered")
+    virtual.spawn(lambda: [lock.acquire() for _ in range(3)]).result()
+    lock.break_lock()
+    with lock:
+        assert virtual.spawn(lambda: lock.token).result() == lock.token
+
+
+def test_a_task_that_releases_its_own_lost_lock_through_another_gets_no_advice(virtual, caplog):
+    lock = AsyncLock(virtual.client, "own")
+
+    async def run():
+        other = Actor(virtual, is_task=True)
+        await lock.acquire()
+        await lock.break_lock()
+        await other.do(lock.acquire)
+        assert not await asyncio.shield(lock.release())
+        await other.end()
+
+    virtual.run(run())
+    assert "may still work" not in caplog.text
+
+
+def test_a_pool_that_was_started_under_a_released_lost_lock_serves_later_requests(client):
+    lock = Lock(client, "lazy pool")
+    with ThreadPoolExecutor(1) as pool:
+        lock.acquire()
+        thread = pool.submit(threading.current_thread).result()
+        wait_until(lambda: thread in idle_pool_threads(), "the pool is idle")
+        lock.break_lock()
+        lock.release()
+        started(lock.acquire).join()
+        assert pool.submit(token_of, lock).result() == lock.token
+
+
+def test_of_the_released_lost_locks_only_those_with_unfinished_jobs_are_remembered(virtual):
+    lock = Lock(virtual.client, "aged")
+
+    def job():
+        virtual.sleep(5)
+        return token_of(lock)
+
+    running = None
+    for _ in range(5):
+        lock.acquire()
+        running = running or virtual.spawn(job)
+        lock.break_lock()
+        lock.release()
+    virtual.spawn(lock.acquire).result()
+    assert len(lock._given_up_workers) == 2
+    assert running.result() is None
+
+
+def test_a_loop_that_waits_at_its_queue_in_an_executor_serves_the_requests_after_a_released_loss(client):
+    lock, jobs = Lock(client, "writer"), queue.Queue()
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(threading.current_thread).result()
+        writer = pool.submit(lambda: jobs.get() and lock.token)
+        wait_until(lambda: consumers_among([thread], in_executors=True), "the writer is idle")
+        unaware = consumers_among([thread])
+        lock.acquire()
+        lock.break_lock()
+        lock.release()
+        started(lock.acquire).join()
+        jobs.put(True)
+    assert writer.result() == lock.token
+    assert not unaware
+
+
+@pytest.mark.parametrize("kind", [queue.Queue, queue.SimpleQueue])
+def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_queue(client, kind):
+    lock, jobs = Lock(client, f"lazy {kind}"), kind()
     lock.acquire()
     worker = started(lambda: lock.token and jobs.get()())
     wait_until_idle(worker)
@@ -547,12 +709,13 @@ def test_each_task_of_a_dispatcher_works_under_its_own_slot(virtual):
     virtual.run(run())
 
 
-def test_the_main_thread_releases_what_a_periodic_job_has_regained(virtual):
+@pytest.mark.parametrize("looks", [True, False])
+def test_the_main_thread_releases_what_a_periodic_job_has_regained(virtual, looks):
     lock = Lock(virtual.client, "reports", ttl=1)
     for _ in range(2):
         lock.break_lock()
         virtual.sleep(1)
-        assert virtual.spawn(lambda: lock.is_held() or lock.acquire(0)).result()
+        assert virtual.spawn(lambda: (looks and lock.is_held()) or lock.acquire(0)).result()
     assert lock.release()
 
 

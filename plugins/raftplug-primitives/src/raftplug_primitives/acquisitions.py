@@ -4,8 +4,8 @@ A caller without a ticket acts for another, as `threading.Lock` allows, but a jo
 for the next holder.  So the object remembers the workers of each lost ticket:
 
 - While nobody has released the ticket, all who were busy at the next grant keep getting it, and not a successor.
-- Once its acquirer has released it, only *stragglers* are kept out: the unfinished jobs that were started under it
-  and use it.
+- Once its acquirer has given it up, by a release or by acquiring again after seeing the loss, only *stragglers* are
+  kept out: the unfinished jobs that were started under it and use it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raftplug_primitives.workers import Workers
 
 _logger = logging.getLogger("raftplug.primitives")
 
-_MOST_LOST: Final = 64  # Abandoned tickets that an object remembers, and as many released ones.
+_MOST_LOST: Final = 64  # Abandoned tickets that an object remembers, and as many that were given up.
 
 
 class Acquisitions:
@@ -51,7 +51,9 @@ class Acquisitions:
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
-        self._released: list[Workers] = []  # Of the lost tickets that their acquirers have released.
+        self._given_up_workers: list[
+            Workers
+        ] = []  # Of the lost tickets that their acquirers have released or replaced.
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
         self._has_warned_of_refusal = False
@@ -97,16 +99,31 @@ class Acquisitions:
         """The acquisitions that the caller may mean; the last is the one to act on."""
         lineage, id = self._lineage(), context_ticket(self)
         granted, abandoned = self._granted.copy(), self._abandoned.copy()
-        for workers in self._released.copy():
+        for ticket in abandoned + granted:
+            ticket.workers.dismiss_after_last_call(lineage[0])
+        for workers in self._given_up_workers.copy():
             if workers.has_straggler(lineage, id):
                 # Its own acquirer may have regained the resource on its behalf.
                 acquirer = workers.acquirer()
                 granted = [each for each in granted if self._is_known(each) or each.is_acquired_for(acquirer)]
                 abandoned = [each for each in abandoned if self._is_known(each) or each.is_acquired_for(acquirer)]
         started_under = {each.id: each for each in granted + abandoned}.get(id)
-        if self._kind == "queue" and started_under in granted and started_under and started_under.user():
-            started_under = None  # It may have been fetched in the background, while its user works on another item.
+        if started_under is not None and self._may_be_prefetched(started_under):
+            started_under = None
         return candidates(granted, lineage, abandoned, started_under)
+
+    def _may_be_prefetched(self, ticket: Ticket) -> bool:
+        """Whether the ticket in the caller's context may have come in the background, during work under another."""
+        if self._kind == "queue":
+            return ticket in self._granted and ticket.user() is not None
+        if ticket.owner is ticket.principal:
+            return False
+        caller = self._caller()
+        lost_before = [each for each in self._abandoned.copy() if each.token < ticket.token and caller in each.workers]
+        if self._is_exclusive and lost_before:
+            return True
+        owners = [each.owner for each in self._granted.copy() if each.token <= ticket.token]
+        return ticket.principal in owners
 
     @property
     def _hold(self) -> Ticket | None:
@@ -117,20 +134,22 @@ class Acquisitions:
         is_own = hold is not None and hold.principal is caller
         if hold is not None and not (is_own and is_held):
             hold.workers.add(caller)
-        if not (is_own or is_held):
+        is_for_principal = hold is not None and hold in self._granted and hold.principal in self._lineage()
+        if not (is_own or is_held or is_for_principal):
             self._advise()
         return hold
 
     def _look(self, *, is_for_token: bool) -> Ticket | None:
-        """The acquisition that `is_held` or `token` shows to the caller."""
+        """The acquisition that `is_held`, `token` or `lost` shows to the caller."""
         lineage, own = self._lineage(), self._own(self._granted)
-        if (own is not None and own.is_held()) or not (self._granted or self._abandoned or self._released):
+        if (own is not None and own.is_held()) or not (self._granted or self._abandoned or self._given_up_workers):
             return own
         caller, place = lineage[0], own_place()
         self._leave_lost(place)
-        for workers in self._released.copy():
+        id = context_ticket(self)
+        for workers in self._given_up_workers.copy():
             # To ask for the token is to work under the ticket, even if the job has not looked before.
-            if (is_for_token or caller in workers.looks) and workers.is_unfinished(caller, context_ticket(self)):
+            if (is_for_token or caller in workers.looks) and workers.is_unfinished(caller, id):
                 workers.looks.note(caller, place, shows_loss=not is_for_token)
         for ticket in self._granted.copy():
             if ticket.workers.is_new_thread(caller):  # It may be this ticket's job, even if it gets an older one.
@@ -140,14 +159,14 @@ class Acquisitions:
             return None
         if caller is not hold.principal:
             hold.workers.looks.note(caller, place, shows_loss=not (is_for_token or hold.is_held()))
-            if context_ticket(self) in hold.workers.adopted:
+            if id in hold.workers.adopted:
                 return None
         return None if hold.is_hidden(lineage) else hold
 
     def _leave_lost(self, place: Place) -> None:
         """Free the caller from the lost tickets under which it has stopped working."""
         caller, id = self._caller(), context_ticket(self)
-        for workers in self._released + [each.workers for each in self._abandoned + self._granted]:
+        for workers in self._given_up_workers + [each.workers for each in self._abandoned + self._granted]:
             if workers.has_moved_on(caller, id, place):
                 workers.dismiss(caller)
                 if workers.id == id:
@@ -166,24 +185,43 @@ class Acquisitions:
 
     def _warn_if_unknown(self, hold: Ticket) -> None:
         """Say once that a caller may be a straggler after all, such as a job that had not begun at the release."""
-        if self._released and not (self._has_warned_of_stragglers or self._is_known(hold)):
+        if self._given_up_workers and not (self._has_warned_of_stragglers or self._is_known(hold)):
             self._has_warned_of_stragglers = True
             _logger.warning(
-                "%r was lost and released earlier, so an unfinished job of that time could read a later holder's "
+                "%r was lost earlier, so an unfinished job of that time could read a later holder's "
                 "token: make a new %s for each job that you hand on",
                 self.name,
                 type(self).__name__,
             )
 
-    def _held(self, *, even_if_refused: bool = False) -> Ticket:
-        hold = self._hold
-        if hold is None or (not even_if_refused and hold.is_hidden(self._lineage())):
+    def _claimed(self, hold: Ticket | None) -> Ticket:
+        """Note that the caller works with an acquisition.  Raises NotHeld if there is none."""
+        if hold is None:
             raise NotHeld(self.name)
         hold.claim(self._lineage())
         return hold
 
+    def _held(self) -> Ticket:
+        hold = self._hold
+        return self._claimed(None if hold is None or hold.is_hidden(self._lineage()) else hold)
+
     def _releasable(self) -> Ticket | None:
         return self._hold
+
+    def _ends_replaced(self, hold: Ticket) -> bool:
+        """Count a release for a lost ticket instead, if the caller is its straggler and nobody has released it."""
+        if self._is_known(hold):
+            return False
+        lineage, id = self._lineage(), context_ticket(self)
+        for workers in self._given_up_workers.copy():
+            if not workers.is_release_due:
+                continue
+            has_item = self._kind == "queue" and workers.is_unfinished(lineage[0], id)  # Its job needs no look.
+            if has_item or workers.has_straggler(lineage, id):
+                workers.is_release_due = False
+                self._advise()
+                return True
+        return False
 
     def _of_block(self) -> tuple[Ticket | None, Ticket | None]:
         """The ticket with which the ending `with` block began, and the one that it has to release."""
@@ -232,18 +270,18 @@ class Acquisitions:
                     successor.hide_from(worker)
 
     def _note_stragglers(self, lost: Ticket) -> None:
-        """If the caller releases a lost ticket that it has acquired, the jobs that it has started may still run."""
-        caller = self._caller()
-        if self._is_single or lost.workers.acquirer() not in (own_job(caller), *self._lineage()):
+        """If the caller gives up a lost ticket that it has acquired, the jobs that it has started may still run."""
+        caller, lineage = self._caller(), self._lineage()
+        if self._is_single or lost.workers.acquirer() not in (own_job(caller), *lineage):
             return
-        running = [each for each in running_callers() if each not in self._lineage()]
-        if not self._is_exclusive:
+        running = [each for each in running_callers() if each not in lineage]
+        if self._limit != 1 and self._kind != "queue":
             running = [each for each in running if not is_thread(each)]  # A thread may be another holder's job.
         for successor in filter(Ticket.is_held, self._granted.copy()):
             running = [each for each in running if not successor.workers.is_new_thread(each)]
         lost.workers.note_release(running)
-        self._released.append(lost.workers)
-        del self._released[:-_MOST_LOST]
+        self._given_up_workers.append(lost.workers)
+        del self._given_up_workers[:-_MOST_LOST]
         if context_ticket(self) == lost.id:
             set_context_ticket(caller, self, 0)  # What it starts from now on is no job of that ticket.
 
@@ -262,8 +300,12 @@ class Acquisitions:
         """Begin an acquisition: what the caller starts from now on is no job of an earlier one."""
         hold.workers.note_grant()
         set_context_ticket(self._caller(), self, hold.id)
-        for workers in self._released.copy():
+        for workers in self._given_up_workers.copy():
             workers.settle()
+        for workers in self._given_up_workers[:-1]:  # The last stays for `_warn_if_unknown`.
+            if workers.have_finished():
+                with suppress(ValueError):  # Another thread has removed them.
+                    self._given_up_workers.remove(workers)
         if len(self._granted) > 1 or self._abandoned:
             self._supersede(hold)
 
@@ -276,19 +318,21 @@ class Acquisitions:
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
         for old in tickets:
             if self._is_exclusive and old.token < successor.token:
-                old.deadline = 0.0  # The grant proves a loss that no renewal has reported yet.
+                old.report_loss()  # The grant proves a loss that no renewal may have reported yet.
+                old.deadline = 0.0
         idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
         for old in tickets:
             user = acquirer if old.user() is caller else old.user()
-            if not old.is_held():
+            if old is not successor and not old.is_held():
                 is_regained = user is acquirer and acquirer in old.workers  # It has been told of the loss.
                 self._suspect_running(old)
-                old.workers.settle()
-                old.workers.dismiss(acquirer, *idle)
-                if is_regained:
-                    self._forget_if_lost(old)  # Its helpers follow it.
+                if is_regained and self._forget_if_lost(old):  # Its helpers follow it.
+                    old.workers.is_release_due = True
+                    self._note_stragglers(old)
                 elif user is None or user in later:
                     self._abandon(old)
+                old.workers.settle()
+                old.workers.dismiss(acquirer, *idle)
             later.add(user)
 
     def _suspect_running(self, lost: Ticket) -> None:
@@ -297,15 +341,14 @@ class Acquisitions:
         is_claimed = lost.is_orphan() and lost.user() not in (None, *lineage)  # Then its job has shown itself.
         if not lost.workers.is_settled and not is_claimed:
             lost.workers.add(*[each for each in running_callers() if each not in lineage])
-            if lineage[0] in lost.workers or lost.owner is lineage[0]:
-                # The caller keeps the resource for the whole program, whose main thread watches it and releases it.
-                lost.workers.dismiss(threading.main_thread())
+            lost.workers.dismiss(threading.main_thread())  # It watches the resource for the program, and releases it.
 
     def _abandon(self, lost: Ticket) -> None:
         """Leave a lost ticket to its workers.  Perhaps nobody will release it, so it must not hide its successors."""
-        if lost in self._granted and self._forget_if_lost(lost) and lost not in self._granted:
-            self._abandoned.append(lost)
-            del self._abandoned[:-_MOST_LOST]
+        while lost in self._granted and self._forget_if_lost(lost):  # A reentered one is listed several times.
+            if lost not in self._granted:
+                self._abandoned.append(lost)
+        del self._abandoned[:-_MOST_LOST]
 
     def _forget_if_lost(self, hold: Ticket) -> bool:
         is_counted = self._kind == "semaphore" and hold in self._blocks  # Its block must still raise LockLost.

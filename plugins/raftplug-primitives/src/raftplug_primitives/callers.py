@@ -91,7 +91,8 @@ def _cell_of(resource: object) -> list[int]:
 
 def _add_cell(resource: object) -> None:
     """Give this context a cell that it shares with no task that has started already."""
-    others = [each for each in _cells.get()[: _MOST_USES - 1] if each[0]() not in (None, resource)]
+    cells = _cells.get()[: _MOST_USES - 1]
+    others = [(used, cell) for used, cell in cells if used() is not None and used() is not resource]
     _cells.set(((weakref.ref(resource), _cell_of(resource).copy()), *others))
 
 

@@ -141,10 +141,7 @@ class Contender(Acquisitions):
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        hold = self._look(is_for_token=True)
-        if hold is None:
-            raise NotHeld(self.name)
-        hold.claim(self._lineage())
+        hold = self._claimed(self._look(is_for_token=True))
         self._warn_if_unknown(hold)
         return hold.token
 
@@ -155,7 +152,7 @@ class Contender(Acquisitions):
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        hold = self._held()
+        hold = self._claimed(self._look(is_for_token=False))
         hold.workers.add(self._caller())  # It will be told of the loss.
         return hold.lost
 
@@ -251,13 +248,14 @@ class Contender(Acquisitions):
             InvalidArgument: the TTL is invalid, or the resource was acquired before this process was forked.
             ClusterError: the group cannot be reached.
         """
-        hold = self._held(even_if_refused=True)  # Whoever may release for another may also extend.
+        hold = self._claimed(self._hold)  # Whoever may release for another may also extend.
         hold.require_own(f"the lease of {self.name!r}")
         ttl = hold.ttl if ttl is None else ttl_of(ttl)
         sent = clock(self._client)
         self._keepalive.shorten(hold, ttl, sent)
         is_there = yield self._client.propose_async({"op": "extend", "ticket": hold.id, "ttl": ttl}, hold.ttl)
         if not is_there or not hold.is_held():
+            hold.workers.add(self._caller())  # It is told of the loss.
             raise set_executed(LockLost(self.name, hold.token), bool(is_there))
         self._keepalive.extend(hold, ttl, sent)
 
@@ -408,7 +406,7 @@ class Contender(Acquisitions):
         self, hold: Ticket | None, op: str = "release", until: float = 0.0, limit: float = math.inf
     ) -> Steps[bool]:
         """Release or consume a ticket, trying for its TTL or up to `until`.  Returns whether it was still held."""
-        if hold is None or hold.is_inherited() or not self._forget(hold):
+        if hold is None or hold.is_inherited() or self._ends_replaced(hold) or not self._forget(hold):
             return False
         if not hold.is_held():
             self._bar_workers(hold)

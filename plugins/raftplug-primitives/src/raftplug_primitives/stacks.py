@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import concurrent.futures.thread
+import dis
 import gc
 import sys
 import threading
@@ -91,10 +93,15 @@ def _stacks_of(workers: Iterable[Owner]) -> dict[Owner, Stack]:
 
 
 @_collector_paused()
-def jobs_of(workers: Iterable[Owner]) -> list[object]:
-    """As `own_job`, for other threads and tasks."""
-    calls = {worker: _executor_call(stack) for worker, stack in _stacks_of(workers).items()}
-    return [(call and call.f_locals.get("self")) or worker for worker, call in calls.items()]
+def jobs_of(workers: Iterable[Owner]) -> dict[Owner, object]:
+    """As `own_job`, for other threads and tasks.  The thread of an executor has none between two calls."""
+    jobs: dict[Owner, object] = {}
+    for worker, stack in _stacks_of(workers).items():
+        if not stack or _function_of(stack[0]) != _EXECUTOR_LOOP:
+            jobs[worker] = worker
+        elif (call := _executor_call(stack)) and (job := call.f_locals.get("self")):
+            jobs[worker] = job
+    return jobs
 
 
 @_collector_paused()
@@ -104,8 +111,30 @@ def idle_pool_threads() -> list[Owner]:
     return [thread for thread in threading.enumerate() if functions.get(thread.ident or 0) in _POOL_LOOPS]
 
 
+def without_backlog(workers: list[Owner]) -> list[Owner]:
+    """Those that are threads of an executor with no further call in its queue."""
+    queues = getattr(concurrent.futures.thread, "_threads_queues", {})
+    return [each for each in workers if each in queues and queues[each].empty()]
+
+
 @_collector_paused()
-def consumers_among(workers: Iterable[Owner]) -> list[Owner]:
+def consumers_among(workers: Iterable[Owner], *, in_executors: bool = False) -> list[Owner]:
     """Those whose outermost function waits at a queue.  A deeper wait may be part of a job."""
     stacks = _stacks_of(workers)
-    return [worker for worker, stack in stacks.items() if len(stack) > 1 and _function_of(stack[1]) in _QUEUE_WAITS]
+    if in_executors:
+        stacks = {worker: stack[2:] if _executor_call(stack) else stack for worker, stack in stacks.items()}
+    return [worker for worker, stack in stacks.items() if _waits_at_queue(stack)]
+
+
+def _waits_at_queue(stack: Stack) -> bool:
+    if len(stack) > 1:
+        return _function_of(stack[1]) in _QUEUE_WAITS
+    return bool(stack) and _calls_get(stack[0])
+
+
+def _calls_get(frame: FrameType) -> bool:
+    """Whether a frame stands in a call of `get()`.  That of a `SimpleQueue` is written in C, and so has no frame."""
+    done = [each for each in dis.get_instructions(frame.f_code) if each.offset <= frame.f_lasti]
+    operands = [each for each in done if each.opname not in ("PRECALL", "CALL")]
+    is_get = bool(operands) and operands[-1].opname in ("LOAD_METHOD", "LOAD_ATTR") and operands[-1].argval == "get"
+    return is_get and done[-1] is not operands[-1]

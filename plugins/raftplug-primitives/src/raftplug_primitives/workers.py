@@ -2,7 +2,7 @@
 
 A worker is *dedicated* if it was started under the ticket, and *standing* if it ran before.  A standing worker may take
 one job after another, or watch the resource for the whole program, so it must be able to leave a lost ticket.
-A *look* is a call of `is_held` or `token`.
+A *look* is a call of `is_held`, `token` or `lost`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 from raftplug_primitives.callers import Owner, is_thread, running_callers
-from raftplug_primitives.stacks import Place, consumers_among, is_in_pool, jobs_of, own_job
+from raftplug_primitives.stacks import Place, consumers_among, is_in_pool, jobs_of, own_job, without_backlog
 
 
 class Looks:
@@ -54,6 +54,7 @@ class Workers:
         acquirer: a weak reference to the job that has asked for the ticket.
         looks: those of the workers.
         is_settled: whether the object has acquired again since the loss.  Nobody becomes a worker after that.
+        is_release_due: whether the acquirer has replaced the lost ticket, so that a job may yet come to release it.
         adopted: the ids of earlier tickets that a job of this one may have released in its place.
     """
 
@@ -62,11 +63,13 @@ class Workers:
         self.acquirer = ref(own_job(principal))
         self.looks = Looks()
         self.is_settled = False
+        self.is_release_due = False
         self.adopted: set[int] = set()
         self._members: WeakSet[Owner] = WeakSet()
         self._older_threads: Sequence[ReferenceType[object]] = ()
         self._consumers: WeakSet[Owner] = WeakSet()  # They waited at a queue at the next grant.
-        self._unfinished: WeakSet[object] | None = None  # The jobs that ran when the acquirer released the lost ticket.
+        self._last_calls: WeakKeyDictionary[Owner, ReferenceType[object]] = WeakKeyDictionary()  # In executors.
+        self._unfinished: WeakSet[object] | None = None  # The jobs that ran when the acquirer gave up the lost ticket.
 
     def __contains__(self, caller: Owner) -> bool:
         return caller in self._members
@@ -99,11 +102,20 @@ class Workers:
             return
         self.is_settled = True
         self.looks.share()
-        for consumer in consumers_among([each for each in running_callers() if each in self]):
+        running = [each for each in running_callers() if each in self]
+        for thread, call in jobs_of(without_backlog(running)).items():
+            self._last_calls[thread] = ref(call)
+        for consumer in consumers_among(running, in_executors=self._unfinished is not None):
             self._consumers.add(consumer)
             # A dedicated one may wait for the next part of its job.  If it is a task, its context still binds it.
             if self._unfinished is not None or not self.is_new_thread(consumer):
                 self.dismiss(consumer)
+
+    def dismiss_after_last_call(self, caller: Owner) -> None:
+        """Dismiss the thread of an executor once it runs a call that was submitted after the next grant."""
+        last = self._last_calls.get(caller)
+        if last is not None and caller in self and last() is not own_job(caller):
+            self.dismiss(caller)
 
     def has_moved_on(self, caller: Owner, started_under: int, place: Place) -> bool:
         """Whether a look shows that the caller's work under the lost ticket is over."""
@@ -118,9 +130,14 @@ class Workers:
         return (begins_round or self.looks.takes_over(caller, place)) and not is_in_pool(caller)
 
     def note_release(self, running: list[Owner]) -> None:
-        """Remember the jobs that go on although the acquirer releases the lost ticket."""
+        """Remember the jobs that go on although the acquirer gives up the lost ticket."""
         self.add(*running)
-        self._unfinished = WeakSet(jobs_of(running))
+        standing = {each() for each in self._older_threads}
+        self._unfinished = WeakSet(set(jobs_of(running).values()) - standing)
+
+    def have_finished(self) -> bool:
+        """Whether none of the jobs that `note_release` has found exists any more."""
+        return not self._unfinished
 
     def is_unfinished(self, worker: Owner, started_under: int) -> bool:
         """Whether the caller, or a task that has started it, still runs a dedicated job that the release has left."""
@@ -128,9 +145,13 @@ class Workers:
             return worker not in self._consumers
         if worker not in self:
             return False
-        job = own_job(worker)
-        is_dedicated = self.is_new_thread(worker) or job is not worker
-        return is_dedicated and job in (self._unfinished or ())
+        unfinished = self._unfinished or ()
+        if worker in unfinished:
+            return self.is_new_thread(worker)
+        if own_job(worker) in unfinished:
+            return True
+        self.dismiss(worker)  # It is no straggler, so its stack need not be read again.
+        return False
 
     def has_straggler(self, lineage: list[Owner], started_under: int) -> bool:
         """Whether the caller belongs to an unfinished job that has used the ticket.  Any other may be a bystander."""
