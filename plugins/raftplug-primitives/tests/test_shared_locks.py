@@ -445,6 +445,94 @@ def test_of_the_released_lost_locks_only_those_with_unfinished_jobs_are_remember
     assert running.result() is None
 
 
+def test_locks_can_be_imported_at_the_exit():
+    program = "import atexit, threading; atexit.register(exec, 'from raftplug_primitives import Lock; print(1)', {})"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.stdout == "1\n", done.stderr
+
+
+@pytest.mark.parametrize("has_looked", [True, False])
+def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_its_loss(client, has_looked):
+    lock, inbox, results = Lock(client, f"surprise {has_looked}", ttl=600), queue.Queue(), queue.Queue()
+
+    def work():
+        while inbox.get():
+            results.put(lock.is_held())
+
+    def look():
+        inbox.put(True)
+        return {results.get(), lock.is_held()}
+
+    worker = started(work)
+    started(lock.acquire).join()
+    assert not has_looked or look() == {True}
+    wait_until_idle(worker)
+    lock.break_lock()
+    started(lock.acquire).join()
+    assert look() == {not has_looked}
+    inbox.put(False)
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_a_lost_item_does_not_keep_an_older_loop_in_a_pool_from_the_next_one(client, is_released):
+    items, gate = LockingQueue(client, f"older {is_released}", ttl=1, renew=False), Gate()
+    items.put("a")
+    with ThreadPoolExecutor(1) as pool:
+        loop = pool.submit(lambda: gate() or (items.token and items.consume()))
+        gate.reached()
+        items.get()
+        items.lost.result(60)
+        if is_released:
+            items.release()
+        started(items.get).join() if is_released else items.get()
+        gate.open()
+        assert loop.result()
+
+
+def test_jobs_that_await_their_own_acquisitions_each_release_their_own(virtual):
+    lock = AsyncLock(virtual.client, "awaited")
+
+    async def job(acquisition):
+        await acquisition
+        await asyncio.sleep(5)
+        return await lock.release()
+
+    async def run():
+        jobs = []
+        for _ in range(2):
+            await lock.break_lock()
+            jobs.append(asyncio.create_task(job(asyncio.create_task(lock.acquire()))))
+            await asyncio.sleep(1)
+        await asyncio.sleep(3.5)
+        assert await lock.locked()
+        return [await each for each in jobs]
+
+    assert virtual.run(run()) == [False, True]
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_a_watcher_of_lost_finds_the_next_acquisition(virtual, is_released):
+    lock = Lock(virtual.client, "watched")
+
+    async def is_lost():
+        return lock.lost.done()
+
+    async def run():
+        watcher = None if is_released else Actor(virtual, is_task=False)
+        lock.acquire()
+        watcher = watcher or Actor(virtual, is_task=False)
+        assert not await watcher.do(is_lost)
+        lock.break_lock()
+        await asyncio.sleep(5)
+        if is_released:
+            lock.release()
+        await virtual.spawn(lock.acquire) if is_released else lock.acquire()
+        assert [await watcher.do(is_lost) for _ in range(2)] == [not is_released, False]
+        await watcher.end()
+
+    virtual.run(run())
+
+
 def test_a_loop_that_waits_at_its_queue_in_an_executor_serves_the_requests_after_a_released_loss(client):
     lock, jobs = Lock(client, "writer"), queue.Queue()
     with ThreadPoolExecutor(1) as pool:

@@ -119,8 +119,9 @@ class Acquisitions:
         if ticket.owner is ticket.principal:
             return False
         caller = self._caller()
-        lost_before = [each for each in self._abandoned.copy() if each.token < ticket.token and caller in each.workers]
-        if self._is_exclusive and lost_before:
+        # If the lost one came in the background too, each job may be started with the acquisition that it awaits.
+        direct = [each for each in self._abandoned.copy() if each.owner is each.principal]
+        if self._is_exclusive and [each for each in direct if each.token < ticket.token and caller in each.workers]:
             return True
         owners = [each.owner for each in self._granted.copy() if each.token <= ticket.token]
         return ticket.principal in owners
@@ -275,7 +276,9 @@ class Acquisitions:
         if self._is_single or lost.workers.acquirer() not in (own_job(caller), *lineage):
             return
         running = [each for each in running_callers() if each not in lineage]
-        if self._limit != 1 and self._kind != "queue":
+        if self._kind == "queue" and lost.workers.is_release_due:
+            running = [each for each in running if not is_thread(each) or lost.workers.is_new_thread(each)]
+        elif not self._is_exclusive:
             running = [each for each in running if not is_thread(each)]  # A thread may be another holder's job.
         for successor in filter(Ticket.is_held, self._granted.copy()):
             running = [each for each in running if not successor.workers.is_new_thread(each)]
@@ -317,8 +320,10 @@ class Acquisitions:
         later: set[Owner | None] = set()
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
         for old in tickets:
-            if self._is_exclusive and old.token < successor.token:
-                old.report_loss()  # The grant proves a loss that no renewal may have reported yet.
+            if self._is_exclusive and old.token < successor.token and old.is_held():
+                if old.user() is None:
+                    old.workers.note_surprise()
+                old.report_loss()  # The grant proves a loss that no renewal has reported yet.
                 old.deadline = 0.0
         idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
         for old in tickets:
@@ -341,7 +346,9 @@ class Acquisitions:
         is_claimed = lost.is_orphan() and lost.user() not in (None, *lineage)  # Then its job has shown itself.
         if not lost.workers.is_settled and not is_claimed:
             lost.workers.add(*[each for each in running_callers() if each not in lineage])
-            lost.workers.dismiss(threading.main_thread())  # It watches the resource for the program, and releases it.
+            # The main thread watches the resource for the program, and releases it.
+            if not lost.workers.is_surprised(threading.main_thread()):
+                lost.workers.dismiss(threading.main_thread())
 
     def _abandon(self, lost: Ticket) -> None:
         """Leave a lost ticket to its workers.  Perhaps nobody will release it, so it must not hide its successors."""

@@ -152,7 +152,9 @@ class Contender(Acquisitions):
         Raises:
             NotHeld: the resource was not acquired, or was released.
         """
-        hold = self._claimed(self._look(is_for_token=False))
+        hold = self._held()
+        if not hold.is_held():  # To watch a lock is not to use it, so only this counts as a look.
+            hold = self._claimed(self._look(is_for_token=False))
         hold.workers.add(self._caller())  # It will be told of the loss.
         return hold.lost
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import concurrent.futures.thread
 import dis
 import gc
 import sys
@@ -113,7 +112,8 @@ def idle_pool_threads() -> list[Owner]:
 
 def without_backlog(workers: list[Owner]) -> list[Owner]:
     """Those that are threads of an executor with no further call in its queue."""
-    queues = getattr(concurrent.futures.thread, "_threads_queues", {})
+    module = sys.modules.get("concurrent.futures.thread")  # An import would fail at the exit.
+    queues = getattr(module, "_threads_queues", {})
     return [each for each in workers if each in queues and queues[each].empty()]
 
 

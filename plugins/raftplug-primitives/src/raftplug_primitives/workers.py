@@ -65,6 +65,7 @@ class Workers:
         self.is_settled = False
         self.is_release_due = False
         self.adopted: set[int] = set()
+        self._was_surprise = False
         self._members: WeakSet[Owner] = WeakSet()
         self._older_threads: Sequence[ReferenceType[object]] = ()
         self._consumers: WeakSet[Owner] = WeakSet()  # They waited at a queue at the next grant.
@@ -96,13 +97,21 @@ class Workers:
         self.adopted |= {earlier.id, *earlier.adopted}
         self._older_threads = earlier._older_threads
 
+    def note_surprise(self) -> None:
+        """Note that only the next grant has revealed the loss, and that the ticket was left to its workers."""
+        self._was_surprise = True
+
+    def is_surprised(self, worker: Owner) -> bool:
+        """Whether a worker has used the ticket and cannot have seen the loss, so that a wait may be part of its job."""
+        return self._was_surprise and worker in self.looks
+
     def settle(self) -> None:
         """At the first grant after the loss, dismiss those who wait for their next job."""
         if self.is_settled:
             return
         self.is_settled = True
         self.looks.share()
-        running = [each for each in running_callers() if each in self]
+        running = [each for each in running_callers() if each in self and not self.is_surprised(each)]
         for thread, call in jobs_of(without_backlog(running)).items():
             self._last_calls[thread] = ref(call)
         for consumer in consumers_among(running, in_executors=self._unfinished is not None):
