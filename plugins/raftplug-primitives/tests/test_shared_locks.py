@@ -533,6 +533,61 @@ def test_a_watcher_of_lost_finds_the_next_acquisition(virtual, is_released):
     virtual.run(run())
 
 
+@pytest.mark.parametrize("is_task", [True, False])
+def test_a_standing_worker_that_only_reads_its_lost_token_keeps_it(virtual, is_task):
+    lock = AsyncLock(virtual.client, "writes")
+
+    async def token():
+        return lock.token
+
+    async def run():
+        worker = Actor(virtual, is_task)
+        await lock.acquire()
+        first = lock.token
+        await lock.break_lock()
+        await lock.acquire(0)
+        assert [await worker.do(token) for _ in range(3)] == [first] * 3
+        await worker.end()
+
+    virtual.run(run())
+
+
+@pytest.mark.parametrize("is_consumer", [True, False])
+def test_a_task_that_was_started_under_a_lost_lock_leaves_it_only_for_the_next_job_of_its_queue(virtual, is_consumer):
+    lock, jobs, held = AsyncLock(virtual.client, "dedicated", ttl=1), asyncio.Queue(), []
+
+    async def work():
+        for _ in range(2):
+            await (jobs.get() if is_consumer else asyncio.sleep(3))
+            held.append(lock.is_held())
+        return await lock.release(), await lock.release()
+
+    async def run():
+        await lock.acquire()
+        worker = asyncio.create_task(work())
+        for change in (lock.break_lock, lock.acquire):
+            await change()
+            await asyncio.sleep(2)
+            jobs.put_nowait(None)
+            await asyncio.sleep(2)
+        return await worker
+
+    assert virtual.run(run()) == (is_consumer, False)
+    assert held == [False, is_consumer]
+
+
+def test_a_failed_acquire_leaves_the_lost_lock_of_an_ended_thread_only_to_those_who_run_already(virtual):
+    lock = Lock(virtual.client, "cleared", ttl=1)
+    job = virtual.spawn(lambda: (virtual.sleep(5), token_of(lock))[1])
+    token = virtual.spawn(lambda: lock.acquire() and lock.token).result()
+    lock.break_lock()
+    with Lock(virtual.client, "cleared"):
+        virtual.sleep(2)
+        assert not lock.acquire(0)
+        assert virtual.spawn(token_of, lock).result() is None
+        assert job.result() == token
+
+
 def test_a_loop_that_waits_at_its_queue_in_an_executor_serves_the_requests_after_a_released_loss(client):
     lock, jobs = Lock(client, "writer"), queue.Queue()
     with ThreadPoolExecutor(1) as pool:
