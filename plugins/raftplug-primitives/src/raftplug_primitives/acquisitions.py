@@ -51,9 +51,8 @@ class Acquisitions:
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
-        self._given_up_workers: list[
-            Workers
-        ] = []  # Of the lost tickets that their acquirers have released or replaced.
+        # Of the lost tickets that their acquirers have released or replaced.
+        self._given_up_workers: list[Workers] = []
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
         self._has_warned_of_refusal = False
@@ -143,8 +142,10 @@ class Acquisitions:
     def _look(self, *, is_for_token: bool) -> Ticket | None:
         """The acquisition that `is_held`, `token` or `lost` shows to the caller."""
         lineage, own = self._lineage(), self._own(self._granted)
-        if (own is not None and own.is_held()) or not (self._granted or self._abandoned or self._given_up_workers):
+        if own is not None and own.is_held():
             return own
+        if not (self._granted or self._abandoned or self._given_up_workers):
+            return own  # There is nothing to choose from, so the stack need not be read.
         caller, place = lineage[0], own_place()
         self._leave_lost(place)
         id = context_ticket(self)
@@ -160,7 +161,7 @@ class Acquisitions:
             return None
         if caller is not hold.principal:
             hold.workers.looks.note(caller, place, shows_loss=not (is_for_token or hold.is_held()))
-            if id in hold.workers.adopted:
+            if id in hold.workers.adopted:  # The caller's own ticket was lost, and another job has released it.
                 return None
         return None if hold.is_hidden(lineage) else hold
 
@@ -277,12 +278,13 @@ class Acquisitions:
             return
         running = [each for each in running_callers() if each not in lineage]
         if self._kind == "queue" and lost.workers.is_release_due:
+            # A new thread could consume the next item in place of its own.  An older one may serve all items.
             running = [each for each in running if not is_thread(each) or lost.workers.is_new_thread(each)]
         elif not self._is_exclusive:
             running = [each for each in running if not is_thread(each)]  # A thread may be another holder's job.
         for successor in filter(Ticket.is_held, self._granted.copy()):
             running = [each for each in running if not successor.workers.is_new_thread(each)]
-        lost.workers.note_release(running)
+        lost.workers.note_given_up(running)
         self._given_up_workers.append(lost.workers)
         del self._given_up_workers[:-_MOST_LOST]
         if context_ticket(self) == lost.id:
@@ -322,7 +324,7 @@ class Acquisitions:
         for old in tickets:
             if self._is_exclusive and old.token < successor.token and old.is_held():
                 if old.user() is None:
-                    old.workers.note_surprise()
+                    old.workers.note_unseen_loss()
                 old.report_loss()  # The grant proves a loss that no renewal has reported yet.
                 old.deadline = 0.0
         idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
@@ -347,7 +349,7 @@ class Acquisitions:
         if not lost.workers.is_settled and not is_claimed:
             lost.workers.add(*[each for each in running_callers() if each not in lineage])
             # The main thread watches the resource for the program, and releases it.
-            if not lost.workers.is_surprised(threading.main_thread()):
+            if not lost.workers.may_be_mid_job(threading.main_thread()):
                 lost.workers.dismiss(threading.main_thread())
 
     def _abandon(self, lost: Ticket) -> None:

@@ -2,7 +2,7 @@
 
 A worker is *dedicated* if it was started under the ticket, and *standing* if it ran before.  A standing worker may take
 one job after another, or watch the resource for the whole program, so it must be able to leave a lost ticket.
-A *look* is a call of `is_held`, `token` or `lost`.
+A *look* is a call of `is_held` or `token`, or after a loss of `lost`.  A *round* is one pass through a worker's loop.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Workers:
         self.is_settled = False
         self.is_release_due = False
         self.adopted: set[int] = set()
-        self._was_surprise = False
+        self._was_loss_unseen = False
         self._members: WeakSet[Owner] = WeakSet()
         self._older_threads: Sequence[ReferenceType[object]] = ()
         self._consumers: WeakSet[Owner] = WeakSet()  # They waited at a queue at the next grant.
@@ -74,6 +74,10 @@ class Workers:
 
     def __contains__(self, caller: Owner) -> bool:
         return caller in self._members
+
+    @property
+    def _is_given_up(self) -> bool:
+        return self._unfinished is not None
 
     def add(self, *callers: Owner) -> None:
         """Note threads or tasks that may work under the ticket."""
@@ -97,13 +101,13 @@ class Workers:
         self.adopted |= {earlier.id, *earlier.adopted}
         self._older_threads = earlier._older_threads
 
-    def note_surprise(self) -> None:
+    def note_unseen_loss(self) -> None:
         """Note that only the next grant has revealed the loss, and that the ticket was left to its workers."""
-        self._was_surprise = True
+        self._was_loss_unseen = True
 
-    def is_surprised(self, worker: Owner) -> bool:
+    def may_be_mid_job(self, worker: Owner) -> bool:
         """Whether a worker has used the ticket and cannot have seen the loss, so that a wait may be part of its job."""
-        return self._was_surprise and worker in self.looks
+        return self._was_loss_unseen and worker in self.looks
 
     def settle(self) -> None:
         """At the first grant after the loss, dismiss those who wait for their next job."""
@@ -111,13 +115,13 @@ class Workers:
             return
         self.is_settled = True
         self.looks.share()
-        running = [each for each in running_callers() if each in self and not self.is_surprised(each)]
+        running = [each for each in running_callers() if each in self and not self.may_be_mid_job(each)]
         for thread, call in jobs_of(without_backlog(running)).items():
             self._last_calls[thread] = ref(call)
-        for consumer in consumers_among(running, in_executors=self._unfinished is not None):
+        for consumer in consumers_among(running, in_executors=self._is_given_up):
             self._consumers.add(consumer)
             # A dedicated one may wait for the next part of its job.  If it is a task, its context still binds it.
-            if self._unfinished is not None or not self.is_new_thread(consumer):
+            if self._is_given_up or not self.is_new_thread(consumer):
                 self.dismiss(consumer)
 
     def dismiss_after_last_call(self, caller: Owner) -> None:
@@ -131,21 +135,21 @@ class Workers:
         if not self.is_settled:
             return False
         begins_round = self.looks.begins_round(caller, place)
-        if self._unfinished is not None:
+        if self._is_given_up:
             return begins_round or caller in self._consumers
         if started_under in (self.id, *self.adopted) or self.is_new_thread(caller):
             return begins_round and caller in self._consumers
         # A loop in a pool is part of one job: the pool's threads are dismissed when they are idle.
         return (begins_round or self.looks.takes_over(caller, place)) and not is_in_pool(caller)
 
-    def note_release(self, running: list[Owner]) -> None:
+    def note_given_up(self, running: list[Owner]) -> None:
         """Remember the jobs that go on although the acquirer gives up the lost ticket."""
         self.add(*running)
         standing = {each() for each in self._older_threads}
         self._unfinished = WeakSet(set(jobs_of(running).values()) - standing)
 
     def have_finished(self) -> bool:
-        """Whether none of the jobs that `note_release` has found exists any more."""
+        """Whether none of the jobs that `note_given_up` has found exists any more."""
         return not self._unfinished
 
     def is_unfinished(self, worker: Owner, started_under: int) -> bool:
