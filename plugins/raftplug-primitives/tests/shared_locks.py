@@ -3,10 +3,11 @@
     python plugins/raftplug-primitives/tests/shared_locks.py --seeds 500
 
 *Requests* acquire the lock, and hand the work on to a *job*, which looks at the lock and releases it.  Meanwhile the
-lock is lost, and a request that has stayed may release it.  No job may see a later token than its own, or end an
-acquisition that another job still works under.  A job with a thread or task of its own must also find the lock that it
-holds.  Helpers must not be taken for such jobs: a *monitor* that polls the lock finds it again, and a *bystander* that
-was started under a released lock can release a later one.  Last, a periodic job must survive losses.
+lock is lost.  No job may see a later token than its own, or end an acquisition that another job still works under.
+A job with a thread or task of its own must also find the lock that it holds.  Afterwards a periodic job must survive
+losses, and a *monitor* that polls the lock must find it again.
+
+Each seed begins with *orderly terms*, each released before the next: there anyone acts for the holder, as in threading.
 """
 
 import argparse
@@ -70,8 +71,6 @@ class Job:
     actor: Actor | None  # None while it waits for the pool.
     is_known: bool  # Whether the lock can tell that it belongs to its acquisition.
     is_lost: bool = False
-    is_given_up: bool = False  # Its request has released the lock.
-    has_looked: bool = False
     losses_seen: int = 0
     supervisor: Actor | None = None  # Its request, if that stays to release the lock.
 
@@ -140,43 +139,33 @@ class Search:
         else:
             await self.end(actor)
 
-    async def give_up(self):
-        """Requests release their lost locks, while their jobs still run."""
-        for job in self.jobs:
-            if job.supervisor and job.is_lost and self.random.random() < 0.7:
-                self.trace.append(f"{job.token}: given up")
-                await job.supervisor.do(lambda: self.call(self.lock.release))
-                await self.end(job.supervisor)
-                job.supervisor, job.is_given_up = None, True
-
     async def lose(self):
         await self.oracle.break_lock()
         for job in self.jobs:
             job.is_lost = True
         await asyncio.sleep(self.random.choice([0, TTL / 2]))  # The process learns of it at its next renewal.
 
-    async def look(self, job):
-        async def seen():
-            try:
-                return self.lock.is_held(), self.lock.token
-            except NotHeld:
-                return False, 0
+    async def seen(self):
+        try:
+            return self.lock.is_held(), self.lock.token
+        except NotHeld:
+            return False, 0
 
+    async def look(self, job):
         async def seen_by_a_subtask():
-            return await asyncio.create_task(seen())
+            return await asyncio.create_task(self.seen())
 
         async def seen_in_its_clean_up():
-            return await seen()
+            return await self.seen()
 
         has_subtask = self.is_async and job.is_known and self.random.random() < 0.3
         # If such a job kept polling after the loss, it would make exactly the calls of a monitor.
-        has_stopped = job.losses_seen and (job.actor in self.pool or job.is_given_up)
+        has_stopped = job.losses_seen and job.actor in self.pool
         if has_stopped and job.losses_seen > 1:
             return
-        way = seen_by_a_subtask if has_subtask else seen_in_its_clean_up if has_stopped else seen
+        way = seen_by_a_subtask if has_subtask else seen_in_its_clean_up if has_stopped else self.seen
         is_held, token = await job.actor.do(way)
         if not has_subtask:
-            job.has_looked = True
             job.losses_seen += not is_held
         assert token <= job.token, f"job {job.token} has got the token {token}"
         assert token == job.token or not is_held
@@ -184,8 +173,7 @@ class Search:
             assert is_held, f"job {job.token} does not find its lock"
 
     async def finish(self, job):
-        if job.has_looked or not job.is_given_up:  # Otherwise a second release would be exactly that of a bystander.
-            await (job.supervisor or job.actor).do(lambda: self.call(self.lock.release))
+        await (job.supervisor or job.actor).do(lambda: self.call(self.lock.release))
         self.jobs.remove(job)
         holders = await self.holders()
         for other in self.jobs:
@@ -207,7 +195,6 @@ class Search:
         job = [self.random.choice(running)] if act in (self.look, self.finish) else []
         self.trace.append(" ".join([act.__name__, *(str(each.token) for each in job)]))
         await act(*job)
-        await self.give_up()
 
     async def poll(self):
         return self.lock.is_held()
@@ -218,20 +205,26 @@ class Search:
         await self.end(actor)
         return result
 
-    async def bystander(self):
-        async def first_term():
-            assert await self.call(self.lock.acquire, 0)
-            return self.actor()
+    async def orderly_terms(self):
+        helpers = [self.actor()]
 
-        await self.oracle.break_lock()
-        request = self.actor()
-        bystander = await request.do(first_term)
-        await self.lose()
-        await request.do(self.poll)
-        await request.do(lambda: result_of(self.lock.release()))
-        await self.end(request)
-        assert await self.by_a_new_actor(lambda: self.call(self.lock.acquire, 0))
-        assert await bystander.do(lambda: self.call(self.lock.release)), "a bystander cannot release"
+        async def begin():
+            assert await self.call(self.lock.acquire, 0)
+            helpers.append(self.actor())
+            return self.lock.token
+
+        for _ in range(4):
+            acquirer = self.random.choice([None, *helpers])
+            token = await (acquirer.do(begin) if acquirer else self.by_a_new_actor(begin))
+            for helper in self.random.choices(helpers, k=3):
+                assert await helper.do(self.seen) == (True, token), "a helper does not find the lock"
+            if is_lost := self.random.random() < 0.6:
+                await self.lose()
+            releaser = self.random.choice([acquirer, None]) or self.random.choice(helpers)
+            assert await releaser.do(lambda: self.call(self.lock.release)) != is_lost, "a helper cannot release"
+        for helper in helpers:
+            await self.end(helper)
+        self.has_shielded_acquire = False
 
     async def periodic_job(self):
         async def tick():
@@ -251,6 +244,7 @@ class Search:
         try:
             if self.has_heir:
                 assert not self.lock.is_held()
+            await self.orderly_terms()
             for _ in range(30):
                 await self.step([self.request, self.request, self.lose, self.look, self.look, self.finish])
             while self.jobs:
@@ -259,7 +253,6 @@ class Search:
             # the pool may release that job's lost lock, but the job may not release the worker's in turn.
             if not self.pool or (self.dispatcher and not self.has_shielded_acquire):
                 assert not await self.holders(), "the lock stays held after its last job"
-            await self.bystander()
             await self.periodic_job()
         except AssertionError as error:
             error.add_note(f"{self.lock}, pool of {len(self.pool)}, dispatcher {bool(self.dispatcher)}: {self.trace}")

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, LockingQueue, LockLost, NotHeld, RLock, Semaphore
 from raftplug_primitives.stacks import consumers_among, idle_pool_threads, jobs_of
-from shared_locks import Actor, run_seed
+from shared_locks import Actor, result_of, run_seed
 
 from support.waiting import wait_until
 
@@ -142,38 +142,6 @@ def test_of_the_threads_that_wait_for_a_signal_only_a_standing_one_between_jobs_
     assert results.get() == (case == "standing")
 
 
-@pytest.mark.parametrize("is_seen", [True, False])
-def test_a_job_in_a_pool_that_outlives_its_request_does_not_pass_for_the_next_request(client, caplog, is_seen):
-    lock, has_begun, may_end = (
-        Lock(client, f"outlived {is_seen}", ttl=1 if is_seen else 60),
-        threading.Event(),
-        threading.Event(),
-    )
-
-    def job():
-        assert lock.is_held()
-        has_begun.set()
-        may_end.wait(60)
-        return lock.is_held(), lock.release()
-
-    def request():
-        lock.acquire()
-        running = jobs.submit(job)
-        has_begun.wait()
-        lose_unseen(lock) if is_seen else lock.break_lock()
-        assert not lock.release()
-        return running
-
-    with ThreadPoolExecutor(1) as requests, ThreadPoolExecutor(1) as jobs:
-        first = requests.submit(request).result()
-        assert requests.submit(lock.acquire).result()
-        may_end.set()
-        assert first.result() == (False, False)
-        assert lock.is_held()
-        assert jobs.submit(job).result() == (True, True)
-    assert caplog.text.count("its own Lock object") == 1
-
-
 def test_a_task_at_its_queue_that_has_seen_the_loss_works_under_the_next_acquisition(virtual):
     lock, jobs, held = AsyncLock(virtual.client, "standing", ttl=1), asyncio.Queue(), []
 
@@ -245,7 +213,7 @@ def token_of(lock):
 
 @pytest.mark.parametrize("runs_in", ["thread", "executor", "standing thread"])
 @pytest.mark.parametrize("use", ["before", "token", "polls", None])
-def test_after_the_release_of_a_lost_lock_its_jobs_are_kept_out_but_not_monitors_and_bystanders(client, runs_in, use):
+def test_after_the_release_of_a_lost_lock_any_thread_acts_for_the_next_holder(client, runs_in, use):
     lock, gate, jobs, results = Lock(client, f"{runs_in} {use}"), Gate(), queue.Queue(), queue.Queue()
 
     def job():
@@ -267,7 +235,7 @@ def test_after_the_release_of_a_lost_lock_its_jobs_are_kept_out_but_not_monitors
         assert not lock.release()
         started(lock.acquire).join()
         gate.open()
-        assert results.get() == {runs_in == "standing thread" or use in ("polls", None)}
+        assert results.get() == {True}
 
 
 @pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
@@ -427,22 +395,90 @@ def test_a_pool_that_was_started_under_a_released_lost_lock_serves_later_request
         assert pool.submit(token_of, lock).result() == lock.token
 
 
-def test_of_the_released_lost_locks_only_those_with_unfinished_jobs_are_remembered(virtual):
-    lock = Lock(virtual.client, "aged")
+def test_of_the_replaced_locks_only_those_with_unfinished_jobs_are_remembered(virtual):
+    lock = Lock(virtual.client, "aged", ttl=1)
 
     def job():
-        virtual.sleep(5)
-        return token_of(lock)
+        assert lock.token
+        virtual.sleep(10)
+        return lock.release()
 
-    running = None
+    lock.acquire()
+    running = virtual.spawn(job)
     for _ in range(5):
-        lock.acquire()
-        running = running or virtual.spawn(job)
         lock.break_lock()
+        lock.lost.result()
+        lock.acquire()
+    assert len(lock._stragglers) == 2
+    assert not running.result()
+    assert lock.is_held()
+
+
+@pytest.mark.parametrize("is_task", [True, False])
+@pytest.mark.parametrize("case", ["job", "late job", "checks once", "polls", "standing", "started later", "bystander"])
+def test_after_a_lock_was_replaced_only_the_release_of_its_job_counts_for_it(virtual, is_task, case):
+    lock = (AsyncLock if is_task else Lock)(virtual.client, "replaced", ttl=1)
+
+    async def token():
+        return lock.token
+
+    async def is_held():
+        return lock.is_held()
+
+    async def run():
+        worker = Actor(virtual, is_task) if case == "standing" else None
+        await result_of(lock.acquire())
+        if case != "started later":
+            worker = worker or Actor(virtual, is_task)
+        if case in ("job", "checks once", "polls", "standing"):
+            await worker.do(token)
+        await result_of(lock.break_lock())
+        await lock.lost
+        await result_of(lock.acquire())
+        worker = worker or Actor(virtual, is_task)
+        for look in {"checks once": [is_held], "bystander": [is_held], "polls": [is_held] * 2}.get(case, [token] * 2):
+            assert await worker.do(look)
+        has_released = await worker.do(lambda: result_of(lock.release()))
+        await worker.end()
+        return has_released
+
+    assert virtual.run(run()) == (case not in ("job", "late job", "checks once"))
+
+
+@pytest.mark.parametrize("through", [lambda call: call, asyncio.shield], ids=["directly", "shielded"])
+def test_a_lost_lock_that_nobody_releases_keeps_no_ended_task_alive(virtual, through):
+    lock, results = AsyncLock(virtual.client, "unreleased"), weakref.WeakSet()
+
+    async def request():
+        await through(lock.acquire())
+        await lock.break_lock()
+        results.add(result := Gate())
+        return result
+
+    async def run():
+        for _ in range(3):
+            await asyncio.create_task(request())
+        await lock.acquire()
+
+    virtual.run(run())
+    gc.collect()
+    assert not results
+
+
+def test_a_helper_s_stack_is_read_once_under_a_held_lock(virtual):
+    with Lock(virtual.client, "cheap") as lock, mock.patch("raftplug_primitives.workers.own_place") as own_place:
+        assert all(virtual.spawn(lambda: [lock.is_held() and lock.token for _ in range(5)]).result())
+    assert own_place.call_count == 1
+
+
+def test_an_intended_expiry_brings_no_advice(virtual, caplog):
+    lock = Lock(virtual.client, "throttle", ttl=1, renew=False)
+    for _ in range(2):
+        lock.acquire()
+        assert virtual.spawn(token_of, lock).result() == lock.token
+        virtual.sleep(2)
         lock.release()
-    virtual.spawn(lock.acquire).result()
-    assert len(lock._given_up_workers) == 2
-    assert running.result() is None
+    assert "throttle" not in caplog.text
 
 
 def test_locks_can_be_imported_at_the_exit():
@@ -621,7 +657,7 @@ def test_a_thread_that_the_first_request_has_started_serves_later_ones_from_its_
 @pytest.mark.parametrize(
     "case", ["job", "bystander", "standing", "started earlier", "started later", "regained by a child"]
 )
-def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtual, case):
+def test_after_the_release_of_a_lost_lock_any_task_acts_for_the_next_holder(virtual, case):
     lock, jobs = AsyncLock(virtual.client, "tasks"), asyncio.Queue()
 
     async def work():
@@ -651,7 +687,7 @@ def test_only_the_jobs_of_a_released_lost_lock_are_kept_from_the_next_one(virtua
         jobs.put_nowait(None)
         return await task
 
-    assert virtual.run(run()) == (case != "job")
+    assert virtual.run(run())
 
 
 @pytest.mark.parametrize("case", ["semaphore", "released by another"])

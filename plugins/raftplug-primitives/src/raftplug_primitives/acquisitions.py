@@ -1,11 +1,11 @@
 """`Acquisitions`: which ticket of a shared object a caller means.  Nothing here sends a request.
 
 A caller without a ticket acts for another, as `threading.Lock` allows, but a job whose ticket was lost must not pass
-for the next holder.  So the object remembers the workers of each lost ticket:
+for the next holder.  What the program does with the lost ticket decides:
 
-- While nobody has released the ticket, all who were busy at the next grant keep getting it, and not a successor.
-- Once its acquirer has given it up, by a release or by acquiring again after seeing the loss, only *stragglers* are
-  kept out: the unfinished jobs that were started under it and use it.
+- If it is released, it is forgotten like any other.  Work that outlasts a release is under no ticket.
+- If its acquirer sees the loss and *replaces* it, the helpers follow.  A job's release still counts for the lost one.
+- Otherwise all who were busy at the next grant keep getting the lost ticket, and not a successor.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 
@@ -28,13 +29,13 @@ from raftplug_primitives.callers import (
     waiter_of,
 )
 from raftplug_primitives.errors import NotHeld
-from raftplug_primitives.stacks import Place, idle_pool_threads, own_job, own_place
+from raftplug_primitives.stacks import idle_pool_threads
 from raftplug_primitives.tickets import Ticket, candidates
-from raftplug_primitives.workers import Workers
+from raftplug_primitives.workers import Stragglers
 
 _logger = logging.getLogger("raftplug.primitives")
 
-_MOST_LOST: Final = 64  # Abandoned tickets that an object remembers, and as many that were given up.
+_MOST_LOST: Final = 64  # Abandoned tickets that an object remembers, and as many that were replaced.
 
 
 class Acquisitions:
@@ -51,12 +52,11 @@ class Acquisitions:
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
         self._abandoned: list[Ticket] = []  # Lost and not released, and its user has ended or has acquired again.
-        # Of the lost tickets that their acquirers have released or replaced.
-        self._given_up_workers: list[Workers] = []
+        self._stragglers: list[Stragglers] = []  # For each replaced ticket.
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
-        self._has_warned_of_refusal = False
-        self._has_warned_of_stragglers = False
+        self._has_forgotten_loss = False  # Whether a lost ticket was released or replaced while its jobs may have run.
+        self._warnings: set[str] = set()  # Those that were logged.
 
     @property
     def _is_exclusive(self) -> bool:
@@ -100,12 +100,6 @@ class Acquisitions:
         granted, abandoned = self._granted.copy(), self._abandoned.copy()
         for ticket in abandoned + granted:
             ticket.workers.dismiss_after_last_call(lineage[0])
-        for workers in self._given_up_workers.copy():
-            if workers.has_straggler(lineage, id):
-                # Its own acquirer may have regained the resource on its behalf.
-                acquirer = workers.acquirer()
-                granted = [each for each in granted if self._is_known(each) or each.is_acquired_for(acquirer)]
-                abandoned = [each for each in abandoned if self._is_known(each) or each.is_acquired_for(acquirer)]
         started_under = {each.id: each for each in granted + abandoned}.get(id)
         if started_under is not None and self._may_be_prefetched(started_under):
             started_under = None
@@ -144,57 +138,49 @@ class Acquisitions:
         lineage, own = self._lineage(), self._own(self._granted)
         if own is not None and own.is_held():
             return own
-        if not (self._granted or self._abandoned or self._given_up_workers):
-            return own  # There is nothing to choose from, so the stack need not be read.
-        caller, place = lineage[0], own_place()
-        self._leave_lost(place)
+        caller = lineage[0]
+        self._leave_lost()
         id = context_ticket(self)
-        for workers in self._given_up_workers.copy():
-            # To ask for the token is to work under the ticket, even if the job has not looked before.
-            if (is_for_token or caller in workers.looks) and workers.is_unfinished(caller, id):
-                workers.looks.note(caller, place, shows_loss=not is_for_token)
-        for ticket in self._granted.copy():
-            if ticket.workers.is_new_thread(caller):  # It may be this ticket's job, even if it gets an older one.
-                ticket.workers.looks.note(caller, place, shows_loss=False)
+        for stragglers in self._stragglers.copy():
+            stragglers.note_look(caller, id, is_for_token=is_for_token)
         hold = self._hold
         if hold is None:
             return None
         if caller is not hold.principal:
-            hold.workers.looks.note(caller, place, shows_loss=not (is_for_token or hold.is_held()))
+            hold.workers.looks.note(caller, shows_loss=not (is_for_token or hold.is_held()))
             if id in hold.workers.adopted:  # The caller's own ticket was lost, and another job has released it.
                 return None
         return None if hold.is_hidden(lineage) else hold
 
-    def _leave_lost(self, place: Place) -> None:
+    def _leave_lost(self) -> None:
         """Free the caller from the lost tickets under which it has stopped working."""
         caller, id = self._caller(), context_ticket(self)
-        for workers in self._given_up_workers + [each.workers for each in self._abandoned + self._granted]:
-            if workers.has_moved_on(caller, id, place):
-                workers.dismiss(caller)
-                if workers.id == id:
+        for ticket in self._abandoned + self._granted:
+            if ticket.workers.has_moved_on(caller, id):
+                ticket.workers.dismiss(caller)
+                if ticket.id == id:
                     set_context_ticket(caller, self, 0)
 
     def _advise(self) -> None:
-        """Say once what to do, if a caller is kept from an acquisition that may have been meant for it."""
-        if not self._has_warned_of_refusal and [each for each in self._granted.copy() if each.is_held()]:
-            self._has_warned_of_refusal = True
-            _logger.warning(
+        """Say what to do, if a caller is kept from an acquisition that may have been meant for it."""
+        if [each for each in self._granted.copy() if each.is_held()]:
+            self._warn_once(
                 "%r was lost and acquired again, and this caller may still work under the lost acquisition, so it does "
-                "not get the new one: give work that is handed to another thread or task its own %s object",
-                self.name,
-                type(self).__name__,
+                "not get the new one: give work that is handed to another thread or task its own %s object"
             )
 
     def _warn_if_unknown(self, hold: Ticket) -> None:
-        """Say once that a caller may be a straggler after all, such as a job that had not begun at the release."""
-        if self._given_up_workers and not (self._has_warned_of_stragglers or self._is_known(hold)):
-            self._has_warned_of_stragglers = True
-            _logger.warning(
+        """Say what to do, if the reader of a token may be the job of a forgotten ticket."""
+        if self._has_forgotten_loss and not self._is_known(hold):
+            self._warn_once(
                 "%r was lost earlier, so an unfinished job of that time could read a later holder's "
-                "token: make a new %s for each job that you hand on",
-                self.name,
-                type(self).__name__,
+                "token: make a new %s for each job that you hand on"
             )
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            _logger.warning(message, self.name, type(self).__name__)
 
     def _claimed(self, hold: Ticket | None) -> Ticket:
         """Note that the caller works with an acquisition.  Raises NotHeld if there is none."""
@@ -211,16 +197,18 @@ class Acquisitions:
         return self._hold
 
     def _ends_replaced(self, hold: Ticket) -> bool:
-        """Count a release for a lost ticket instead, if the caller is its straggler and nobody has released it."""
+        """Count a release for a replaced ticket instead, if the caller is its job.
+
+        Otherwise each job of a scheduler would from then on release the lock of the next.
+        """
         if self._is_known(hold):
             return False
         lineage, id = self._lineage(), context_ticket(self)
-        for workers in self._given_up_workers.copy():
-            if not workers.is_release_due:
-                continue
-            has_item = self._kind == "queue" and workers.is_unfinished(lineage[0], id)  # Its job needs no look.
-            if has_item or workers.has_straggler(lineage, id):
-                workers.is_release_due = False
+        for stragglers in self._stragglers.copy():
+            is_job = self._kind == "queue" or stragglers.has_looked(lineage)  # Whoever has an item needs no look.
+            if is_job and stragglers.includes(lineage, id):
+                with suppress(ValueError):  # Another job of that ticket was first.
+                    self._stragglers.remove(stragglers)
                 self._advise()
                 return True
         return False
@@ -271,24 +259,24 @@ class Acquisitions:
                 if worker is not caller and worker in lost.workers:
                     successor.hide_from(worker)
 
-    def _note_stragglers(self, lost: Ticket) -> None:
+    def _note_forgotten(self, lost: Ticket) -> None:
         """If the caller gives up a lost ticket that it has acquired, the jobs that it has started may still run."""
-        caller, lineage = self._caller(), self._lineage()
-        if self._is_single or lost.workers.acquirer() not in (own_job(caller), *lineage):
-            return
+        if lost.principal in self._lineage() and not (self._is_single or lost.may_expire):
+            self._has_forgotten_loss = True
+
+    def _note_stragglers(self, replaced: Ticket) -> None:
+        """Remember who may yet come to release a ticket that the caller has replaced."""
+        lineage = self._lineage()
         running = [each for each in running_callers() if each not in lineage]
-        if self._kind == "queue" and lost.workers.is_release_due:
+        if self._kind == "queue":
             # A new thread could consume the next item in place of its own.  An older one may serve all items.
-            running = [each for each in running if not is_thread(each) or lost.workers.is_new_thread(each)]
+            running = [each for each in running if not is_thread(each) or replaced.workers.is_new_thread(each)]
         elif not self._is_exclusive:
             running = [each for each in running if not is_thread(each)]  # A thread may be another holder's job.
         for successor in filter(Ticket.is_held, self._granted.copy()):
             running = [each for each in running if not successor.workers.is_new_thread(each)]
-        lost.workers.note_given_up(running)
-        self._given_up_workers.append(lost.workers)
-        del self._given_up_workers[:-_MOST_LOST]
-        if context_ticket(self) == lost.id:
-            set_context_ticket(caller, self, 0)  # What it starts from now on is no job of that ticket.
+        self._stragglers.append(Stragglers(replaced.workers, running))
+        del self._stragglers[:-_MOST_LOST]
 
     def _clear_away(self) -> None:
         """Before an acquisition, set aside the tickets that perhaps nobody will release."""
@@ -305,14 +293,13 @@ class Acquisitions:
         """Begin an acquisition: what the caller starts from now on is no job of an earlier one."""
         hold.workers.note_grant()
         set_context_ticket(self._caller(), self, hold.id)
-        for workers in self._given_up_workers.copy():
-            workers.settle()
-        for workers in self._given_up_workers[:-1]:  # The last stays for `_warn_if_unknown`.
-            if workers.have_finished():
-                with suppress(ValueError):  # Another thread has removed them.
-                    self._given_up_workers.remove(workers)
+        for stragglers in filter(Stragglers.have_finished, self._stragglers.copy()):
+            with suppress(ValueError):  # Another thread has removed them.
+                self._stragglers.remove(stragglers)
         if len(self._granted) > 1 or self._abandoned:
             self._supersede(hold)
+        for old in self._abandoned.copy():
+            old.drop_ended_users()
 
     def _supersede(self, successor: Ticket) -> None:
         """Settle who may still work under each lost ticket, now that the caller has acquired again."""
@@ -321,35 +308,36 @@ class Acquisitions:
         acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
         later: set[Owner | None] = set()
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
-        for old in tickets:
-            if self._is_exclusive and old.token < successor.token and old.is_held():
-                if old.user() is None:
-                    old.workers.note_unseen_loss()
-                old.report_loss()  # The grant proves a loss that no renewal has reported yet.
-                old.deadline = 0.0
+        overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
+        for old in overtaken:
+            old.report_loss()  # The grant proves a loss that no renewal has reported yet.
+            old.deadline = 0.0
         idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
         for old in tickets:
             user = acquirer if old.user() is caller else old.user()
             if old is not successor and not old.is_held():
                 is_regained = user is acquirer and acquirer in old.workers  # It has been told of the loss.
-                self._suspect_running(old)
+                # Nobody can have seen such a loss, so a worker that has used the ticket may wait within its job.
+                mid_job = old.workers.looks if old in overtaken and user is None else ()
+                self._suspect_running(old, mid_job)
                 if is_regained and self._forget_if_lost(old):  # Its helpers follow it.
-                    old.workers.is_release_due = True
-                    self._note_stragglers(old)
+                    self._note_forgotten(old)
+                    if old.principal in self._lineage():
+                        self._note_stragglers(old)
                 elif user is None or user in later:
                     self._abandon(old)
-                old.workers.settle()
+                old.workers.settle(mid_job)
                 old.workers.dismiss(acquirer, *idle)
             later.add(user)
 
-    def _suspect_running(self, lost: Ticket) -> None:
+    def _suspect_running(self, lost: Ticket, mid_job: Container[Owner] = ()) -> None:
         """Count all who run now as workers of a lost ticket, except those for which the caller acquires."""
         lineage = self._lineage()
         is_claimed = lost.is_orphan() and lost.user() not in (None, *lineage)  # Then its job has shown itself.
         if not lost.workers.is_settled and not is_claimed:
             lost.workers.add(*[each for each in running_callers() if each not in lineage])
             # The main thread watches the resource for the program, and releases it.
-            if not lost.workers.may_be_mid_job(threading.main_thread()):
+            if threading.main_thread() not in mid_job:
                 lost.workers.dismiss(threading.main_thread())
 
     def _abandon(self, lost: Ticket) -> None:

@@ -412,7 +412,7 @@ class Contender(Acquisitions):
             return False
         if not hold.is_held():
             self._bar_workers(hold)
-            self._note_stragglers(hold)
+            self._note_forgotten(hold)
             self._withdraw(hold, None)
             return False
         timeout = max(hold.ttl, left_until(self._client, until))
@@ -425,7 +425,7 @@ class Contender(Acquisitions):
         if not was_held:
             hold.report_loss()
             self._deny_others(hold)
-            self._note_stragglers(hold)
+            self._note_forgotten(hold)
         return bool(was_held)
 
     def _withdraw(self, hold: Ticket, asked: Future | None, op: str = "release") -> None:

@@ -47,8 +47,11 @@ def _executor_call(stack: Stack) -> FrameType | None:
 
 
 def own_place() -> Place:
-    """Where in the program the caller is."""
-    return [(frame.f_code, frame.f_lineno) for frame in _own_stack()]
+    """Where in the program the caller is, and which method of this package it has called."""
+    stack = _own_stack()
+    while len(stack) > 1 and str(_function_of(stack[-2])[0]).startswith("raftplug_primitives."):
+        stack.pop()
+    return [(frame.f_code, frame.f_lineno) for frame in stack]
 
 
 def own_job(caller: Owner) -> object:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Sequence
 from typing import Any, Final
 from weakref import WeakSet
@@ -10,7 +11,7 @@ from weakref import WeakSet
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
-from raftplug_primitives.callers import Owner, has_ended, principal_of
+from raftplug_primitives.callers import Owner, has_ended, is_thread, principal_of
 from raftplug_primitives.workers import Workers
 
 _ID_BYTES: Final = 9  # Encoded.
@@ -46,7 +47,7 @@ class Ticket(Hold):
         self.refused: WeakSet[Owner] | None = None
         self.heirs = heirs
         self.rivals: WeakSet[Owner] | None = None
-        self.workers = Workers(self.id, self.principal)
+        self.workers = Workers(self.id)
 
     def report_loss(self) -> None:
         """Warn of a loss, unless it is an intended expiry."""
@@ -68,9 +69,13 @@ class Ticket(Hold):
         if self.is_orphan() and self.is_held() and self.user() in (None, *lineage):
             self.heirs = tuple(lineage)
 
-    def is_acquired_for(self, job: object) -> bool:
-        """Whether a job, or a task that it has started, has acquired this ticket.  None is a job that has ended."""
-        return job is not None and job in (self.workers.acquirer(), *self.heirs)
+    def drop_ended_users(self) -> None:
+        """Keep no ended task alive, with its result or error.  A thread that never runs stands in for it."""
+        tasks = [each for each in (self.owner, self.principal) if not is_thread(each)]
+        stand_ins: dict[Owner, Owner] = {each: threading.Thread(name="ended") for each in tasks if has_ended(each)}
+        self.owner = stand_ins.get(self.owner, self.owner)
+        self.principal = stand_ins.get(self.principal, self.principal)
+        self.heirs = tuple([each for each in self.heirs if not has_ended(each)])
 
     def deny(self, rival: Owner) -> None:
         """Never let a thread or task act on this ticket in place of its user."""
