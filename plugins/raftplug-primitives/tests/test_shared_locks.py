@@ -15,7 +15,7 @@ from unittest import mock
 
 import pytest
 from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, LockingQueue, LockLost, NotHeld, RLock, Semaphore
-from raftplug_primitives.stacks import consumers_among, idle_pool_threads, jobs_of
+from raftplug_primitives.stacks import consumers_among, executor_calls, idle_pool_threads
 from shared_locks import Actor, result_of, run_seed
 
 from support.waiting import wait_until
@@ -377,6 +377,7 @@ def test_a_task_that_releases_its_own_lost_lock_through_another_gets_no_advice(v
         await lock.break_lock()
         await other.do(lock.acquire)
         assert not await asyncio.shield(lock.release())
+        assert not lock.is_held()
         await other.end()
 
     virtual.run(run())
@@ -481,6 +482,76 @@ def test_an_intended_expiry_brings_no_advice(virtual, caplog):
     assert "throttle" not in caplog.text
 
 
+def test_one_grant_reads_the_stacks_as_often_for_many_lost_slots_as_for_one(virtual):
+    def readings(count):
+        slots = Semaphore(virtual.client, f"{count} slots", count, ttl=1)
+        for _ in range(count):
+            slots.acquire()
+        slots.break_lock()
+        virtual.sleep(1)
+        with mock.patch("sys._current_frames", wraps=sys._current_frames) as frames:
+            slots.acquire()
+        return frames.call_count
+
+    assert readings(10) == readings(1)
+
+
+@pytest.mark.parametrize("is_block", [True, False])
+def test_a_holder_keeps_its_lost_lock_after_a_nested_try_has_revealed_the_loss(virtual, is_block):
+    lock = Lock(virtual.client, "nested")
+
+    def work():
+        token = lock.token
+        lock.break_lock()
+        assert lock.acquire(0) and lock.release()
+        virtual.spawn(lock.acquire).result()
+        assert lock.token == token
+
+    if is_block:
+        with pytest.raises(LockLost), lock:
+            work()
+    else:
+        lock.acquire()
+        work()
+        assert not lock.release()
+    assert lock.locked()
+
+
+def test_an_acquirer_that_only_watches_for_a_loss_has_not_seen_one_that_its_next_grant_reveals(virtual):
+    lock = Lock(virtual.client, "callback")
+    lock.acquire()
+    token = lock.token
+    lock.lost.when_done(bool)
+    job = virtual.spawn(lambda: virtual.sleep(5) or (lock.token, lock.release()))
+    lock.break_lock()
+    assert lock.acquire(0)
+    assert job.result() == (token, False)
+
+
+@pytest.mark.parametrize("job_is", ["started for it", "seen at work", "unknown"])
+def test_helpers_get_the_next_lock_once_a_job_of_the_lost_one_has_released_that(virtual, job_is):
+    lock = Lock(virtual.client, "late")
+
+    async def is_held():
+        return lock.is_held()
+
+    async def run():
+        helper = Actor(virtual, is_task=False)
+        job = None if job_is == "started for it" else Actor(virtual, is_task=False)
+        lock.acquire()
+        job = job or Actor(virtual, is_task=False)
+        if job_is == "seen at work":
+            await job.do(is_held)
+        lock.break_lock()
+        lock.acquire(0)
+        assert not await job.do(lambda: result_of(lock.release()))
+        assert await helper.do(is_held) == (job_is != "unknown")  # Otherwise the helper may be the real job.
+        await job.end()
+        await helper.end()
+
+    virtual.run(run())
+
+
 def test_locks_can_be_imported_at_the_exit():
     program = "import atexit, threading; atexit.register(exec, 'from raftplug_primitives import Lock; print(1)', {})"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
@@ -488,8 +559,11 @@ def test_locks_can_be_imported_at_the_exit():
 
 
 @pytest.mark.parametrize("has_looked", [True, False])
-def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_its_loss(client, has_looked):
-    lock, inbox, results = Lock(client, f"surprise {has_looked}", ttl=600), queue.Queue(), queue.Queue()
+@pytest.mark.parametrize("acquirer_ends", [True, False])
+def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_its_loss(
+    client, has_looked, acquirer_ends
+):
+    lock, inbox, results = Lock(client, f"surprise {has_looked} {acquirer_ends}", ttl=600), queue.Queue(), queue.Queue()
 
     def work():
         while inbox.get():
@@ -497,15 +571,19 @@ def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_it
 
     def look():
         inbox.put(True)
-        return {results.get(), lock.is_held()}
+        return results.get()
+
+    def acquire():
+        started(lock.acquire).join() if acquirer_ends else lock.acquire(0)
 
     worker = started(work)
-    started(lock.acquire).join()
-    assert not has_looked or look() == {True}
+    acquire()
+    assert not has_looked or look()
     wait_until_idle(worker)
     lock.break_lock()
-    started(lock.acquire).join()
-    assert look() == {not has_looked}
+    acquire()
+    assert look() != has_looked
+    assert lock.is_held() != acquirer_ends  # The main thread may be a job too.
     inbox.put(False)
 
 
@@ -825,7 +903,7 @@ def test_reading_stacks_runs_no_finalizer_and_leaves_the_collector_as_it_was(mon
     monkeypatch.setattr(sys, "_current_frames", lambda: states.append(gc.isenabled()) or {})
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
     gc.enable() if is_enabled else gc.disable()
-    jobs_of([])
+    executor_calls([])
     consumers_among([])
     idle_pool_threads()
     assert states == [is_enabled and sys.version_info >= (3, 12)] * 3

@@ -3,7 +3,7 @@
 A caller without a ticket acts for another, as `threading.Lock` allows, but a job whose ticket was lost must not pass
 for the next holder.  What the program does with the lost ticket decides:
 
-- If it is released, it is forgotten like any other.  Work that outlasts a release is under no ticket.
+- If it is released before the next grant, it is forgotten.  Work that outlasts a release is under no ticket.
 - If its acquirer sees the loss and *replaces* it, the helpers follow.  A job's release still counts for the lost one.
 - Otherwise all who were busy at the next grant keep getting the lost ticket, and not a successor.
 """
@@ -13,15 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Container
 from contextlib import suppress
 from typing import Final
+from weakref import WeakSet
 
 from raftplug.kit.keepalive import Keepalive
 from raftplug_primitives.callers import (
     Owner,
     context_ticket,
-    is_thread,
     lineage_of,
     principal_of,
     running_callers,
@@ -29,7 +28,7 @@ from raftplug_primitives.callers import (
     waiter_of,
 )
 from raftplug_primitives.errors import NotHeld
-from raftplug_primitives.stacks import idle_pool_threads
+from raftplug_primitives.stacks import Census, idle_pool_threads
 from raftplug_primitives.tickets import Ticket, candidates
 from raftplug_primitives.workers import Stragglers
 
@@ -123,13 +122,14 @@ class Acquisitions:
     def _hold(self) -> Ticket | None:
         """The acquisition on which the caller acts."""
         found, caller = self._candidates(), self._caller()
-        hold = found[-1] if found else None
-        is_held = hold is not None and hold.is_held()
-        is_own = hold is not None and hold.principal is caller
-        if hold is not None and not (is_own and is_held):
+        if not found:
+            return None
+        hold = found[-1]
+        is_held = hold.is_held()
+        is_own = hold.principal is caller
+        if not (is_own and is_held):
             hold.workers.add(caller)
-        is_for_principal = hold is not None and hold in self._granted and hold.principal in self._lineage()
-        if not (is_own or is_held or is_for_principal):
+        if not (is_own or is_held or (hold in self._granted and hold.principal in self._lineage())):
             self._advise()
         return hold
 
@@ -219,7 +219,10 @@ class Acquisitions:
         if block in self._granted:
             return block, block
         # It was released inside the block, and perhaps acquired again.
-        return block, self._own([each for each in self._granted.copy() if each not in self._blocks])
+        own = self._own([each for each in self._granted.copy() if each not in self._blocks])
+        if own is None and block in self._abandoned and self._caller() in block.workers:
+            return block, block  # A nested acquisition has revealed its loss.
+        return block, own
 
     def _forget(self, hold: Ticket) -> bool:
         """Stop tracking and renewing a granted ticket.  Returns False if another thread did so first."""
@@ -243,20 +246,19 @@ class Acquisitions:
     def _bar_workers(self, lost: Ticket) -> None:
         """Keep the workers of a lost ticket from its successors, now that the caller releases it."""
         caller = self._caller()
-        is_known = lost.id == context_ticket(self)
         if not lost.workers.is_settled or lost.owner is caller:
             return
-        for successor in (*self._abandoned, *self._granted):
-            if successor.token <= lost.token:
-                continue
-            if is_known:
+        successors = [each for each in (*self._abandoned, *self._granted) if each.token > lost.token]
+        if lost.id == context_ticket(self):
+            for successor in successors:
                 successor.deny(caller)
-                continue
+        elif not lost.workers.is_own_job(caller):
             # The caller may have been the successor's job, so that the lost one's still runs.  That may release the
             # successor in turn, but must not see its token.
-            successor.workers.adopt(lost.workers)
-            for worker in running_callers():
-                if worker is not caller and worker in lost.workers:
+            workers = [each for each in running_callers() if each is not caller and each in lost.workers]
+            for successor in successors:
+                successor.workers.adopt(lost.workers)
+                for worker in workers:
                     successor.hide_from(worker)
 
     def _note_forgotten(self, lost: Ticket) -> None:
@@ -264,29 +266,31 @@ class Acquisitions:
         if lost.principal in self._lineage() and not (self._is_single or lost.may_expire):
             self._has_forgotten_loss = True
 
-    def _note_stragglers(self, replaced: Ticket) -> None:
+    def _note_stragglers(self, replaced: Ticket, census: Census) -> None:
         """Remember who may yet come to release a ticket that the caller has replaced."""
-        lineage = self._lineage()
-        running = [each for each in running_callers() if each not in lineage]
+        threads: list[Owner] = [each for each in threading.enumerate() if each in census.running]
+        threads = [each for each in threads if each not in census.idle]
         if self._kind == "queue":
             # A new thread could consume the next item in place of its own.  An older one may serve all items.
-            running = [each for each in running if not is_thread(each) or replaced.workers.is_new_thread(each)]
+            threads = list(filter(replaced.workers.is_new_thread, threads))
         elif not self._is_exclusive:
-            running = [each for each in running if not is_thread(each)]  # A thread may be another holder's job.
+            threads = []  # Each may be another holder's job.
         for successor in filter(Ticket.is_held, self._granted.copy()):
-            running = [each for each in running if not successor.workers.is_new_thread(each)]
-        self._stragglers.append(Stragglers(replaced.workers, running))
+            threads = [each for each in threads if not successor.workers.is_new_thread(each)]
+        self._stragglers.append(Stragglers(replaced.workers, census, threads))
         del self._stragglers[:-_MOST_LOST]
 
     def _clear_away(self) -> None:
         """Before an acquisition, set aside the tickets that perhaps nobody will release."""
+        running: WeakSet[Owner] | None = None
         for old in (*self._granted, *self._abandoned):
             if old.is_inherited():
                 self._forget(old)
             elif self._is_single:
                 self._forget_if_lost(old)
             elif old in self._granted and old.user() is None and not old.is_held():
-                self._suspect_running(old)
+                running = running or WeakSet(set(running_callers()).difference(self._lineage()))
+                self._suspect(old, running)
                 self._abandon(old)
 
     def _note_grant(self, hold: Ticket) -> None:
@@ -303,41 +307,46 @@ class Acquisitions:
 
     def _supersede(self, successor: Ticket) -> None:
         """Settle who may still work under each lost ticket, now that the caller has acquired again."""
-        caller = self._caller()
+        caller, lineage = self._caller(), self._lineage()
         # An item that was fetched in the background must not take the place of the one that is being worked on.
         acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
-        later: set[Owner | None] = set()
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
         for old in overtaken:
             old.report_loss()  # The grant proves a loss that no renewal has reported yet.
             old.deadline = 0.0
         idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
+        census: Census | None = None
+        later: set[Owner | None] = set()
         for old in tickets:
             user = acquirer if old.user() is caller else old.user()
             if old is not successor and not old.is_held():
-                is_regained = user is acquirer and acquirer in old.workers  # It has been told of the loss.
-                # Nobody can have seen such a loss, so a worker that has used the ticket may wait within its job.
-                mid_job = old.workers.looks if old in overtaken and user is None else ()
-                self._suspect_running(old, mid_job)
-                if is_regained and self._forget_if_lost(old):  # Its helpers follow it.
+                is_overtaken = old in overtaken
+                has_seen_loss = user is acquirer and acquirer in old.workers and not is_overtaken
+                if user is acquirer and is_overtaken:
+                    old.workers.add(acquirer)  # It may have tried the resource within its work under the lost ticket.
+                else:
+                    old.workers.dismiss(acquirer)
+                if not old.workers.is_settled:
+                    census = census or Census(lineage)
+                    self._suspect(old, census.running, is_overtaken=is_overtaken)
+                    old.workers.settle(census, is_overtaken=is_overtaken)
+                old.workers.dismiss(*idle)
+                if has_seen_loss and old in self._granted and self._forget_if_lost(old):  # Its helpers follow it.
                     self._note_forgotten(old)
-                    if old.principal in self._lineage():
-                        self._note_stragglers(old)
+                    if old.principal in lineage:
+                        census = census or Census(lineage)
+                        self._note_stragglers(old, census)
                 elif user is None or user in later:
                     self._abandon(old)
-                old.workers.settle(mid_job)
-                old.workers.dismiss(acquirer, *idle)
             later.add(user)
 
-    def _suspect_running(self, lost: Ticket, mid_job: Container[Owner] = ()) -> None:
-        """Count all who run now as workers of a lost ticket, except those for which the caller acquires."""
-        lineage = self._lineage()
-        is_claimed = lost.is_orphan() and lost.user() not in (None, *lineage)  # Then its job has shown itself.
+    def _suspect(self, lost: Ticket, running: WeakSet[Owner], *, is_overtaken: bool = False) -> None:
+        """Count all who run beside the caller as workers of a lost ticket, unless its job has shown itself."""
+        is_claimed = lost.is_orphan() and lost.user() not in (None, *self._lineage())
         if not lost.workers.is_settled and not is_claimed:
-            lost.workers.add(*[each for each in running_callers() if each not in lineage])
-            # The main thread watches the resource for the program, and releases it.
-            if threading.main_thread() not in mid_job:
+            lost.workers.suspect(running)
+            if not is_overtaken:  # The main thread watches the resource for the program, and releases it.
                 lost.workers.dismiss(threading.main_thread())
 
     def _abandon(self, lost: Ticket) -> None:

@@ -8,10 +8,12 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from raftplug_primitives.callers import Owner, is_thread, suspended_frames
+from raftplug_primitives.callers import Owner, is_thread, running_callers, suspended_frames
 
 Stack = list[FrameType]  # The function with which the worker was started comes first.
 Place = list[tuple[CodeType, int]]  # Functions and lines.  Frames would keep variables alive.
@@ -95,15 +97,13 @@ def _stacks_of(workers: Iterable[Owner]) -> dict[Owner, Stack]:
 
 
 @_collector_paused()
-def jobs_of(workers: Iterable[Owner]) -> dict[Owner, object]:
-    """As `own_job`, for other threads and tasks.  The thread of an executor has none between two calls."""
-    jobs: dict[Owner, object] = {}
-    for worker, stack in _stacks_of(workers).items():
-        if not stack or _function_of(stack[0]) != _EXECUTOR_LOOP:
-            jobs[worker] = worker
-        elif (call := _executor_call(stack)) and (job := call.f_locals.get("self")):
-            jobs[worker] = job
-    return jobs
+def executor_calls(threads: Iterable[Owner]) -> dict[Owner, object]:
+    """As `own_job`, for those of the other threads that run a call in an executor."""
+    calls: dict[Owner, object] = {}
+    for thread, stack in _stacks_of(threads).items():
+        if (frame := _executor_call(stack)) and (call := frame.f_locals.get("self")):
+            calls[thread] = call
+    return calls
 
 
 @_collector_paused()
@@ -132,12 +132,36 @@ def consumers_among(workers: Iterable[Owner], *, in_executors: bool = False) -> 
 def _waits_at_queue(stack: Stack) -> bool:
     if len(stack) > 1:
         return _function_of(stack[1]) in _QUEUE_WAITS
-    return bool(stack) and _calls_get(stack[0])
+    return bool(stack) and _calls_get(stack[0].f_code, stack[0].f_lasti)
 
 
-def _calls_get(frame: FrameType) -> bool:
+@lru_cache(maxsize=256)
+def _calls_get(code: CodeType, offset: int) -> bool:
     """Whether a frame stands in a call of `get()`.  That of a `SimpleQueue` is written in C, and so has no frame."""
-    done = [each for each in dis.get_instructions(frame.f_code) if each.offset <= frame.f_lasti]
+    done = [each for each in dis.get_instructions(code) if each.offset <= offset]
     operands = [each for each in done if each.opname not in ("PRECALL", "CALL")]
     is_get = bool(operands) and operands[-1].opname in ("LOAD_METHOD", "LOAD_ATTR") and operands[-1].argval == "get"
     return is_get and done[-1] is not operands[-1]
+
+
+class Census:
+    """What the other threads and tasks do at one moment.  All tickets that were lost until then share it.
+
+    Attributes:
+        running: the threads, and the tasks of the caller's event loop.
+        idle: the threads of pools that wait for a job.
+        consumers: those that wait at a queue for their next job.
+        pooled_consumers: the threads of executors whose call does so.
+        calls: the call that each thread of an executor runs.
+        last_calls: those of the calls behind which no other is queued.
+    """
+
+    def __init__(self, excluded: list[Owner]) -> None:
+        running = [each for each in running_callers() if each not in excluded]
+        calls = executor_calls(filter(is_thread, running))
+        self.running = WeakSet(running)
+        self.idle = WeakSet(idle_pool_threads())
+        self.consumers = WeakSet(consumers_among(running))
+        self.pooled_consumers = WeakSet(consumers_among(calls, in_executors=True))
+        self.calls = WeakKeyDictionary({thread: ref(call) for thread, call in calls.items()})
+        self.last_calls = WeakKeyDictionary({thread: self.calls[thread] for thread in without_backlog(list(calls))})

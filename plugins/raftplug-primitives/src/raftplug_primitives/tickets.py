@@ -30,7 +30,7 @@ class Ticket(Hold):
         may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
-        refused: None, or those who failed to acquire the same object while this ticket existed.
+        refused: None, or those who must not see it, such as callers that failed to acquire while it existed.
         heirs: those to whom it passes when the owner ends, the nearest first.
         rivals: None, or those who lost a ticket of the same object while this one existed.  It is never theirs.
         workers: those who may work under it.  Its user is among them once it has been told of the loss.
@@ -84,7 +84,7 @@ class Ticket(Hold):
         self.rivals.add(rival)
 
     def hide_from(self, caller: Owner) -> None:
-        """Note that a caller has failed to acquire, so that it does not take this ticket for its own."""
+        """Keep a caller from taking this ticket for its own.  It may still release it."""
         if self.refused is None:
             self.refused = WeakSet()
         self.refused.add(caller)

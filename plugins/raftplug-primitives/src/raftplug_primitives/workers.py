@@ -11,8 +11,8 @@ import threading
 from collections.abc import Container, Sequence
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
-from raftplug_primitives.callers import Owner, is_thread, running_callers
-from raftplug_primitives.stacks import Place, consumers_among, is_in_pool, jobs_of, own_job, own_place, without_backlog
+from raftplug_primitives.callers import Owner, is_thread
+from raftplug_primitives.stacks import Census, Place, is_in_pool, own_job, own_place
 
 
 class Looks:
@@ -32,6 +32,11 @@ class Looks:
             self._first[caller] = own_place()
         if shows_loss and caller not in self._loss:
             self._loss[caller] = own_place()
+
+    def so_far(self) -> WeakSet[Owner]:
+        """Those who have looked until now."""
+        workers = [each() for each in self._first.keyrefs()]
+        return WeakSet([each for each in workers if each is not None])
 
     def share(self) -> None:
         """Let the rounds that have seen the loss count for idle workers too: any of them may take the next job."""
@@ -53,31 +58,51 @@ class Workers:
     Attributes:
         id: the ticket's, which a dedicated task finds in its context.
         looks: those of the workers.
-        is_settled: whether the object has acquired again since the loss.  Nobody becomes a worker after that.
         adopted: the ids of earlier tickets that a job of this one may have released in its place.
     """
 
     def __init__(self, id: int) -> None:
         self.id = id
         self.looks = Looks()
-        self.is_settled = False
         self.adopted: set[int] = set()
-        self._members: WeakSet[Owner] = WeakSet()
         self._older_threads: Sequence[ReferenceType[object]] = ()
-        self._consumers: WeakSet[Owner] = WeakSet()  # They waited at a queue at the next grant.
-        self._last_calls: WeakKeyDictionary[Owner, ReferenceType[object]] = WeakKeyDictionary()  # In executors.
+        self._members: WeakKeyDictionary[Owner, bool] = WeakKeyDictionary()  # False: it was dismissed.
+        self._suspects: list[WeakSet[Owner]] = []  # Those who ran when the object acquired again.
+        self._census: Census | None = None  # Of the first grant after the loss.
+        self._users: Container[Owner] = ()  # Those who had looked by then.
+        self._mid_job: Container[Owner] = ()  # Those for which a wait at a queue may be part of the job.
 
     def __contains__(self, caller: Owner) -> bool:
-        return caller in self._members
+        is_member = self._members.get(caller)
+        if is_member is None:
+            is_member = bool([each for each in self._suspects if caller in each])
+        if not is_member:
+            return False
+        # A dedicated consumer may wait for the next part of its job.  If it is a task, its context still binds it.
+        return not self._is_consumer(caller) or self.is_new_thread(caller)
 
-    def add(self, *callers: Owner) -> None:
-        """Note threads or tasks that may work under the ticket."""
+    @property
+    def is_settled(self) -> bool:
+        """Whether the object has acquired again since the loss.  Nobody becomes a worker after that."""
+        return self._census is not None
+
+    def _is_consumer(self, caller: Owner) -> bool:
+        return self._census is not None and caller in self._census.consumers and caller not in self._mid_job
+
+    def add(self, caller: Owner) -> None:
+        """Note a thread or task that may work under the ticket."""
         if not self.is_settled:
-            self._members.update(callers)
+            self._members[caller] = True
+
+    def suspect(self, running: WeakSet[Owner]) -> None:
+        """Note many at once.  The set is not copied, because thousands of tasks may have lost hundreds of slots."""
+        self._suspects.append(running)
 
     def dismiss(self, *callers: Owner) -> None:
         """Let threads or tasks act on later tickets."""
-        self._members.difference_update(callers)
+        for caller in callers:
+            if caller in self:
+                self._members[caller] = False
 
     def note_grant(self) -> None:
         """Remember the standing threads: unlike a task, a thread inherits nothing from its creator."""
@@ -92,33 +117,38 @@ class Workers:
         self.adopted |= {earlier.id, *earlier.adopted}
         self._older_threads = earlier._older_threads
 
-    def settle(self, mid_job: Container[Owner]) -> None:
-        """At the first grant after the loss, dismiss those who wait for their next job."""
-        if self.is_settled:
-            return
-        self.is_settled = True
+    def settle(self, census: Census, *, is_overtaken: bool) -> None:
+        """At the first grant after the loss, note who is at work.
+
+        Args:
+            census: what everyone does now.
+            is_overtaken: whether only this grant has revealed the loss, so that no job can have stopped for it.
+        """
         self.looks.share()
-        running = [each for each in running_callers() if each in self and each not in mid_job]
-        for thread, call in jobs_of(without_backlog(running)).items():
-            self._last_calls[thread] = ref(call)
-        for consumer in consumers_among(running):
-            self._consumers.add(consumer)
-            # A dedicated one may wait for the next part of its job.  If it is a task, its context still binds it.
-            if not self.is_new_thread(consumer):
-                self.dismiss(consumer)
+        self._users = self.looks.so_far()
+        self._mid_job = self._users if is_overtaken else ()
+        self._census = census
 
     def dismiss_after_last_call(self, caller: Owner) -> None:
         """Dismiss the thread of an executor once it runs a call that was submitted after the next grant."""
-        last = self._last_calls.get(caller)
-        if last is not None and caller in self and last() is not own_job(caller):
+        last = None if self._census is None else self._census.last_calls.get(caller)
+        if last is not None and caller in self and caller not in self._mid_job and last() is not own_job(caller):
             self.dismiss(caller)
+
+    def is_own_job(self, caller: Owner) -> bool:
+        """Whether the caller has been at work since before the next grant, and so is no job of a successor."""
+        if self._census is None or caller not in self or caller in self._census.consumers:
+            return False
+        if call := self._census.calls.get(caller):
+            return call() is own_job(caller)
+        return caller in self._users or (self.is_new_thread(caller) and not is_in_pool(caller))
 
     def has_moved_on(self, caller: Owner, started_under: int) -> bool:
         """Whether a look shows that the caller's work under the lost ticket is over."""
         if not self.is_settled or not (caller in self or started_under == self.id):
             return False
         if started_under in (self.id, *self.adopted) or self.is_new_thread(caller):
-            return caller in self._consumers and self.looks.begins_round(caller)
+            return self._is_consumer(caller) and self.looks.begins_round(caller)
         # A loop in a pool is part of one job: the pool's threads are dismissed when they are idle.
         return (self.looks.begins_round(caller) or self.looks.takes_over(caller)) and not is_in_pool(caller)
 
@@ -129,28 +159,32 @@ class Stragglers:
     One that waits at a queue, or goes on polling, is a helper that has followed the acquirer to the next ticket.
     """
 
-    def __init__(self, workers: Workers, running: list[Owner]) -> None:
+    def __init__(self, workers: Workers, census: Census, threads: list[Owner]) -> None:
         self._id = workers.id
         self._looks = workers.looks
-        self._helpers = WeakSet(consumers_among(running, in_executors=True))
+        self._census = census
+        self._pollers: WeakSet[Owner] = WeakSet()
         self._jobs: WeakKeyDictionary[Owner, ReferenceType[object]] = WeakKeyDictionary()
-        for worker, job in jobs_of(running).items():
-            is_standing_thread = job is worker and is_thread(worker) and not workers.is_new_thread(worker)
-            if not is_standing_thread:
-                self._jobs[worker] = ref(job)
+        for thread in threads:
+            if thread in census.calls:
+                self._jobs[thread] = census.calls[thread]
+            elif workers.is_new_thread(thread):
+                self._jobs[thread] = ref(thread)
 
     def have_finished(self) -> bool:
-        """Whether none of the jobs exists any more."""
-        return not [job for job in self._jobs.values() if job() is not None]
+        """Whether none of the jobs exists any more.  Any task may be one: only its own context tells."""
+        jobs = [job for job in self._jobs.values() if job() is not None]
+        return not jobs and all(map(is_thread, self._census.running))
 
     def includes(self, lineage: list[Owner], started_under: int) -> bool:
         """Whether the caller runs one of the jobs, or a part of one."""
-        if [each for each in lineage if each in self._helpers]:
-            return False
+        for each in lineage:
+            if each in self._pollers or each in self._census.consumers or each in self._census.pooled_consumers:
+                return False
         if started_under == self._id:
             return True
         caller = lineage[0]
-        job = self._jobs[caller]() if is_thread(caller) and caller in self._jobs else None
+        job = self._jobs[caller]() if caller in self._jobs else None
         return job is not None and job is own_job(caller)
 
     def has_looked(self, lineage: list[Owner]) -> bool:
@@ -161,5 +195,5 @@ class Stragglers:
         """Note a look at a successor.  To ask for the token is to use the ticket, even without an earlier look."""
         if (is_for_token or caller in self._looks) and self.includes([caller], started_under):
             if self._looks.begins_round(caller):
-                self._helpers.add(caller)
+                self._pollers.add(caller)
             self._looks.note(caller, shows_loss=not is_for_token)
