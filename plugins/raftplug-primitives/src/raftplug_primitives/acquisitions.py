@@ -73,7 +73,7 @@ class Acquisitions:
     def _note_worker(self) -> None:
         """If the caller may work under a lost ticket, let the tasks that it starts find it in their lineage."""
         caller = self._caller()
-        if [each for each in self._abandoned + self._granted if caller in each.workers and not each.is_held()]:
+        if [each for each in self._abandoned + self._granted if not each.is_held() and caller in each.workers]:
             lineage_of(caller, self)
 
     def _own(self, tickets: list[Ticket]) -> Ticket | None:
@@ -315,7 +315,9 @@ class Acquisitions:
         for old in overtaken:
             old.report_loss()  # The grant proves a loss that no renewal has reported yet.
             old.deadline = 0.0
-        idle = [] if all(map(Ticket.is_held, tickets)) else idle_pool_threads()
+        if all(map(Ticket.is_held, tickets)):
+            return
+        idle = idle_pool_threads()
         census: Census | None = None
         later: set[Owner | None] = set()
         for old in tickets:

@@ -44,7 +44,7 @@ def process_identity() -> str:
 
 def is_thread(owner: Owner) -> TypeIs[threading.Thread]:
     """Whether it is a thread, and not a task."""
-    return not asyncio.isfuture(owner)  # gevent replaces the class Thread, so `isinstance` would miss its greenlets.
+    return hasattr(owner, "is_alive")  # gevent replaces the class Thread, so `isinstance` would miss its greenlets.
 
 
 def has_ended(owner: Owner) -> bool:

@@ -124,7 +124,7 @@ def candidates(
             return [each for each in own if each.owner is caller] or own
         if started_under is not None:
             return [started_under]
-        if lost := [each for each in (*abandoned, *tickets) if caller in each.workers and not each.is_held()]:
+        if lost := [each for each in (*abandoned, *tickets) if not each.is_held() and caller in each.workers]:
             return [min(lost, key=lambda each: each.token)]  # A token that is too low does no harm.
         tickets = [each for each in tickets if caller not in (each.rivals or ())]
         if lent := [each for each in tickets if caller in each.heirs and each.is_orphan()]:
