@@ -48,7 +48,8 @@ def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the
         if notice == "extend":
             with pytest.raises(LockLost):
                 lock.extend()
-        await (lost or asyncio.sleep(1))
+        else:
+            await (lost or asyncio.sleep(1))
         if notice in ("is_held", "release"):
             assert not getattr(lock, notice)()
         lock.acquire()

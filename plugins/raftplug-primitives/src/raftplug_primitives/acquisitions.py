@@ -313,8 +313,7 @@ class Acquisitions:
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
         for old in overtaken:
-            old.report_loss()  # The grant proves a loss that no renewal has reported yet.
-            old.deadline = 0.0
+            old.note_loss()
         if all(map(Ticket.is_held, tickets)):
             return
         idle = idle_pool_threads()

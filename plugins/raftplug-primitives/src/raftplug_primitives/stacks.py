@@ -125,8 +125,13 @@ def consumers_among(workers: Iterable[Owner], *, in_executors: bool = False) -> 
     """Those whose outermost function waits at a queue.  A deeper wait may be part of a job."""
     stacks = _stacks_of(workers)
     if in_executors:
-        stacks = {worker: stack[2:] if _executor_call(stack) else stack for worker, stack in stacks.items()}
+        stacks = {worker: _above_executor(stack) for worker, stack in stacks.items()}
     return [worker for worker, stack in stacks.items() if _waits_at_queue(stack)]
+
+
+def _above_executor(stack: Stack) -> Stack:
+    """The frames of a submitted call.  The number of those below it depends on Python's version."""
+    return [frame for frame in stack if _function_of(frame) not in (_EXECUTOR_LOOP, _EXECUTOR_CALL)]
 
 
 def _waits_at_queue(stack: Stack) -> bool:
