@@ -48,8 +48,7 @@ def test_helpers_follow_an_acquirer_that_knows_of_its_loss_and_otherwise_get_the
         if notice == "extend":
             with pytest.raises(LockLost):
                 lock.extend()
-        else:
-            await (lost or asyncio.sleep(1))
+        await (lost or asyncio.sleep(1))
         if notice in ("is_held", "release"):
             assert not getattr(lock, notice)()
         lock.acquire()
@@ -504,7 +503,10 @@ def test_a_holder_keeps_its_lost_lock_after_a_nested_try_has_revealed_the_loss(v
     def work():
         token = lock.token
         lock.break_lock()
-        assert lock.acquire(0) and lock.release()
+        with pytest.raises(LockLost):
+            lock.extend()
+        for _ in range(2):
+            assert lock.acquire(0) and lock.release()
         virtual.spawn(lock.acquire).result()
         assert lock.token == token
 
@@ -546,11 +548,81 @@ def test_helpers_get_the_next_lock_once_a_job_of_the_lost_one_has_released_that(
         lock.break_lock()
         lock.acquire(0)
         assert not await job.do(lambda: result_of(lock.release()))
-        assert await helper.do(is_held) == (job_is != "unknown")  # Otherwise the helper may be the real job.
+        assert await helper.do(is_held) == (job_is == "started for it")  # Otherwise the helper may be the real job.
         await job.end()
         await helper.end()
 
     virtual.run(run())
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_a_late_release_in_an_executor_frees_the_helpers_only_if_its_call_ran_at_the_next_grant(client, is_queued):
+    lock, gate, later = Lock(client, f"late call {is_queued}"), Gate(), Gate()
+    with ThreadPoolExecutor(2) as pool:
+        lock.acquire()
+        helper = pool.submit(lambda: later() or lock.is_held())
+        job = pool.submit(lambda: gate() or is_queued or lock.release())
+        job = pool.submit(lock.release) if is_queued else job
+        later.reached()
+        gate.reached()
+        lock.break_lock()
+        lock.acquire(0)
+        gate.open()
+        assert not job.result()
+        later.open()
+        assert helper.result() != is_queued
+
+
+@pytest.mark.parametrize("runs_in", ["thread", "executor"])
+@pytest.mark.parametrize("kind", [queue.Queue, Inbox])
+def test_a_worker_that_waits_at_its_queue_when_a_lock_is_replaced_releases_the_next_one(client, runs_in, kind):
+    lock, inbox, results = Lock(client, f"follower {runs_in} {kind}", ttl=1), kind(), queue.Queue()
+
+    def work():
+        results.put(lock.token and inbox.get() and lock.release())
+
+    with ThreadPoolExecutor(1) as pool:
+        lock.acquire()
+        (started if runs_in == "thread" else pool.submit)(work)
+        wait_until(lambda: inbox.not_empty._waiters, "the worker waits")
+        lock.break_lock()
+        lock.lost.result(60)
+        lock.acquire()
+        inbox.put(True)
+        assert results.get() == (kind is queue.Queue)
+
+
+@pytest.mark.parametrize("case", ["released", "regained", "regained at once", "regained and released"])
+def test_a_block_ends_quietly_if_it_has_released_or_regained_its_lost_lock(virtual, case):
+    with Lock(virtual.client, "mended", ttl=1) as lock:
+        lock.break_lock()
+        if case != "regained at once":
+            virtual.sleep(1)
+        if "regained" in case:
+            lock.acquire(0)
+        if "released" in case:
+            lock.release()
+    assert not lock.locked()
+
+
+def test_the_task_of_a_replaced_lock_is_remembered_beyond_the_next_grant(virtual):
+    lock = AsyncLock(virtual.client, "slow task", ttl=1)
+
+    async def job():
+        assert lock.token
+        await asyncio.sleep(10)
+        return await lock.release()
+
+    async def run():
+        await lock.acquire()
+        running = asyncio.create_task(job())
+        for _ in range(2):
+            await lock.break_lock()
+            await lock.lost
+            await lock.acquire()
+        return await running
+
+    assert not virtual.run(run())
 
 
 def test_locks_can_be_imported_at_the_exit():

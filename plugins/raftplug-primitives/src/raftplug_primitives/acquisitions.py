@@ -313,7 +313,8 @@ class Acquisitions:
         tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
         for old in overtaken:
-            old.note_loss()
+            old.report_loss()  # The grant proves a loss that no renewal has reported yet.
+            old.deadline = 0.0
         if all(map(Ticket.is_held, tickets)):
             return
         idle = idle_pool_threads()
@@ -324,9 +325,10 @@ class Acquisitions:
             if old is not successor and not old.is_held():
                 is_overtaken = old in overtaken
                 has_seen_loss = user is acquirer and acquirer in old.workers and not is_overtaken
-                if user is acquirer and is_overtaken:
+                is_own = acquirer in (user, old.principal)
+                if is_own and is_overtaken:
                     old.workers.add(acquirer)  # It may have tried the resource within its work under the lost ticket.
-                else:
+                elif not is_own or old in self._granted:
                     old.workers.dismiss(acquirer)
                 if not old.workers.is_settled:
                     census = census or Census(lineage)

@@ -257,7 +257,6 @@ class Contender(Acquisitions):
         self._keepalive.shorten(hold, ttl, sent)
         is_there = yield self._client.propose_async({"op": "extend", "ticket": hold.id, "ttl": ttl}, hold.ttl)
         if not is_there or not hold.is_held():
-            hold.note_loss()
             hold.workers.add(self._caller())  # It is told of the loss.
             raise set_executed(LockLost(self.name, hold.token), bool(is_there))
         self._keepalive.extend(hold, ttl, sent)

@@ -54,12 +54,6 @@ class Ticket(Hold):
         if not (self.may_expire and self._clock() >= self.deadline):
             super().report_loss()
 
-    def note_loss(self) -> None:
-        """End the lease here, if a reply proves a loss that no renewal has reported yet."""
-        if self.is_held():
-            self.report_loss()
-            self.deadline = 0.0
-
     def user(self) -> Owner | None:
         """The running thread or task that has the ticket now, if that is known."""
         for each in (self.owner, *self.heirs):

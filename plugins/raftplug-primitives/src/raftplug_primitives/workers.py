@@ -69,7 +69,6 @@ class Workers:
         self._members: WeakKeyDictionary[Owner, bool] = WeakKeyDictionary()  # False: it was dismissed.
         self._suspects: list[WeakSet[Owner]] = []  # Those who ran when the object acquired again.
         self._census: Census | None = None  # Of the first grant after the loss.
-        self._users: Container[Owner] = ()  # Those who had looked by then.
         self._mid_job: Container[Owner] = ()  # Those for which a wait at a queue may be part of the job.
 
     def __contains__(self, caller: Owner) -> bool:
@@ -125,8 +124,7 @@ class Workers:
             is_overtaken: whether only this grant has revealed the loss, so that no job can have stopped for it.
         """
         self.looks.share()
-        self._users = self.looks.so_far()
-        self._mid_job = self._users if is_overtaken else ()
+        self._mid_job = self.looks.so_far() if is_overtaken else ()
         self._census = census
 
     def dismiss_after_last_call(self, caller: Owner) -> None:
@@ -141,7 +139,7 @@ class Workers:
             return False
         if call := self._census.calls.get(caller):
             return call() is own_job(caller)
-        return caller in self._users or (self.is_new_thread(caller) and not is_in_pool(caller))
+        return self.is_new_thread(caller) and not is_in_pool(caller)
 
     def has_moved_on(self, caller: Owner, started_under: int) -> bool:
         """Whether a look shows that the caller's work under the lost ticket is over."""
