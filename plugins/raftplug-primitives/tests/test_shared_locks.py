@@ -625,6 +625,43 @@ def test_the_task_of_a_replaced_lock_is_remembered_beyond_the_next_grant(virtual
     assert not virtual.run(run())
 
 
+def test_replaced_locks_with_unfinished_jobs_are_bounded(virtual, monkeypatch):
+    monkeypatch.setattr("raftplug_primitives.acquisitions._MOST_LOST", 2)
+    lock, jobs = Lock(virtual.client, "bounded", ttl=1), []
+    for _ in range(5):
+        lock.acquire()
+        jobs.append(virtual.spawn(virtual.sleep, 10))
+        lock.break_lock()
+        lock.lost.result()
+    assert len(lock._stragglers) == 2
+    jobs[-1].result()
+
+
+def test_a_standing_job_is_not_freed_by_a_monitor_that_has_seen_the_loss_elsewhere(virtual):
+    lock = Lock(virtual.client, "elsewhere", ttl=1)
+    job = virtual.spawn(lambda: virtual.sleep(5) or lock.is_held())
+    monitor = virtual.spawn(lambda: virtual.sleep(2) or lock.is_held() or virtual.sleep(5))
+    lock.acquire()
+    lock.break_lock()
+    virtual.sleep(3)
+    lock.acquire()
+    assert not job.result()
+    assert not monitor.result()
+
+
+def test_a_task_keeps_its_lost_lock_through_nested_tries(virtual):
+    lock = AsyncLock(virtual.client, "nested task")
+
+    async def run():
+        async with lock:
+            await lock.break_lock()
+            for _ in range(2):
+                assert await lock.acquire(0) and await lock.release()
+
+    with pytest.raises(LockLost):
+        virtual.run(run())
+
+
 def test_locks_can_be_imported_at_the_exit():
     program = "import atexit, threading; atexit.register(exec, 'from raftplug_primitives import Lock; print(1)', {})"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
