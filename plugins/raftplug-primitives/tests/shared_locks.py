@@ -207,6 +207,7 @@ class Search:
 
     async def orderly_terms(self):
         helpers = [self.actor()]
+        state = self.random.getstate()
 
         async def begin():
             assert await self.call(self.lock.acquire, 0)
@@ -224,6 +225,7 @@ class Search:
             assert await releaser.do(lambda: self.call(self.lock.release)) != is_lost, "a helper cannot release"
         for helper in helpers:
             await self.end(helper)
+        self.random.setstate(state)  # The seeds that tests name keep their steps, whatever this phase draws.
         self.has_shielded_acquire = False
 
     async def periodic_job(self):

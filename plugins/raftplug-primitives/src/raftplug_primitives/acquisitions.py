@@ -6,6 +6,8 @@ for the next holder.  What the program does with the lost ticket decides:
 - If it is released before the next grant, it is forgotten.  Work that outlasts a release is under no ticket.
 - If its acquirer sees the loss and *replaces* it, the helpers follow.  A job's release still counts for the lost one.
 - Otherwise all who were busy at the next grant keep getting the lost ticket, and not a successor.
+
+A ticket is *overtaken* if the next grant reveals its loss before a renewal does.
 """
 
 from __future__ import annotations
@@ -129,7 +131,10 @@ class Acquisitions:
         is_own = hold.principal is caller
         if not (is_own and is_held):
             hold.workers.add(caller)
-        if not (is_own or is_held or (hold in self._granted and hold.principal in self._lineage())):
+        if is_own or is_held:
+            return hold
+        is_for_principal = hold in self._granted and hold.principal in self._lineage()
+        if not is_for_principal:
             self._advise()
         return hold
 
@@ -266,10 +271,10 @@ class Acquisitions:
         if lost.principal in self._lineage() and not (self._is_single or lost.may_expire):
             self._has_forgotten_loss = True
 
-    def _note_stragglers(self, replaced: Ticket, census: Census) -> None:
+    def _note_stragglers(self, replaced: Ticket, census: Census, idle: list[Owner]) -> None:
         """Remember who may yet come to release a ticket that the caller has replaced."""
         threads: list[Owner] = [each for each in threading.enumerate() if each in census.running]
-        threads = [each for each in threads if each not in census.idle]
+        threads = [each for each in threads if each not in idle]
         if self._kind == "queue":
             # A new thread could consume the next item in place of its own.  An older one may serve all items.
             threads = list(filter(replaced.workers.is_new_thread, threads))
@@ -328,7 +333,7 @@ class Acquisitions:
                 is_own = acquirer in (user, old.principal)
                 if is_own and is_overtaken:
                     old.workers.add(acquirer)  # It may have tried the resource within its work under the lost ticket.
-                elif not is_own or old in self._granted:
+                elif not is_own or old in self._granted:  # Further tries leave it with its abandoned ticket.
                     old.workers.dismiss(acquirer)
                 if not old.workers.is_settled:
                     census = census or Census(lineage)
@@ -339,7 +344,7 @@ class Acquisitions:
                     self._note_forgotten(old)
                     if old.principal in lineage:
                         census = census or Census(lineage)
-                        self._note_stragglers(old, census)
+                        self._note_stragglers(old, census, idle)
                 elif user is None or user in later:
                     self._abandon(old)
             later.add(user)

@@ -154,7 +154,6 @@ class Census:
 
     Attributes:
         running: the threads, and the tasks of the caller's event loop.
-        idle: the threads of pools that wait for a job.
         consumers: those that wait at a queue for their next job.
         pooled_consumers: the threads of executors whose call does so.
         calls: the call that each thread of an executor runs.
@@ -165,7 +164,6 @@ class Census:
         running = [each for each in running_callers() if each not in excluded]
         calls = executor_calls(filter(is_thread, running))
         self.running = WeakSet(running)
-        self.idle = WeakSet(idle_pool_threads())
         self.consumers = WeakSet(consumers_among(running))
         self.pooled_consumers = WeakSet(consumers_among(calls, in_executors=True))
         self.calls = WeakKeyDictionary({thread: ref(call) for thread, call in calls.items()})
