@@ -8,6 +8,7 @@ A job with a thread or task of its own must also find the lock that it holds.  A
 losses, and a *monitor* that polls the lock must find it again.
 
 Each seed begins with *orderly terms*, each released before the next: there anyone acts for the holder, as in threading.
+It ends with *late steps*, which the job of an overtaken lock runs in new threads or tasks.
 """
 
 import argparse
@@ -242,6 +243,24 @@ class Search:
             # While a running heir has not released a lost lock, that is the one which other callers get.
             assert await self.monitor.do(self.poll) or self.has_heir, "a monitor does not find the lock again"
 
+    async def late_steps(self):
+        async def begin():
+            await self.call(self.lock.break_lock)
+            assert await self.call(self.lock.acquire, 0)
+            return self.actor(), self.lock.token
+
+        async def start_step():
+            return self.actor()
+
+        request = self.dispatcher.do if self.dispatcher else self.by_a_new_actor
+        (stale, old), (job, token) = [await request(begin) for _ in range(2)]
+        for _ in range(2):
+            await asyncio.sleep(self.random.uniform(TTL / 2, TTL))
+            step = await stale.do(start_step)
+            is_held, seen = await step.do(self.seen)
+            assert not is_held and seen <= old, f"a step of job {old} has got the token {seen}"
+            assert await job.do(self.seen) == (True, token), f"job {token} does not find its lock"
+
     async def run(self):
         try:
             if self.has_heir:
@@ -256,6 +275,7 @@ class Search:
             if not self.pool or (self.dispatcher and not self.has_shielded_acquire):
                 assert not await self.holders(), "the lock stays held after its last job"
             await self.periodic_job()
+            await self.late_steps()
         except AssertionError as error:
             error.add_note(f"{self.lock}, pool of {len(self.pool)}, dispatcher {bool(self.dispatcher)}: {self.trace}")
             raise

@@ -697,6 +697,107 @@ def test_workers_that_have_used_a_lock_keep_it_if_only_the_next_grant_reveals_it
     inbox.put(False)
 
 
+def overtake(lock, acquirer_ends):
+    """Acquire twice, so that the second grant reveals the loss of the first.  Return what ends the grace period."""
+    for _ in range(2):
+        lock.break_lock()
+        started(lock.acquire).join() if acquirer_ends else lock.acquire(0)
+    return lock._abandoned[0].latecomers._take_census  # As its timer would, but when the test is ready.
+
+
+@pytest.mark.parametrize("runs_in", ["thread", "executor", "pool", "consumer"])
+@pytest.mark.parametrize("begins", ["at once", "late", "late, after other work"])
+@pytest.mark.parametrize("acquirer_ends", [True, False])
+def test_work_that_begins_long_after_a_lock_was_overtaken_may_be_part_of_its_job(
+    client, caplog, runs_in, begins, acquirer_ends
+):
+    lock, gate = Lock(client, f"{runs_in} {begins} {acquirer_ends}", ttl=3600), Gate()
+    jobs, results = queue.Queue(), queue.Queue()
+
+    def consume():
+        while job := jobs.get():
+            job()
+
+    def work():
+        gate()
+        results.put({lock.is_held(), lock.token == lock.holders()[0].token, lock.release()})
+
+    with ThreadPoolExecutor(1) as executor, ThreadPool(1) as pool:
+        threads = {executor.submit(threading.current_thread).result(), pool.apply(threading.current_thread)}
+        wait_until(lambda: threads <= set(idle_pool_threads()), "the pools are idle")
+        wait_until_idle(started(consume))
+        submit = {"thread": started, "executor": executor.submit, "pool": pool.apply_async}.get(runs_in, jobs.put)
+        end_grace = overtake(lock, acquirer_ends)
+        if begins == "late":
+            end_grace()
+        else:
+            submit(work) if begins == "at once" else executor.submit(gate)
+            gate.reached()
+            end_grace()
+            gate.open()
+        if begins != "at once":
+            submit(work)
+            gate()
+        assert results.get() == {begins == "at once"}
+    jobs.put(None)
+    assert ("may still work" in caplog.text) == (begins != "at once")
+
+
+@pytest.mark.parametrize("case", ["at once", "late", "new task", "task of the holder", "loop has closed"])
+def test_a_task_that_begins_work_long_after_a_lock_was_overtaken_needs_to_descend_from_the_holder(virtual, case):
+    lock, jobs = AsyncLock(virtual.client, "late task", ttl=3), asyncio.Queue()
+
+    async def is_held():
+        await asyncio.sleep(2)
+        return lock.is_held()
+
+    async def consume():
+        await jobs.get()
+        return await is_held()
+
+    async def request():
+        await lock.break_lock()
+        await lock.acquire()
+        return contextvars.copy_context()
+
+    async def run():
+        worker = asyncio.create_task(consume())
+        contexts = [await asyncio.create_task(request()) for _ in range(2)]
+        await asyncio.sleep(2 * (case != "at once"))
+        if "task" in case:
+            return await asyncio.create_task(is_held(), context=contexts[1] if "holder" in case else None)
+        jobs.put_nowait(None)
+        return await worker
+
+    if case == "loop has closed":
+        for _ in range(2):
+            virtual.run(request())
+        virtual.sleep(2)
+    assert virtual.run(is_held() if "closed" in case else run()) == (case in ("at once", "task of the holder"))
+
+
+@pytest.mark.parametrize("acquirer_ends", [True, False])
+def test_an_overtaken_lock_that_nobody_releases_keeps_new_threads_out_only_until_it_is_set_aside(
+    virtual, acquirer_ends
+):
+    lock = Lock(virtual.client, "set aside", ttl=1)
+
+    def acquire():
+        return virtual.spawn(lock.acquire, 0).result() if acquirer_ends else lock.acquire(0)
+
+    for _ in range(2):
+        lock.break_lock()
+        assert acquire()
+    virtual.sleep(1)
+    assert not virtual.spawn(lock.is_held).result()
+    assert not acquire()
+    assert virtual.spawn(lock.is_held).result() == acquirer_ends
+    lock.break_lock()
+    virtual.sleep(1)
+    assert acquire()
+    assert virtual.spawn(lock.release).result()
+
+
 @pytest.mark.parametrize("is_released", [True, False])
 def test_a_lost_item_does_not_keep_an_older_loop_in_a_pool_from_the_next_one(client, is_released):
     items, gate = LockingQueue(client, f"older {is_released}", ttl=1, renew=False), Gate()
@@ -929,9 +1030,13 @@ def test_a_task_works_under_each_lock_that_was_held_at_its_start(virtual):
     virtual.run(run())
 
 
-def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, request):
+@pytest.mark.parametrize("losses", [0, 3])
+def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, request, losses):
+    other, gate = Lock(client, f"beside {losses}", ttl=3600), Gate()
+
     def job(_):
         with Lock(client, "arguments"):
+            gate()
             raise ValueError
 
     request.addfinalizer(gc.enable if gc.isenabled() else gc.disable)
@@ -939,7 +1044,13 @@ def test_a_call_that_fails_under_a_lock_frees_its_arguments_at_once(client, requ
     argument = Gate()
     reference = weakref.ref(argument)
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(job, argument)
+        callbacks = pool.submit(job, argument)._done_callbacks
+        gate.reached()
+        for _ in range(losses):
+            other.acquire(0)
+            other.break_lock()
+        gate.open()
+    assert len(callbacks) <= 1
     del argument
     assert reference() is None
 

@@ -7,7 +7,7 @@ for the next holder.  What the program does with the lost ticket decides:
 - If its acquirer sees the loss and *replaces* it, the helpers follow.  A job's release still counts for the lost one.
 - Otherwise all who were busy at the next grant keep getting the lost ticket, and not a successor.
 
-A ticket is *overtaken* if the next grant reveals its loss before a renewal does.
+A ticket is *overtaken* if the next grant reveals its loss before a renewal does.  Its `Latecomers` get it too.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ import asyncio
 import logging
 import threading
 from contextlib import suppress
+from functools import cache, partial
 from typing import Final
 from weakref import WeakSet
 
+from raftplug import Client
 from raftplug.kit.keepalive import Keepalive
 from raftplug_primitives.callers import (
     Owner,
@@ -30,6 +32,7 @@ from raftplug_primitives.callers import (
     waiter_of,
 )
 from raftplug_primitives.errors import NotHeld
+from raftplug_primitives.latecomers import Latecomers
 from raftplug_primitives.stacks import Census, idle_pool_threads
 from raftplug_primitives.tickets import Ticket, candidates
 from raftplug_primitives.workers import Stragglers
@@ -47,8 +50,9 @@ class Acquisitions:
     _is_async = False  # Whether tickets belong to tasks instead of threads.
     _is_single = False  # Whether the object stands for one participant, and so has one ticket at most.
 
-    def __init__(self, name: str, keepalive: Keepalive) -> None:
+    def __init__(self, client: Client, name: str, keepalive: Keepalive) -> None:
         self.name = name
+        self._client = client
         self._keepalive = keepalive
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
@@ -95,13 +99,15 @@ class Acquisitions:
         """Whether the caller has acquired a ticket, or is a task that was started under it."""
         return ticket.principal is self._caller() or ticket.id == context_ticket(self)
 
-    def _candidates(self) -> list[Ticket]:
+    def _candidates(self, lineage: list[Owner]) -> list[Ticket]:
         """The acquisitions that the caller may mean; the last is the one to act on."""
-        lineage, id = self._lineage(), context_ticket(self)
         granted, abandoned = self._granted.copy(), self._abandoned.copy()
-        for ticket in abandoned + granted:
-            ticket.workers.dismiss_after_last_call(lineage[0])
-        started_under = {each.id: each for each in granted + abandoned}.get(id)
+        id, started_under = context_ticket(self), None
+        for ticket in granted + abandoned:
+            if ticket.workers.is_settled:
+                ticket.workers.dismiss_after_last_call(lineage[0])
+            if ticket.id == id:
+                started_under = ticket
         if started_under is not None and self._may_be_prefetched(started_under):
             started_under = None
         return candidates(granted, lineage, abandoned, started_under)
@@ -123,7 +129,10 @@ class Acquisitions:
     @property
     def _hold(self) -> Ticket | None:
         """The acquisition on which the caller acts."""
-        found, caller = self._candidates(), self._caller()
+        return self._hold_of(self._lineage())
+
+    def _hold_of(self, lineage: list[Owner]) -> Ticket | None:
+        found, caller = self._candidates(lineage), lineage[0]
         if not found:
             return None
         hold = found[-1]
@@ -133,7 +142,7 @@ class Acquisitions:
             hold.workers.add(caller)
         if is_own or is_held:
             return hold
-        is_for_principal = hold in self._granted and hold.principal in self._lineage()
+        is_for_principal = hold in self._granted and hold.principal in lineage
         if not is_for_principal:
             self._advise()
         return hold
@@ -144,11 +153,11 @@ class Acquisitions:
         if own is not None and own.is_held():
             return own
         caller = lineage[0]
-        self._leave_lost()
+        self._leave_lost(caller)
         id = context_ticket(self)
         for stragglers in self._stragglers.copy():
             stragglers.note_look(caller, id, is_for_token=is_for_token)
-        hold = self._hold
+        hold = self._hold_of(lineage)
         if hold is None:
             return None
         if caller is not hold.principal:
@@ -157,11 +166,11 @@ class Acquisitions:
                 return None
         return None if hold.is_hidden(lineage) else hold
 
-    def _leave_lost(self) -> None:
+    def _leave_lost(self, caller: Owner) -> None:
         """Free the caller from the lost tickets under which it has stopped working."""
-        caller, id = self._caller(), context_ticket(self)
+        id = context_ticket(self)
         for ticket in self._abandoned + self._granted:
-            if ticket.workers.has_moved_on(caller, id):
+            if ticket.workers.is_settled and ticket.workers.has_moved_on(caller, id):
                 ticket.workers.dismiss(caller)
                 if ticket.id == id:
                     set_context_ticket(caller, self, 0)
@@ -271,10 +280,10 @@ class Acquisitions:
         if lost.principal in self._lineage() and not (self._is_single or lost.may_expire):
             self._has_forgotten_loss = True
 
-    def _note_stragglers(self, replaced: Ticket, census: Census, idle: list[Owner]) -> None:
+    def _note_stragglers(self, replaced: Ticket, census: Census) -> None:
         """Remember who may yet come to release a ticket that the caller has replaced."""
         threads: list[Owner] = [each for each in threading.enumerate() if each in census.running]
-        threads = [each for each in threads if each not in idle]
+        threads = [each for each in threads if each not in census.idle]
         if self._kind == "queue":
             # A new thread could consume the next item in place of its own.  An older one may serve all items.
             threads = list(filter(replaced.workers.is_new_thread, threads))
@@ -293,9 +302,10 @@ class Acquisitions:
                 self._forget(old)
             elif self._is_single:
                 self._forget_if_lost(old)
-            elif old in self._granted and old.user() is None and not old.is_held():
-                running = running or WeakSet(set(running_callers()).difference(self._lineage()))
-                self._suspect(old, running)
+            elif old.user() is None and not old.is_held():
+                if old in self._granted:
+                    running = running or WeakSet(set(running_callers()).difference(self._lineage()))
+                    self._suspect(old, running)
                 self._abandon(old)
 
     def _note_grant(self, hold: Ticket) -> None:
@@ -311,43 +321,51 @@ class Acquisitions:
             old.drop_ended_users()
 
     def _supersede(self, successor: Ticket) -> None:
-        """Settle who may still work under each lost ticket, now that the caller has acquired again."""
-        caller, lineage = self._caller(), self._lineage()
-        # An item that was fetched in the background must not take the place of the one that is being worked on.
-        acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
-        tickets = dict.fromkeys([*self._granted[::-1], *self._abandoned])
+        """Decide what becomes of each lost ticket, now that the caller has acquired again."""
+        tickets = list(dict.fromkeys([*self._granted[::-1], *self._abandoned]))
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
         for old in overtaken:
             old.report_loss()  # The grant proves a loss that no renewal has reported yet.
             old.deadline = 0.0
-        if all(map(Ticket.is_held, tickets)):
-            return
+        if not all(map(Ticket.is_held, tickets)):
+            self._sort_out(tickets, successor, overtaken)
+        for old in overtaken:
+            # By then, a renewal or the expiry would have reported the loss.
+            old.latecomers = Latecomers(self._client, self._caller(), old.ttl / 3 if old.renews else old.ttl)
+
+    def _sort_out(self, tickets: list[Ticket], successor: Ticket, overtaken: list[Ticket]) -> None:
+        """Forget the lost tickets that the caller has replaced, and abandon those whose users have ended or gone on."""
+        caller, lineage = self._caller(), self._lineage()
+        # An item that was fetched in the background must not take the place of the one that is being worked on.
+        acquirer = waiter_of(caller) if self._kind == "queue" else principal_of(caller)
         idle = idle_pool_threads()
-        census: Census | None = None
+        census = cache(partial(Census, lineage))  # It reads every stack, so it is taken only for a new loss.
         later: set[Owner | None] = set()
         for old in tickets:
             user = acquirer if old.user() is caller else old.user()
             if old is not successor and not old.is_held():
                 is_overtaken = old in overtaken
                 has_seen_loss = user is acquirer and acquirer in old.workers and not is_overtaken
-                is_own = acquirer in (user, old.principal)
-                if is_own and is_overtaken:
-                    old.workers.add(acquirer)  # It may have tried the resource within its work under the lost ticket.
-                elif not is_own or old in self._granted:  # Further tries leave it with its abandoned ticket.
-                    old.workers.dismiss(acquirer)
+                self._place_acquirer(old, acquirer, user, is_overtaken=is_overtaken)
                 if not old.workers.is_settled:
-                    census = census or Census(lineage)
-                    self._suspect(old, census.running, is_overtaken=is_overtaken)
-                    old.workers.settle(census, is_overtaken=is_overtaken)
+                    self._suspect(old, census().running, is_overtaken=is_overtaken)
+                    old.workers.settle(census(), is_overtaken=is_overtaken)
                 old.workers.dismiss(*idle)
                 if has_seen_loss and old in self._granted and self._forget_if_lost(old):  # Its helpers follow it.
                     self._note_forgotten(old)
                     if old.principal in lineage:
-                        census = census or Census(lineage)
-                        self._note_stragglers(old, census, idle)
+                        self._note_stragglers(old, census())
                 elif user is None or user in later:
                     self._abandon(old)
             later.add(user)
+
+    def _place_acquirer(self, lost: Ticket, acquirer: Owner, user: Owner | None, *, is_overtaken: bool) -> None:
+        """Decide whether the acquirer of a successor still counts as a worker of a lost ticket."""
+        is_own = acquirer in (user, lost.principal)
+        if is_own and is_overtaken:
+            lost.workers.add(acquirer)  # It may have tried the resource within its work under the lost ticket.
+        elif not is_own or lost in self._granted:  # Further tries leave it with its abandoned ticket.
+            lost.workers.dismiss(acquirer)
 
     def _suspect(self, lost: Ticket, running: WeakSet[Owner], *, is_overtaken: bool = False) -> None:
         """Count all who run beside the caller as workers of a lost ticket, unless its job has shown itself."""
@@ -359,6 +377,8 @@ class Acquisitions:
 
     def _abandon(self, lost: Ticket) -> None:
         """Leave a lost ticket to its workers.  Perhaps nobody will release it, so it must not hide its successors."""
+        if lost.lost.done():  # An acquisition after the reported loss begins afresh, so that a periodic job runs again.
+            lost.latecomers = None
         while lost in self._granted and self._forget_if_lost(lost):  # A reentered one is listed several times.
             if lost not in self._granted:
                 self._abandoned.append(lost)

@@ -105,8 +105,7 @@ class Contender(Acquisitions):
         release_on_close: bool = False,
     ) -> None:
         check_place(client, name)
-        super().__init__(name, keepalive(client, renew_tickets))
-        self._client = client
+        super().__init__(client, name, keepalive(client, renew_tickets))
         self._ttl = ttl_of(ttl)
         self._timeout = seconds_of(timeout)
         self._request_s: float | None = REQUEST_S if timeout is None else max(self._timeout or TRY_S, _LEAST_S)

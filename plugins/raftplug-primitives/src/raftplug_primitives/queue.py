@@ -161,7 +161,7 @@ class _LockedItem(Contender, _Calls):
         return self._plan_release(op="consume")
 
     def _consumable(self) -> Ticket | None:
-        held = [each for each in self._candidates() if each.is_held()]
+        held = [each for each in self._candidates(self._lineage()) if each.is_held()]
         if len(held) > 1 and self._own(self._granted) is None:
             raise InvalidArgument(
                 f"several items of {self.name!r} are held: call consume in the thread or task that called get"

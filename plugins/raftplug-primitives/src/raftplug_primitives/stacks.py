@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from types import CodeType, FrameType
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from raftplug_primitives.callers import Owner, is_thread, running_callers, suspended_frames
@@ -22,6 +22,8 @@ _EXECUTOR_LOOP: Final = ("concurrent.futures.thread", "_worker")
 _EXECUTOR_CALL: Final = ("concurrent.futures.thread", "run")
 _POOL_LOOPS: Final = {_EXECUTOR_LOOP, ("multiprocessing.pool", "worker")}
 _QUEUE_WAITS: Final = {(module, "get") for module in ("queue", "asyncio.queues", "multiprocessing.queues")}
+
+_inspected_calls: WeakSet[object] = WeakSet()
 
 
 def _function_of(frame: FrameType) -> tuple[str | None, str]:
@@ -103,7 +105,15 @@ def executor_calls(threads: Iterable[Owner]) -> dict[Owner, object]:
     for thread, stack in _stacks_of(threads).items():
         if (frame := _executor_call(stack)) and (call := frame.f_locals.get("self")):
             calls[thread] = call
+            _drop_copy_when_done(call)
     return calls
+
+
+def _drop_copy_when_done(call: Any) -> None:
+    """Have the thread of a call clear the copy that `f_locals` has made.  Under a debugger, no other thread may."""
+    if sys.version_info < (3, 13) and call not in _inspected_calls:
+        _inspected_calls.add(call)
+        call.future.add_done_callback(lambda _: own_job(threading.current_thread()))
 
 
 @_collector_paused()
@@ -154,6 +164,7 @@ class Census:
 
     Attributes:
         running: the threads, and the tasks of the caller's event loop.
+        idle: the threads of pools that have no job.
         consumers: those that wait at a queue for their next job.
         pooled_consumers: the threads of executors whose call does so.
         calls: the call that each thread of an executor runs.
@@ -164,7 +175,12 @@ class Census:
         running = [each for each in running_callers() if each not in excluded]
         calls = executor_calls(filter(is_thread, running))
         self.running = WeakSet(running)
+        self.idle = WeakSet(idle_pool_threads())
         self.consumers = WeakSet(consumers_among(running))
         self.pooled_consumers = WeakSet(consumers_among(calls, in_executors=True))
         self.calls = WeakKeyDictionary({thread: ref(call) for thread, call in calls.items()})
         self.last_calls = WeakKeyDictionary({thread: self.calls[thread] for thread in without_backlog(list(calls))})
+
+    def was_busy(self, worker: Owner) -> bool:
+        """Whether a thread or task ran, and did not wait for its next job."""
+        return worker in self.running and worker not in self.idle and worker not in self.consumers

@@ -12,6 +12,7 @@ from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
 from raftplug_primitives.callers import Owner, has_ended, is_thread, principal_of
+from raftplug_primitives.latecomers import Latecomers
 from raftplug_primitives.workers import Workers
 
 _ID_BYTES: Final = 9  # Encoded.
@@ -27,6 +28,7 @@ class Ticket(Hold):
 
     Attributes:
         item: the queue item that the ticket holds, if any.
+        latecomers: None, or those who get it although it is abandoned, because it was overtaken.
         may_expire: whether its expiry is intended: it is not renewed, and no `with` block or job relies on it.
         owner: the thread or task that asked for it.
         principal: the owner, or the task for which it asked.
@@ -36,11 +38,12 @@ class Ticket(Hold):
         workers: those who may work under it.  Its user is among them once it has been told of the loss.
     """
 
-    __slots__ = ("heirs", "item", "may_expire", "owner", "principal", "refused", "rivals", "workers")
+    __slots__ = ("heirs", "item", "latecomers", "may_expire", "owner", "principal", "refused", "rivals", "workers")
 
     def __init__(self, ttl: float, owner: Owner, *heirs: Owner) -> None:
         super().__init__(new_ticket(), ttl)
         self.item: Any = None
+        self.latecomers: Latecomers | None = None
         self.may_expire = False
         self.owner = owner
         self.principal = principal_of(owner)
@@ -66,8 +69,9 @@ class Ticket(Hold):
 
         It takes the ticket from nobody but its own ancestors, which keep access through `heirs`.
         """
-        if self.is_orphan() and self.is_held() and self.user() in (None, *lineage):
-            self.heirs = tuple(lineage)
+        heirs = tuple(lineage)
+        if heirs != self.heirs and self.is_orphan() and self.is_held() and self.user() in (None, *heirs):
+            self.heirs = heirs
 
     def drop_ended_users(self) -> None:
         """Keep no ended task alive, with its result or error.  A thread that never runs stands in for it."""
@@ -91,10 +95,12 @@ class Ticket(Hold):
 
     def is_hidden(self, lineage: list[Owner]) -> bool:
         """Whether the caller, or a task for which it acts, was refused while another had this ticket."""
+        if self.refused is None:
+            return False
         for caller in lineage:
             if caller is self.principal or caller is self.user():
                 return False
-            if caller in (self.refused or ()):
+            if caller in self.refused:
                 return True
         return False
 
@@ -114,12 +120,16 @@ def candidates(
     Args:
         tickets: those that are granted and not released, the oldest first.
         lineage: the caller and its ancestors.
-        abandoned: lost tickets whose users have ended or gone on.  Only their workers may mean them.
+        abandoned: lost tickets whose users have ended or gone on.  Only workers and latecomers may mean them.
         started_under: the ticket that the caller's context names, if it is one of those.
     """
+    tickets = [each for each in abandoned if each.latecomers and each.latecomers.includes(lineage)] + tickets
+    if len(tickets) == 1 and not abandoned and tickets[0].rivals is None:
+        return tickets  # There is no choice.
     tickets = [each for each in tickets if not each.is_inherited()] or tickets
     for caller in lineage:
-        if own := [each for each in tickets if each.user() is caller]:
+        related = [each for each in tickets if each.owner is caller or caller in each.heirs]
+        if own := [each for each in related if each.user() is caller]:
             # A task that it has started may have worked on something else, so what that has left comes second.
             return [each for each in own if each.owner is caller] or own
         if started_under is not None:

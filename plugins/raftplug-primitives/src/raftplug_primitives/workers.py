@@ -59,12 +59,14 @@ class Workers:
         id: the ticket's, which a dedicated task finds in its context.
         looks: those of the workers.
         adopted: the ids of earlier tickets that a job of this one may have released in its place.
+        is_settled: whether the object has acquired again since the loss.  Nobody becomes a worker after that.
     """
 
     def __init__(self, id: int) -> None:
         self.id = id
         self.looks = Looks()
         self.adopted: set[int] = set()
+        self.is_settled = False
         self._older_threads: Sequence[ReferenceType[object]] = ()
         self._members: WeakKeyDictionary[Owner, bool] = WeakKeyDictionary()  # False: it was dismissed.
         self._suspects: list[WeakSet[Owner]] = []  # Those who ran when the object acquired again.
@@ -79,11 +81,6 @@ class Workers:
             return False
         # A dedicated consumer may wait for the next part of its job.  If it is a task, its context still binds it.
         return not self._is_consumer(caller) or self.is_new_thread(caller)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the object has acquired again since the loss.  Nobody becomes a worker after that."""
-        return self._census is not None
 
     def _is_consumer(self, caller: Owner) -> bool:
         return self._census is not None and caller in self._census.consumers and caller not in self._mid_job
@@ -126,6 +123,7 @@ class Workers:
         self.looks.share()
         self._mid_job = self.looks.so_far() if is_overtaken else ()
         self._census = census
+        self.is_settled = True
 
     def dismiss_after_last_call(self, caller: Owner) -> None:
         """Dismiss the thread of an executor once it runs a call that was submitted after the next grant."""
@@ -142,8 +140,8 @@ class Workers:
         return self.is_new_thread(caller) and not is_in_pool(caller)
 
     def has_moved_on(self, caller: Owner, started_under: int) -> bool:
-        """Whether a look shows that the caller's work under the lost ticket is over."""
-        if not self.is_settled or not (caller in self or started_under == self.id):
+        """Whether a look shows that the caller's work under a settled ticket is over."""
+        if caller not in self and started_under != self.id:
             return False
         if started_under in (self.id, *self.adopted) or self.is_new_thread(caller):
             return self._is_consumer(caller) and self.looks.begins_round(caller)
