@@ -297,6 +297,28 @@ def test_example_calls_have_the_annotated_classes():
     assert answers["share"] == 0
 
 
+@attrs.define
+class Order:
+    _count: int
+    note: str = attrs.field(init=False, default="")
+
+
+class Shop(raftplug.Replicated):
+    def count(self, order: Order):
+        return order._count
+
+
+def test_example_calls_have_attrs_objects_that_are_not_frozen():
+    machine = attached(Shop())
+    assert {type(machine.query(example_call(machine, Random(seed), writes=False))) for seed in range(9)} == {int}
+
+
+def test_the_kit_finds_an_id_that_attrs_calls_for_the_user():
+    with watched(found := []):
+        attrs.converters.optional(id)(1)
+    assert len(found) == 1
+
+
 def test_the_kit_finds_no_hazard_in_sorting_the_values():
     with watched(found := []):
         TYPES.encode({*VALUES})

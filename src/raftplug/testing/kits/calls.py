@@ -18,7 +18,7 @@ from uuid import UUID
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.errors import InvalidTransition
-from raftplug.typed.kinds import has_fields, is_text
+from raftplug.typed.kinds import has_fields, is_mutable_attrs, is_text
 from raftplug.typed.shapes import VALUE, shape_of
 from raftplug.typed.types import Types
 
@@ -124,6 +124,12 @@ def _value(hint: Any, types: Types, random: Random, depth: int) -> Any:
     if has_fields(kind):
         shape, hints = shape_of(kind), _hints(kind)
         return shape.build({name: _value(hints.get(name, Any), types, random, depth - 1) for name in shape.names})
+    if is_mutable_attrs(kind):
+        hints, fields = _hints(kind), [each for each in kind.__attrs_attrs__ if each.init]
+        with suppress(Exception):  # Its validators may refuse the values.
+            made = kind(**{each.alias: _value(hints.get(each.name, Any), types, random, depth - 1) for each in fields})
+            types.encode(made)  # Its class may be one that calls cannot carry.
+            return made
     if kind is tuple and parts and parts[-1] is not ...:
         return tuple(_value(each, types, random, depth - 1) for each in parts)
     items = [_value(parts[0] if parts else Any, types, random, depth - 1) for _ in range(random.randrange(3))]

@@ -66,8 +66,9 @@ def watched(found: list[str]) -> Iterator[None]:
 
 def _detects_cycles(frame: FrameType) -> bool:
     """Whether a frame calls `id` only to recognise an object again, as `deepcopy` and the `repr` of attrs do."""
-    is_attrs = _package(frame) == "attr" or frame.f_code.co_filename.startswith("<attrs generated")
-    return is_attrs or _package(frame) in sys.stdlib_module_names
+    if _package(frame) == "attr":
+        return frame.f_code.co_name == "__repr__"
+    return _package(frame) in sys.stdlib_module_names or frame.f_code.co_filename.startswith("<attrs generated")
 
 
 def _package(frame: FrameType) -> str:
