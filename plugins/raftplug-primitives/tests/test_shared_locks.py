@@ -15,6 +15,7 @@ from unittest import mock
 
 import pytest
 from raftplug_primitives import AsyncLock, AsyncSemaphore, Lock, LockingQueue, LockLost, NotHeld, RLock, Semaphore
+from raftplug_primitives.latecomers import Latecomers
 from raftplug_primitives.stacks import consumers_among, executor_calls, idle_pool_threads
 from shared_locks import Actor, result_of, run_seed
 
@@ -702,7 +703,7 @@ def overtake(lock, acquirer_ends):
     for _ in range(2):
         lock.break_lock()
         started(lock.acquire).join() if acquirer_ends else lock.acquire(0)
-    return lock._abandoned[0].latecomers._take_census  # As its timer would, but when the test is ready.
+    return lock._abandoned[0].latecomers._end_grace  # As its timer would, but when the test is ready.
 
 
 @pytest.mark.parametrize("runs_in", ["thread", "executor", "pool", "consumer"])
@@ -796,6 +797,82 @@ def test_an_overtaken_lock_that_nobody_releases_keeps_new_threads_out_only_until
     virtual.sleep(1)
     assert acquire()
     assert virtual.spawn(lock.release).result()
+
+
+@pytest.mark.parametrize("releases", [2, 3])
+def test_overtaken_locks_keep_nobody_out_once_each_acquisition_has_had_a_release(virtual, releases):
+    lock = Lock(virtual.client, "balanced", ttl=30)
+    for _ in range(3):
+        lock.break_lock()
+        lock.acquire(0)
+    for _ in range(releases):
+        virtual.spawn(lock.release).result()
+    lock.acquire()
+    virtual.sleep(30)
+    assert virtual.spawn(lock.release).result() == (releases == 3)
+
+
+@pytest.mark.parametrize(("renew", "grace"), [(True, 10), (False, 7)])
+def test_the_next_job_may_begin_until_a_renewal_or_the_expiry_would_have_reported_the_loss(virtual, renew, grace):
+    lock = Lock(virtual.client, "grace", ttl=30, renew=renew)
+    lock.acquire()
+    virtual.sleep(20.5)
+    lock.break_lock()
+    lock.acquire(0)
+    virtual.sleep(grace - 1)
+    assert virtual.spawn(lock.is_held).result()
+    virtual.sleep(2)
+    assert not virtual.spawn(lock.is_held).result()
+
+
+def test_the_time_for_the_next_job_ends_also_while_its_event_loop_is_paused(client):
+    lock = AsyncLock(client, "paused loop", ttl=3600)
+    with asyncio.Runner() as runner, mock.patch.object(Latecomers, "_take_census") as take_census:
+        for _ in range(2):
+            runner.run(lock.break_lock())
+            runner.run(lock.acquire(0))
+        lock._abandoned[0].latecomers._end_grace()
+        assert take_census.called
+
+
+@pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
+def test_stacks_are_read_again_only_for_an_abandoned_lock_and_not_in_the_thread_that_renews(virtual, case):
+    lock, readers, renewers = Lock(virtual.client, "census", ttl=3), [], []
+    lock.acquire()
+    lock.lost.when_done(lambda _: renewers.append(threading.current_thread()))
+    lock.break_lock()
+    virtual.spawn(lock.acquire).result() if case == "in use" else lock.acquire(0)
+    with mock.patch("raftplug_primitives.latecomers.Census") as census:
+        census.side_effect = lambda _: readers.append(threading.current_thread())
+        if case == "released":
+            assert lock.release() and not lock.release()
+        elif case == "closed":
+            virtual.client.close()
+        virtual.sleep(3)
+    assert len(readers) == (case == "abandoned")
+    assert not {*readers} & {*renewers}
+
+
+@pytest.mark.parametrize("is_within_job", [True, False])
+def test_a_task_that_waits_at_its_queue_with_a_timeout_takes_the_next_job(virtual, is_within_job):
+    lock, jobs = AsyncLock(virtual.client, "timed wait", ttl=1), asyncio.Queue()
+
+    async def job():
+        await jobs.get()
+
+    async def work():
+        await asyncio.wait_for(job() if is_within_job else jobs.get(), 30)
+        return await lock.release()
+
+    async def run():
+        worker = asyncio.create_task(work())
+        for change in (lock.acquire, lock.break_lock, lock.acquire):
+            await change()
+            await asyncio.sleep(1)
+        jobs.put_nowait(None)
+        return await worker
+
+    assert virtual.run(run()) != is_within_job
 
 
 @pytest.mark.parametrize("is_released", [True, False])

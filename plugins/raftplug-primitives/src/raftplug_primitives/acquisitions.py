@@ -21,7 +21,7 @@ from typing import Final
 from weakref import WeakSet
 
 from raftplug import Client
-from raftplug.kit.keepalive import Keepalive
+from raftplug.kit.keepalive import Keepalive, clock
 from raftplug_primitives.callers import (
     Owner,
     context_ticket,
@@ -227,6 +227,11 @@ class Acquisitions:
                 return True
         return False
 
+    def _count_spare_release(self) -> None:
+        """Count a release that has found no ticket for an overtaken one, which then keeps no latecomer out."""
+        if overtaken := [each for each in self._abandoned.copy() if each.latecomers]:
+            overtaken[-1].latecomers = None
+
     def _of_block(self) -> tuple[Ticket | None, Ticket | None]:
         """The ticket with which the ending `with` block began, and the one that it has to release."""
         block = self._meant(self._blocks)
@@ -324,14 +329,19 @@ class Acquisitions:
         """Decide what becomes of each lost ticket, now that the caller has acquired again."""
         tickets = list(dict.fromkeys([*self._granted[::-1], *self._abandoned]))
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
+        graces = {each: self._notice_time(each) for each in overtaken}
         for old in overtaken:
             old.report_loss()  # The grant proves a loss that no renewal has reported yet.
             old.deadline = 0.0
         if not all(map(Ticket.is_held, tickets)):
             self._sort_out(tickets, successor, overtaken)
-        for old in overtaken:
-            # By then, a renewal or the expiry would have reported the loss.
-            old.latecomers = Latecomers(self._client, self._caller(), old.ttl / 3 if old.renews else old.ttl)
+        for old, grace in graces.items():
+            if old in self._abandoned:  # Otherwise every unknown caller gets it anyway.
+                old.latecomers = Latecomers(self._client, self._caller(), grace)
+
+    def _notice_time(self, ticket: Ticket) -> float:
+        """The seconds within which a renewal, or else the expiry, would report the loss of a ticket."""
+        return ticket.ttl / 3 if ticket.renews else max(0.0, ticket.deadline - clock(self._client))
 
     def _sort_out(self, tickets: list[Ticket], successor: Ticket, overtaken: list[Ticket]) -> None:
         """Forget the lost tickets that the caller has replaced, and abandon those whose users have ended or gone on."""

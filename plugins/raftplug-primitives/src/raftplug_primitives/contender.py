@@ -407,7 +407,10 @@ class Contender(Acquisitions):
         self, hold: Ticket | None, op: str = "release", until: float = 0.0, limit: float = math.inf
     ) -> Steps[bool]:
         """Release or consume a ticket, trying for its TTL or up to `until`.  Returns whether it was still held."""
-        if hold is None or hold.is_inherited() or self._ends_replaced(hold) or not self._forget(hold):
+        if hold is None:
+            self._count_spare_release()
+            return False
+        if hold.is_inherited() or self._ends_replaced(hold) or not self._forget(hold):
             return False
         if not hold.is_held():
             self._bar_workers(hold)

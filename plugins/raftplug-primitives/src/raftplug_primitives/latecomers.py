@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
-from functools import partial
+from weakref import WeakMethod
 
-from raftplug import Client
+from raftplug import Client, Future
 from raftplug_primitives.callers import Owner, is_thread
 from raftplug_primitives.stacks import Census, own_job
 
@@ -24,13 +23,20 @@ class Latecomers:
 
     def __init__(self, client: Client, acquirer: Owner, grace: float) -> None:
         self._census: Census | None = None
-        loop = None if is_thread(acquirer) else acquirer.get_loop()
-        client.sleep_async(grace, interruptible=True, then=partial(self._end_grace, loop))
+        self._loop = None if is_thread(acquirer) else acquirer.get_loop()
+        end_grace = WeakMethod(self._end_grace)  # A released ticket needs no census.
 
-    def _end_grace(self, loop: asyncio.AbstractEventLoop | None, _: object) -> None:
-        if loop is not None:
-            with suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(self._take_census)  # Only its own thread may inspect its tasks.
+        def on_timer(timer: Future[object]) -> None:
+            if timer.exception() is None and (method := end_grace()):
+                method()
+
+        # Not in the client's own thread, where reading all stacks would delay renewals.
+        client.sleep_async(grace, interruptible=True).add_done_callback(on_timer)
+
+    def _end_grace(self) -> None:
+        if self._loop is not None and self._loop.is_running():
+            with suppress(RuntimeError):  # It has just been closed.
+                self._loop.call_soon_threadsafe(self._take_census)  # Only its own thread may inspect its tasks.
                 return
         self._take_census()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dis
 import gc
 import sys
@@ -39,6 +40,17 @@ def _thread_stack(top: FrameType | None) -> Stack:
     while stack and _function_of(stack[-1])[0] == "threading":
         stack.pop()
     return stack[::-1]
+
+
+def _task_stack(task: asyncio.Task[Any]) -> Stack:
+    """The frames of a task as if it waited without `asyncio.wait_for`, which on Python 3.11 starts another task."""
+    stack = []
+    for frame in suspended_frames(task):
+        if _function_of(frame) != ("asyncio.tasks", "wait_for"):
+            stack.append(frame)
+        elif isinstance(inner := frame.f_locals.get("fut"), asyncio.Task):
+            stack += suspended_frames(inner)
+    return stack
 
 
 def _own_stack() -> Stack:
@@ -93,8 +105,7 @@ def _stacks_of(workers: Iterable[Owner]) -> dict[Owner, Stack]:
     tops = sys._current_frames()
     tops.pop(threading.get_ident(), None)
     return {
-        each: _thread_stack(tops.get(each.ident or 0)) if is_thread(each) else suspended_frames(each)
-        for each in workers
+        each: _thread_stack(tops.get(each.ident or 0)) if is_thread(each) else _task_stack(each) for each in workers
     }
 
 
