@@ -11,6 +11,7 @@ from ipaddress import IPv4Network, IPv6Address, ip_address, ip_interface, ip_net
 from pathlib import PurePosixPath
 from random import Random
 from typing import get_type_hints
+from uuid import UUID, uuid4
 
 import attrs
 import pydantic
@@ -300,7 +301,7 @@ def test_example_calls_have_the_annotated_classes():
 @attrs.define
 class Order:
     _count: int
-    note: str = attrs.field(init=False, default="")
+    id: UUID = attrs.field(init=False, factory=uuid4)
 
 
 class Shop(raftplug.Replicated):
@@ -310,7 +311,9 @@ class Shop(raftplug.Replicated):
 
 def test_example_calls_have_attrs_objects_that_are_not_frozen():
     machine = attached(Shop())
-    assert {type(machine.query(example_call(machine, Random(seed), writes=False))) for seed in range(9)} == {int}
+    calls, again = ([example_call(machine, Random(seed), writes=False) for seed in range(9)] for _ in range(2))
+    assert {type(machine.query(each)) for each in calls} == {int}
+    assert calls == again
 
 
 def test_the_kit_finds_an_id_that_attrs_calls_for_the_user():

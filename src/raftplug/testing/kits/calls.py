@@ -125,10 +125,11 @@ def _value(hint: Any, types: Types, random: Random, depth: int) -> Any:
         shape, hints = shape_of(kind), _hints(kind)
         return shape.build({name: _value(hints.get(name, Any), types, random, depth - 1) for name in shape.names})
     if is_mutable_attrs(kind):
-        hints, fields = _hints(kind), [each for each in kind.__attrs_attrs__ if each.init]
-        with suppress(Exception):  # Its validators may refuse the values.
-            made = kind(**{each.alias: _value(hints.get(each.name, Any), types, random, depth - 1) for each in fields})
-            types.encode(made)  # Its class may be one that calls cannot carry.
+        made, hints = object.__new__(kind), _hints(kind)  # Its constructor could draw values that no seed repeats.
+        for field in kind.__attrs_attrs__:
+            object.__setattr__(made, field.name, _value(hints.get(field.name, Any), types, random, depth - 1))
+        with suppress(InvalidTransition):  # Its class may be one that calls cannot carry.
+            types.encode(made)
             return made
     if kind is tuple and parts and parts[-1] is not ...:
         return tuple(_value(each, types, random, depth - 1) for each in parts)
