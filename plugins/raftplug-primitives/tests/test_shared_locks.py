@@ -836,21 +836,35 @@ def test_the_time_for_the_next_job_ends_also_while_its_event_loop_is_paused(clie
 
 
 @pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
-def test_stacks_are_read_again_only_for_an_abandoned_lock_and_not_in_the_thread_that_renews(virtual, case):
-    lock, readers, renewers = Lock(virtual.client, "census", ttl=3), [], []
+def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, case):
+    lock = Lock(virtual.client, "census", ttl=3)
     lock.acquire()
-    lock.lost.when_done(lambda _: renewers.append(threading.current_thread()))
     lock.break_lock()
     virtual.spawn(lock.acquire).result() if case == "in use" else lock.acquire(0)
     with mock.patch("raftplug_primitives.latecomers.Census") as census:
-        census.side_effect = lambda _: readers.append(threading.current_thread())
         if case == "released":
             assert lock.release() and not lock.release()
         elif case == "closed":
             virtual.client.close()
         virtual.sleep(3)
-    assert len(readers) == (case == "abandoned")
-    assert not {*readers} & {*renewers}
+    assert census.call_count == (case == "abandoned")
+
+
+@pytest.mark.parametrize("backlog", [0, 30])
+def test_the_program_s_callbacks_give_late_work_no_access_to_the_next_lock(virtual, backlog):
+    lock, held = Lock(virtual.client, "callbacks", ttl=3), []
+    for _ in range(2):
+        lock.break_lock()
+        lock.acquire(0)
+    for _ in range(backlog):
+        virtual.client.sleep_async(0.5).add_done_callback(lambda _: virtual.sleep(0.1))
+    if backlog:
+        virtual.sleep(2)
+        held.append(virtual.spawn(lock.is_held).result())
+    else:
+        virtual.client.sleep_async(1.5).add_done_callback(lambda _: held.append(lock.is_held()))
+    virtual.sleep(3)
+    assert held == [False]
 
 
 @pytest.mark.parametrize("is_within_job", [True, False])

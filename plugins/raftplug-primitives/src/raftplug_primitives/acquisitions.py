@@ -336,7 +336,7 @@ class Acquisitions:
         if not all(map(Ticket.is_held, tickets)):
             self._sort_out(tickets, successor, overtaken)
         for old, grace in graces.items():
-            if old in self._abandoned:  # Otherwise every unknown caller gets it anyway.
+            if old in self._abandoned:  # Otherwise it is a candidate for every caller anyway.
                 old.latecomers = Latecomers(self._client, self._caller(), grace)
 
     def _notice_time(self, ticket: Ticket) -> float:

@@ -30,8 +30,7 @@ class Latecomers:
             if timer.exception() is None and (method := end_grace()):
                 method()
 
-        # Not in the client's own thread, where reading all stacks would delay renewals.
-        client.sleep_async(grace, interruptible=True).add_done_callback(on_timer)
+        client.sleep_async(grace, interruptible=True, then=on_timer)  # The program's callbacks must not delay it.
 
     def _end_grace(self) -> None:
         if self._loop is not None and self._loop.is_running():
