@@ -316,6 +316,19 @@ def test_example_calls_have_attrs_objects_that_are_not_frozen():
     assert calls == again
 
 
+def test_example_calls_leave_out_attrs_objects_that_no_call_can_carry():
+    @attrs.define(unsafe_hash=True, cache_hash=True)
+    class Tag:
+        name: str
+
+    class Tags(raftplug.Replicated):
+        def count(self, tags: set[Tag]):
+            return len(tags)
+
+    machine = attached(Tags())
+    assert any(machine.query(example_call(machine, Random(seed), writes=False)) for seed in range(9))
+
+
 def test_the_kit_finds_an_id_that_attrs_calls_for_the_user():
     with watched(found := []):
         attrs.converters.optional(id)(1)

@@ -836,7 +836,7 @@ def test_the_time_for_the_next_job_ends_also_while_its_event_loop_is_paused(clie
 
 
 @pytest.mark.parametrize("case", ["abandoned", "released", "closed", "in use"])
-def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, case):
+def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, caplog, case):
     lock = Lock(virtual.client, "census", ttl=3)
     lock.acquire()
     lock.break_lock()
@@ -848,6 +848,62 @@ def test_stacks_are_read_again_only_for_an_abandoned_lock(virtual, case):
             virtual.client.close()
         virtual.sleep(3)
     assert census.call_count == (case == "abandoned")
+    assert "Traceback" not in caplog.text
+
+
+@pytest.mark.parametrize("is_overtaken", [True, False])
+def test_a_watcher_of_another_s_lost_lock_leaves_it_by_acquiring(virtual, is_overtaken):
+    lock = Lock(virtual.client, "takes over", ttl=3)
+
+    def watch():
+        lock.is_held()
+        lock.break_lock()
+        virtual.sleep(2 * (not is_overtaken))
+        assert lock.acquire(0) and lock.release()
+        virtual.spawn(lock.acquire).result()
+        return lock.release()
+
+    virtual.spawn(lock.acquire).result()
+    assert virtual.spawn(watch).result()
+
+
+@pytest.mark.parametrize("reads_token", [True, False])
+def test_a_poller_that_has_read_the_token_of_an_ended_request_is_its_job_and_no_monitor(virtual, reads_token):
+    lock = Lock(virtual.client, "claimed", ttl=1)
+
+    def poll():
+        virtual.sleep(1)
+        assert not reads_token or lock.token
+        lock.break_lock()
+        virtual.sleep(3)
+        return [lock.is_held() for _ in range(2)]
+
+    poller = virtual.spawn(poll)
+    for _ in range(2):
+        virtual.spawn(lock.acquire).result()
+        virtual.sleep(3)
+    assert poller.result() == [False, not reads_token]
+
+
+def test_a_standing_job_that_polls_its_lost_lock_before_the_next_grant_does_not_release_the_next(virtual):
+    lock = Lock(virtual.client, "early polls", ttl=1)
+
+    def job():
+        for _ in range(4):
+            virtual.sleep(1)
+            lock.is_held()
+        virtual.sleep(2)
+        return lock.release()
+
+    running = virtual.spawn(job)
+    virtual.spawn(lock.acquire).result()
+    lock.break_lock()
+    with Lock(virtual.client, "early polls"):
+        virtual.sleep(0.5)
+        assert not lock.acquire(0)
+        virtual.sleep(4.5)
+    lock.acquire()
+    assert not running.result()
 
 
 @pytest.mark.parametrize("backlog", [0, 30])

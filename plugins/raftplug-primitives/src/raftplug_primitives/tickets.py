@@ -123,7 +123,7 @@ def candidates(
         abandoned: lost tickets whose users have ended or gone on.  Only workers and latecomers may mean them.
         started_under: the ticket that the caller's context names, if it is one of those.
     """
-    tickets = [each for each in abandoned if each.latecomers and each.latecomers.includes(lineage)] + tickets
+    tickets = [each for each in abandoned if (late := each.latecomers) and late.includes(lineage)] + tickets
     if len(tickets) == 1 and not abandoned and tickets[0].rivals is None:
         return tickets  # There is no choice.
     tickets = [each for each in tickets if not each.is_inherited()] or tickets
