@@ -228,7 +228,10 @@ class Acquisitions:
         return False
 
     def _count_spare_release(self) -> None:
-        """Count a release that has found no ticket for an overtaken one, which then keeps no latecomer out."""
+        """After a release that found no ticket, stop giving the latest overtaken ticket to latecomers.
+
+        That release may have been meant for it, and then no other will come: it would hide its successors for good.
+        """
         if overtaken := [each for each in self._abandoned.copy() if each.latecomers]:
             overtaken[-1].latecomers = None
 
@@ -329,7 +332,7 @@ class Acquisitions:
         """Decide what becomes of each lost ticket, now that the caller has acquired again."""
         tickets = list(dict.fromkeys([*self._granted[::-1], *self._abandoned]))
         overtaken = [each for each in tickets if self._is_exclusive and each.token < successor.token and each.is_held()]
-        graces = {each: self._notice_time(each) for each in overtaken}
+        graces = {each: self._grace_period(each) for each in overtaken}  # Before their deadlines are reset.
         for old in overtaken:
             old.report_loss()  # The grant proves a loss that no renewal has reported yet.
             old.deadline = 0.0
@@ -339,7 +342,7 @@ class Acquisitions:
             if old in self._abandoned:  # Otherwise it is a candidate for every caller anyway.
                 old.latecomers = Latecomers(self._client, self._caller(), grace)
 
-    def _notice_time(self, ticket: Ticket) -> float:
+    def _grace_period(self, ticket: Ticket) -> float:
         """The seconds within which a renewal, or else the expiry, would report the loss of a ticket."""
         return ticket.ttl / 3 if ticket.renews else max(0.0, ticket.deadline - clock(self._client))
 

@@ -216,7 +216,7 @@ class Contender(Acquisitions):
             False after the timeout or `cancel`; the caller has then left the queue.
 
         Raises:
-            InvalidArgument: the caller would wait forever for itself.
+            InvalidArgument: the caller already holds this `Lock`, even if it has handed it on, and gives no timeout.
             ClusterError: the group was unreachable until the timeout or was restored, or the client is closed.
         """
         seconds = seconds_of(None if timeout == -1 else timeout)

@@ -24,7 +24,7 @@ _EXECUTOR_CALL: Final = ("concurrent.futures.thread", "run")
 _POOL_LOOPS: Final = {_EXECUTOR_LOOP, ("multiprocessing.pool", "worker")}
 _QUEUE_WAITS: Final = {(module, "get") for module in ("queue", "asyncio.queues", "multiprocessing.queues")}
 
-_inspected_calls: WeakSet[object] = WeakSet()
+_inspected_calls: WeakSet[object] = WeakSet()  # So that a long call gets one callback, however many losses it outlasts.
 
 
 def _function_of(frame: FrameType) -> tuple[str | None, str]:
@@ -124,7 +124,7 @@ def _drop_copy_when_done(call: Any) -> None:
     """Have the thread of a call clear the copy that `f_locals` has made.  Under a debugger, no other thread may."""
     if sys.version_info < (3, 13) and call not in _inspected_calls:
         _inspected_calls.add(call)
-        call.future.add_done_callback(lambda _: own_job(threading.current_thread()))
+        call.future.add_done_callback(lambda _: own_job(threading.current_thread()))  # Which clears it.
 
 
 @_collector_paused()

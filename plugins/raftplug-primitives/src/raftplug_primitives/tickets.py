@@ -128,6 +128,7 @@ def candidates(
         return tickets  # There is no choice.
     tickets = [each for each in tickets if not each.is_inherited()] or tickets
     for caller in lineage:
+        # Narrowed first, because `user` is slow and a semaphore may have hundreds of tickets.
         related = [each for each in tickets if each.owner is caller or caller in each.heirs]
         if own := [each for each in related if each.user() is caller]:
             # A task that it has started may have worked on something else, so what that has left comes second.

@@ -66,7 +66,7 @@ class Workers:
         self.id = id
         self.looks = Looks()
         self.adopted: set[int] = set()
-        self.is_settled = False
+        self.is_settled = False  # Not derived from the census, because each look reads it for every ticket.
         self._older_threads: Sequence[ReferenceType[object]] = ()
         self._members: WeakKeyDictionary[Owner, bool] = WeakKeyDictionary()  # False: it was dismissed.
         self._suspects: list[WeakSet[Owner]] = []  # Those who ran when the object acquired again.
