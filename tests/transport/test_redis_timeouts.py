@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import redis
 
 from raftplug.errors import TransportError
 from raftplug.transport.redis import check, timeouts
@@ -119,3 +120,10 @@ def test_each_route_leaves_a_silent_server_long_before_the_ceiling(url):
         with pytest.raises(TransportError, match="no answer"):
             check._on_any_server(starting, print)
         assert not starting.timeouts.may_be_distant()
+
+
+@pytest.mark.parametrize("query", ["", "retry_on_timeout=true"])
+def test_redis_py_gets_no_deprecated_argument_and_does_not_retry(query):
+    arguments = parse(f"redis://localhost?{query}").arguments
+    assert "retry_on_timeout" not in arguments
+    assert not redis.Connection(**arguments).retry_on_error

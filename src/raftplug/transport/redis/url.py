@@ -30,8 +30,7 @@ _FORMS: Final = (
     "expected redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "
     "redis+sentinel://HOST:26379/SERVICE or redis+cluster://HOST:6379"
 )
-_OVERRIDDEN: Final = {"retry_on_timeout": False}
-_IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval", *_OVERRIDDEN)
+_IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "retry_on_timeout", "health_check_interval")
 _SENTINEL_OPTIONS: Final = ("sentinel_username", "sentinel_password")
 _HINTS: Final = {"db": ": the database must be a number", "ssl_cert_reqs": ": write required, optional or none"}
 _WITH_SEVERAL_HOSTS: Final = ("redis+sentinel", "redis+cluster")
@@ -79,7 +78,7 @@ def own_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
     # None in these suppresses CLIENT SETINFO.  Their names depend on the release of redis-py.
     setinfo = ("driver_info",) if "driver_info" in _parameters(Connection) else ("lib_name", "lib_version")
     kept = {name: value for name, value in arguments.items() if name not in _IGNORED}
-    return {**kept, **timeouts.lengthened(kept), **_OVERRIDDEN, **dict.fromkeys(setinfo)}
+    return {**kept, **timeouts.lengthened(kept), **dict.fromkeys(setinfo)}
 
 
 def parse(text: str) -> RedisURL:
