@@ -13,7 +13,7 @@ from raftplug.storage.disk import DirectoryStorage
 from support.earlier_releases import unpack
 from support.processes import invoke, succeeded
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+pytestmark = pytest.mark.root
 USER = (10001, 10002)
 
 

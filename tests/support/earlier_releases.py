@@ -57,8 +57,8 @@ def install_old(directory, release):
     archive = subprocess.check_output(["git", "archive", release], cwd=Path(__file__).resolve().parents[2])
     subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
     packages = [source, *sorted(source.glob("plugins/raftplug-*"))]
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
-    subprocess.run([*pip, *packages], env=os.environ | PYTHON_CORE, check=True)
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-deps", "--no-build-isolation"]
+    subprocess.run([*pip, "--target", target, *packages], env=os.environ | PYTHON_CORE, check=True)
     return PYTHON_CORE | {"PYTHONPATH": str(target)}
 
 

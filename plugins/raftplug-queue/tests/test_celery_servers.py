@@ -102,10 +102,9 @@ def test_the_backend_takes_the_settings_of_the_redis_backend(secure, login):
     assert login_of(made.backend._options) == ("app", 1)
 
 
-def test_a_socket_is_named_as_for_the_redis_broker(secure, tmp_path_factory):
-    path = tmp_path_factory.mktemp("unix") / "s"
-    secure.server(f'unixsocket "{path}"')
-    compare_brokers(f"redis+socket://{path}?virtual_host=3")
+def test_a_socket_is_named_as_for_the_redis_broker(secure, socket_path):
+    secure.server(f'unixsocket "{socket_path}"')
+    compare_brokers(f"redis+socket://{socket_path}?virtual_host=3")
 
 
 @pytest.mark.slow

@@ -1,0 +1,34 @@
+"""The pytest plugin that keeps the settings of a person's shell out of the tests, and out of their processes.
+
+Such a variable may name a real server, as RAFTPLUG_REDIS, CELERY_BROKER_URL and http_proxy do, or change what a command
+prints.  No list of those could be complete, so this one names the variables that stay.
+"""
+
+import os
+from fnmatch import fnmatchcase
+
+import pytest
+
+KEPT = (
+    # The host, and where its programs and libraries are.
+    *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "TZ", "TZDIR", "LD_*", "DYLD_*"),
+    # Which Python runs, and what it imports.
+    *("VIRTUAL_ENV", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE", "PYTHONNOUSERSITE", "PYTHONPYCACHEPREFIX"),
+    # The compiler, and the sanitizers.
+    *("CC", "SDKROOT", "DEVELOPER_DIR", "ASAN_OPTIONS", "UBSAN_OPTIONS", "PYTHONMALLOC"),
+    # What a developer tells the suite.
+    *("RAFTPLUG_CORE", "RAFTPLUG_REQUIRE_EXT", "RAFTPLUG_REWRITE_*", "RAFTPLUG_TEST_*", "SQL_SIGNALS_STEP", "MUTANT"),
+    *("PYTHONHASHSEED", "PYTEST_VERSION", "PYTEST_XDIST_*", "PYTEST_DEBUG_TEMPROOT"),
+)
+FIXED = {
+    "no_proxy": "*",  # On macOS, urllib would take the system's proxy.
+    "PIP_CONFIG_FILE": os.devnull,
+}
+
+
+@pytest.hookimpl(trylast=True)  # pytest has chosen its own colors by then, and has started no worker yet.
+def pytest_configure():
+    for name in list(os.environ):
+        if not any(fnmatchcase(name, pattern) for pattern in KEPT):
+            del os.environ[name]
+    os.environ.update(FIXED)
