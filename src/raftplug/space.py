@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Final
+
+from raftplug._util.disks import free_bytes
 
 __all__ = ["NO_SPACE", "ROOM_BYTES", "has_room", "sqlite_lacks_space"]
 
@@ -33,7 +34,7 @@ def has_room(directory: Path, needed: int = ROOM_BYTES) -> bool:
     Raises:
         OSError: the directory cannot be written for another reason.
     """
-    if shutil.disk_usage(directory).free < needed:
+    if free_bytes(directory) < needed:
         return False
     try:
         with tempfile.TemporaryFile(dir=directory, buffering=0) as file:

@@ -9,7 +9,7 @@ from raftplug import Settings
 from raftplug.errors import DiskFull
 from raftplug.node.archiving.reserve import Reserve
 from raftplug.storage import filesystem
-from raftplug.system import is_root
+from raftplug.storage.inodes import Inodes
 from support.deployment import Deployment
 
 MIB = 1 << 20
@@ -58,7 +58,16 @@ def test_the_archive_leaves_inodes_if_the_disk_counts_them(tmp_path, disk):
         reserve.require_room(str(tmp_path / "archive"), 1)
 
 
-@pytest.mark.parametrize(("free", "total", "is_blamed"), [(1, 1000, True), (500, 1000, False), (0, 0, False)])
+@pytest.mark.parametrize(("free", "total"), [(-1, 28_000), (2**64 - 1, 28_000), (-1, -1), (0, -1), (20, 10)])
+def test_counts_that_cannot_be_a_limit_of_inodes_stop_no_archive(tmp_path, disk, free, total):
+    disk(inodes=free, of_inodes=total)
+    Reserve(str(tmp_path), 4 << 30).require_room(str(tmp_path / "archive"), 1)
+    assert not Inodes.of(str(tmp_path)).are_exhausted()
+
+
+@pytest.mark.parametrize(
+    ("free", "total", "is_blamed"), [(0, 1000, True), (1, 1000, True), (500, 1000, False), (0, 0, False)]
+)
 def test_the_error_of_a_full_disk_names_inodes_if_those_are_lacking(tmp_path, disk, free, total, is_blamed):
     disk(inodes=free, of_inodes=total)
     for writing in filesystem.os_errors(str(tmp_path), "written"), filesystem.room(str(tmp_path), 1, "a test"):
@@ -67,7 +76,7 @@ def test_the_error_of_a_full_disk_names_inodes_if_those_are_lacking(tmp_path, di
         assert ("no inodes left" in str(raised.value)) == is_blamed
 
 
-@pytest.mark.skipif(not is_root(), reason="only root can give files away")
+@pytest.mark.root
 @pytest.mark.parametrize("owned", ["n1", "volume"])
 def test_what_root_archives_belongs_to_the_owner_of_the_data_or_else_of_the_volume(tmp_path, owned):
     (tmp_path / owned).mkdir()

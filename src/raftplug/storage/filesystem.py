@@ -8,11 +8,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import shutil
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import system
+from raftplug._util.disks import free_bytes
 from raftplug._util.foreign import is_interrupt
 from raftplug.errors import DiskFull, InvalidArgument, StorageError, StorageFailed
 from raftplug.storage import owner
@@ -131,7 +131,7 @@ def room(directory: str, size: int, what: str) -> Iterator[None]:
         text = f"{directory}: {size:,} bytes are needed for {what}, {free:,} are free"
         return DiskFull(f"{text}: nothing was changed, make room for it")
 
-    free = shutil.disk_usage(directory).free
+    free = free_bytes(directory)
     if free < size:
         raise full(free)
     try:

@@ -25,9 +25,14 @@ class Inodes(NamedTuple):
         """Ask the file system of a path, which need not exist."""
         for each in (Path(path), *Path(path).parents) if IS_POSIX else ():
             with suppress(OSError):
-                found = os.statvfs(each)
-                return cls(found.f_favail, found.f_files)
+                return cls.reported(os.statvfs(each))
         return cls()
+
+    @classmethod
+    def reported(cls, found: os.statvfs_result) -> Inodes:
+        """Read a file system's answer.  One without a limit may give any numbers: CephFS has -1 free inodes."""
+        is_limit = 0 <= found.f_favail <= found.f_files
+        return cls(found.f_favail, found.f_files) if is_limit else cls()
 
     def margin(self, min_free_disk_bytes: int) -> int:
         """Return how many must be free for the disk not to be nearly full."""

@@ -6,10 +6,10 @@ cost time at every write, and would not clean what is there already.  So the fil
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftplug._util.disks import free_bytes
 from raftplug.classes.store.row_checks import is_damage
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def _require_room(db: Connection) -> None:
     ((page_count,),) = db.execute("PRAGMA page_count")
     ((page_size,),) = db.execute("PRAGMA page_size")
     needed = 2 * page_count * page_size + _SPARE_BYTES  # A temporary copy, and the same pages in the write-ahead log.
-    if shutil.disk_usage(Path(path).parent).free < needed:
+    if free_bytes(Path(path).parent) < needed:
         raise OSError(f"the disk needs {needed:,} free bytes")
 
 

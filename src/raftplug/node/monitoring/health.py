@@ -151,7 +151,7 @@ class Health:
         with suppress(OSError):
             found = os.statvfs(self.host.data_dir or "")
             self._is_read_only = bool(found.f_flag & os.ST_RDONLY)
-            self._inodes = Inodes(found.f_favail, found.f_files)
+            self._inodes = Inodes.reported(found)
             if found.f_blocks:  # Some file systems have no size.
                 self._disk = {"free": found.f_bavail * found.f_frsize, "total": found.f_blocks * found.f_frsize}
         self._is_measuring = False

@@ -1,0 +1,135 @@
+"""Each bundled state machine works where other hosts keep their files: behind links, and on disks without limits."""
+
+import os
+import tempfile
+from contextlib import closing
+
+import pytest
+import raftplug_sqlite
+from raftplug_kv import KV
+from raftplug_primitives import Counter
+from raftplug_queue import Jobs
+
+import raftplug
+from raftplug import Client, Settings
+from raftplug.client.erasure import erase
+from raftplug.errors import StorageFailed
+from support.carts import Cart
+from support.deployment import Deployment
+from support.processes import invoke, succeeded
+from support.replays import back_up, restore, started
+
+Carts = raftplug.keyed(Cart)
+KEYED = f"{__name__}:Carts"
+
+
+def count_in_kv(client):
+    kv = KV(client)
+    count = int(kv.get(b"count") or 0) + 1
+    kv.put(b"count", b"%d" % count)
+    return count
+
+
+def count_in_queue(client):
+    jobs = Jobs(client, "mail")
+    jobs.put("welcome")
+    return jobs.stats().ready
+
+
+def count_in_sql(client):
+    with closing(raftplug_sqlite.connect(client)) as db:
+        with db:
+            db.execute("CREATE TABLE IF NOT EXISTS visits (number)")
+            db.execute("INSERT INTO visits VALUES (1)")
+        db.execute("VACUUM")
+        return db.execute("SELECT count(*) FROM visits").fetchone()[0]
+
+
+def count_in_objects(client):
+    count = raftplug.objects(Cart, client)["ann"].add("tea")
+    obstacles = erase(client, ["coffee"], 60).nodes  # It runs VACUUM.
+    assert not any(obstacles.values())
+    return count
+
+
+# Each writes once, and returns how often it has.
+COUNTERS = {
+    "sqlite": count_in_sql,
+    KEYED: count_in_objects,
+    "kv": count_in_kv,
+    "primitives": lambda client: Counter(client, "visits").add(),
+    "queue": count_in_queue,
+}
+
+
+def behind_links(root, monkeypatch):
+    """A relative link leads to the root, in which each folder is an absolute link."""
+    (root / "real").mkdir()
+    (root / "link").symlink_to("real")
+    for name in ("n1", "archive", "backups", "tmp", "past"):
+        target = root / "a disk #2?" / name
+        target.mkdir(parents=True)
+        (root / "real" / name).symlink_to(target)
+    monkeypatch.setenv("TMPDIR", str(root / "link" / "tmp"))
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    return root / "link"
+
+
+def without_limits(root, monkeypatch):
+    """No size, as ramfs and many FUSE file systems report it, and the inodes of CephFS."""
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 0, 0, 0, 28_000, -1, -1, 0, 255)))
+    (root / "backups").mkdir()
+    return root
+
+
+def damage(directory):
+    """Overwrite the start of the machine's database, or of the journal if it has none."""
+    for file in [*directory.glob("machines/*/*.db*")] or directory.glob("raftplug.journal.*.a"):
+        with file.open("r+b") as opened:
+            opened.write(b"\xff" * min(8192, file.stat().st_size))
+
+
+@pytest.mark.parametrize("place", [behind_links, without_limits])
+@pytest.mark.parametrize("machine", COUNTERS, ids=lambda name: name.rpartition(":")[2])
+def test_data_outlasts_a_kill_a_repair_and_a_restore(tmp_path, monkeypatch, machine, place):
+    root = place(tmp_path, monkeypatch)
+    count = COUNTERS[machine]
+    backup = root / "backups" / "a.backup"
+    settings = Settings(archive_dir=root / "archive", scrub_interval_ms=5000)
+    with Deployment(root, {"a": machine}, settings=settings) as site:
+        client = site.start().client()
+        assert count(client) == 1
+        back_up(site, backup)
+        succeeded(invoke("verify", str(backup)))
+
+        site.kill("n1")
+        site.start("n1").until(lambda: site.has_caught_up("n1"))
+        client.transfer_leadership("n1")
+        assert count(client) == 2
+
+        client.snapshot("n1")
+        damage(root / "n1")
+        site.until(lambda: site.nodes["n1"].status("a")["damage"]["repairs"])
+        site.until(lambda: not site.codes("n1"))
+        client.transfer_leadership("n1")
+        assert count(client) == 3
+
+        site.sleep(1)
+        site.stop()
+        restored = restore(site, "past", backup, "--archive", root / "archive", "--machine", machine)
+        assert restored.exit_code == 0, restored.output
+        with started(site, "past", {"a": machine}) as node, Client(group="a", **node.client_options()) as client:
+            assert count(client) == 4
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("planted", ["n1", "n1/machines", "n1/machines/group-a"])
+def test_root_runs_no_sql_behind_a_link_of_another_user(tmp_path, planted):
+    with Deployment(tmp_path, {"a": "sqlite"}, peers=["n1"]) as site:
+        count_in_sql(site.start("n1").client())
+        site.stop()
+        link = tmp_path / planted
+        link.symlink_to(link.rename(tmp_path / "of-root"))
+        os.lchown(link, 10001, 10001)
+        with pytest.raises(StorageFailed, match="root does not follow it"):
+            site.start("n1")
