@@ -238,8 +238,9 @@ class Etcd(System):
         self.nodes[node] = self.spawn(self.commands[node], stderr=subprocess.DEVNULL)
 
     def find_leader(self) -> str | None:
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         for url in self.commands:
-            with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", 5) as response:
+            with direct.open(f"{url}/v3/maintenance/status", b"{}", 5) as response:
                 status = json.load(response)
             if status.get("leader") == status["header"]["member_id"]:
                 return url

@@ -200,8 +200,9 @@ def start_ledger(cluster: NodeProcesses, id: str, amount: int, is_strict: bool =
 
 def wait_until_ready(cluster: NodeProcesses, url: str) -> None:
     deadline = time.monotonic() + PATIENCE_S
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     while time.monotonic() < deadline:
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/readyz", timeout=PATIENCE_S):
+        with contextlib.suppress(OSError), direct.open(f"{url}/readyz", timeout=PATIENCE_S):
             return
         time.sleep(0.1)
     logs = "\n".join(cluster.log(id)[-600:] for id in IDS)
