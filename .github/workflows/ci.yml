@@ -21,7 +21,9 @@ jobs:
   run:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
-    container: python:3.11-bookworm # The scripts install Debian's packages.
+    container:
+      image: python:3.11-bookworm # The scripts install Debian's packages.
+      options: --privileged # For the user namespace in which the tests give up root's rights.
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v7
@@ -41,6 +43,7 @@ jobs:
       matrix:
         include:
           - { minutes: 90, steps: slow }
+          - { minutes: 90, steps: hosts }
           - { minutes: 60, steps: pythons without_a_server newest_python lowest_versions }
           - { minutes: 50, steps: seeds }
           - { minutes: 60, steps: searches }
