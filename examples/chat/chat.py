@@ -64,8 +64,8 @@ def main(id: str, port: str) -> None:
     url = os.environ["RAFTPLUG_REDIS"]
     directory = Path(f"chat-{id}")
     is_new = not directory.exists()
-    node = Node(id, peers=("n1", "n2", "n3"), url=url, machine="kv", data_dir=directory, bootstrap=is_new)
-    with node, Client(url) as client:
+    peers = ("n1", "n2", "n3")
+    with Node(id, peers=peers, url=url, machine="kv", data_dir=directory, bootstrap=is_new), Client(url) as client:
         routes = [WebSocketRoute("/rooms/{room}", Chat(AsyncKV(client)).enter), Route("/{room}", page)]
         uvicorn.run(Starlette(routes=routes), port=int(port), log_level="warning")
 

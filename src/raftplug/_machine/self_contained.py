@@ -1,8 +1,12 @@
 """Tells whether a state machine can still be saved when its program has ended.
 
 By then `finally` blocks and `atexit` handlers may have removed its files, closed its connections or cleared it.  A
-snapshot of what is left would replace the log, and lose every write.  Without a snapshot, the worst case is that edited
-code asks for the earlier code.  So every doubt counts against the snapshot.
+snapshot of what is left would replace the log, and lose every write.  So every doubt counts against the snapshot.
+
+That has a price too.  The next start replays the log, and edited code may then ask for the earlier code.  If the
+machine has no `digest`, only results are compared, so edited code can replay to another state unnoticed.
+
+FROZEN.  This is a guess, and it skips many healthy machines.  Give it no further rule: `with Node(...)` is exact.
 """
 
 from __future__ import annotations
