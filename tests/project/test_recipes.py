@@ -353,3 +353,54 @@ def test_celerys_workers_and_one_beat_go_on(site):
             assert site.sole("adding", but=other) == running
     os.kill(first, signal.SIGKILL)
     assert site.sole("sending", but=first) == late.pid
+
+
+EXPORT = """
+def poll(stop):
+    import concurrent.futures, pathlib, tempfile
+    with tempfile.TemporaryDirectory() as folder, concurrent.futures.ThreadPoolExecutor() as pool:
+        print(f"begun in {os.getpid()}", flush=True)
+        stop.wait()
+        pool.submit(pathlib.Path(folder, "export").touch).result()
+        print(f"exported in {os.getpid()}", flush=True)
+"""
+
+
+def test_the_last_step_of_the_recipes_job_has_its_pool_and_its_folder(site):
+    import_large("gunicorn")
+    site.write("gunicorn.conf.py", block("recipes.md", "# gunicorn.conf.py\n") + EXPORT)
+    site.write("shop.py", "def app(environ, start_response): ...")
+    server = site.start(f"gunicorn --bind 127.0.0.1:{free_ports(1)[0]} shop:app")
+    worker = wait_until(lambda: site.pids("begun"), "the job begins")
+    server.terminate()
+    server.wait(PATIENCE_S)
+    assert site.pids("exported") == worker
+
+
+SENDER = """
+import os, threading, celery, raftplug, raftplug_primitives, raftplug_queue.celery
+
+app = celery.Celery(broker="raftplug+" + os.environ["RAFTPLUG_REDIS"])
+begun = threading.Event()
+
+def job(stop):
+    queue = app.connection().SimpleQueue("steps")
+    queue.put("first")
+    queue.get().ack()
+    begun.set()
+    stop.wait()
+    app.send_task("last")
+    queue.put("last")
+    print(f"got {queue.get().payload} in {os.getpid()}")
+
+election = raftplug_primitives.Election(raftplug.Client(group="primitives"), "sender", ttl=30)
+threading.Thread(target=election.keep_running, args=[job], daemon=True).start()
+begun.wait()
+"""
+
+
+def test_the_last_step_of_a_job_can_send_and_receive_through_celerys_broker(site):
+    site.write("sender.py", SENDER)
+    sender = site.start("sender")
+    assert sender.wait(PATIENCE_S) == 0
+    assert site.pids("got last") == [sender.pid]

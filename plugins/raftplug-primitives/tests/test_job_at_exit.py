@@ -4,7 +4,9 @@ import subprocess
 import sys
 
 import pytest
-from raftplug_primitives import Election
+from raftplug_primitives import Election, terms
+
+from raftplug import Client
 
 PROGRAM = """
 import asyncio, atexit, signal, sys, threading, time
@@ -58,6 +60,12 @@ def test_a_job_finishes_its_step_before_another_can_lead(ending, target):
 
 
 @pytest.mark.process
+def test_a_job_ends_before_a_client_closes_that_was_opened_after_its_start():
+    ended = run("from raftplug.kit.closing import at_exit; at_exit(three.client.close)")
+    assert ended.stdout == "still elected: True\n", ended.stderr
+
+
+@pytest.mark.process
 @pytest.mark.slow
 def test_the_exit_waits_only_for_one_ttl():
     assert "has not ended within 2 s" in run(step_s=3600, ttl=2).stderr
@@ -72,3 +80,73 @@ def test_a_job_that_calls_sys_exit_is_logged_and_starts_again_if_it_failed_in_th
     virtual.wait_until(lambda: caplog.text.count("the job of 'job' was ended by sys.exit(1)") > 3)
     election.cancel()
     running.result()
+
+
+def start_job(virtual, client, name, ttl, last_step_s):
+    """Run an elected job that goes on for so long after it is told to stop.  Returns the list that it appends to."""
+    steps = []
+
+    def job(stop):
+        steps.append("begun")
+        stop.wait()
+        virtual.sleep(last_step_s)
+        steps.append("ended")
+
+    virtual.spawn(Election(client, name, ttl=ttl, release_on_close=True).keep_running, job)
+    virtual.wait_until(lambda: steps)
+    return steps
+
+
+def seconds_of_exit(virtual):
+    began = virtual.now()
+    terms.finish_all()
+    return virtual.now() - began
+
+
+@pytest.mark.parametrize("ttls", [[10], [10, 60], [60, 10]], ids=str)
+@pytest.mark.parametrize("fault", ["closed", "outage"])
+def test_the_exit_ends_with_the_first_lease_that_nobody_renews(virtual, caplog, ttls, fault):
+    client = Client(virtual.url)
+    for ttl in ttls:
+        start_job(virtual, client, f"job {ttl}", ttl, last_step_s=100)
+    if fault == "closed":
+        client.close()  # It waits 3 s for the jobs.
+    else:
+        virtual.kill("n1")
+        virtual.kill("n2")
+        virtual.sleep(3)
+    assert seconds_of_exit(virtual) == pytest.approx(9 - 3, abs=0.3)  # A holder relies on 0.9 of its TTL.
+    assert caplog.text.count("exiting anyway") == len(ttls)
+
+    began = virtual.now()
+    client.close()
+    assert virtual.now() - began < 1  # Nor does it wait for releases that cannot arrive.
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_the_exit_does_not_wait_for_a_job_whose_election_was_broken(virtual, is_closed):
+    with Client(virtual.url) as client:
+        start_job(virtual, client, "job", 30, last_step_s=100)
+        Election(virtual.client, "job").break_lock()
+        virtual.sleep(11)  # The next renewal reports it.
+        if is_closed:
+            client.close()
+        assert seconds_of_exit(virtual) == 0
+
+
+@pytest.mark.parametrize(("is_closed", "short_step_s"), [(True, 1), (False, 1), (False, 100)])
+def test_a_short_lease_cuts_off_no_other_job_if_it_is_renewed_or_its_job_has_ended(virtual, is_closed, short_step_s):
+    with Client(virtual.url) as client:
+        start_job(virtual, client, "short", 5, short_step_s)
+        steps = start_job(virtual, client, "long", 60, last_step_s=20)
+        if is_closed:
+            client.close()
+        assert seconds_of_exit(virtual) < 21
+        assert steps == ["begun", "ended"]
+
+
+def test_a_job_that_outlasts_its_renewed_lease_is_released_with_its_client(virtual):
+    with Client(virtual.url) as client:
+        start_job(virtual, client, "job", 10, last_step_s=100)
+        assert seconds_of_exit(virtual) == pytest.approx(10, abs=0.1)
+    assert not Election(virtual.client, "job").locked()

@@ -136,7 +136,7 @@ class Election(_Candidate, Lock):
         for whatever reason, this object resigns, and campaigns again a second later.  Its exceptions are logged.
 
         The call waits through outages.  It returns after `cancel`, or when the client is closed.  If it runs in a
-        daemon thread, the exit of the process stops the job, and waits for it for at most the TTL.
+        daemon thread, the exit of the process stops the job, and waits for it for one TTL, or until a lease ends.
 
         Raises:
             InvalidArgument: the job is a coroutine function or cannot take these arguments, or the group runs another

@@ -32,7 +32,7 @@ class _Bell:
         self.reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         for end in (self.reader, self._writer):
-            weakref.finalize(self, end.close)
+            weakref.finalize(self, end.close).atexit = False  # An elected job ends after `atexit`.
 
     def ring(self) -> None:
         with suppress(OSError):
