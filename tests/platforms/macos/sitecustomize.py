@@ -15,3 +15,6 @@ for module, names in {
 }.items():
     for name in names.split():
         delattr(module, name)
+
+if hasattr(os, "process_cpu_count"):  # Python 3.13 has defined it already, by `sched_getaffinity`.
+    os.process_cpu_count = os.cpu_count
