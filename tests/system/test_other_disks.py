@@ -85,8 +85,10 @@ def without_limits(root, monkeypatch):
 def damage(directory):
     """Overwrite the start of the machine's database, or of the journal if it has none."""
     for file in [*directory.glob("machines/*/*.db*")] or directory.glob("raftplug.journal.*.a"):
+        before = file.stat()
         with file.open("r+b") as opened:
-            opened.write(b"\xff" * min(8192, file.stat().st_size))
+            opened.write(b"\xff" * min(8192, before.st_size))
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # Otherwise it is another writer, and no bad disk.
 
 
 @pytest.mark.parametrize("place", [behind_links, without_limits])

@@ -67,6 +67,7 @@ def test_many_fast_calls_are_not_one_slow_call(core, how):
 def test_a_full_garbage_collection_is_overhead_and_needs_no_callback(monkeypatch):
     counted = SimpleNamespace(cpu_ms=0, collections=0)
     clocks = SimpleNamespace(monotonic=lambda: 0, thread_time_ns=lambda: counted.cpu_ms * 10**6, process_time_ns=int)
+    clocks.monotonic_ns = int  # macOS reads it in place of the thread's waits.
     monkeypatch.setattr(pace, "time", clocks)
     monkeypatch.setattr(gc, "get_stats", lambda: [{"collections": 7}, {"collections": counted.collections}])
     monkeypatch.setattr(gc, "callbacks", [])
