@@ -281,3 +281,38 @@ def test_the_tables_are_bounded_and_a_forgotten_key_has_no_right(gate, monkeypat
     assert gate.table.check(gate.id(), "a", A, ops.Keep(), None).name == "web"
     gate.now = 10**9
     assert gate.table.notes("a") == []
+
+
+def keys_from_each_source(text, file):
+    file.write_text(text)
+    yield lambda: cluster_keys(read_key_file(file))
+    yield lambda: cluster_keys(text)
+    yield lambda: cluster_keys(text.encode())
+    yield lambda: cluster_keys(None, {VARIABLE: text})
+
+
+@pytest.mark.parametrize("separator", [",", ", ", " ", "\t", ",revoke:api,"])
+@pytest.mark.parametrize("form", ["{key}\nrevoke:{names}\n", "{key},REVOKE:{names}", "\ufeffrevoke:{names}\r\n{key}"])
+def test_a_list_of_revoked_names_makes_no_name_a_cluster_key(tmp_path, form, separator):
+    text = form.format(key=CLUSTER_KEY, names=f"web{separator}checkout-service")
+    for read in keys_from_each_source(text, tmp_path / "key"):
+        with pytest.raises(InvalidArgument, match="as revoke:NAME"):
+            read()
+
+
+@pytest.mark.parametrize(
+    "rest", ["revoke:web\n{signing}", "revoke:web\r{signing}", "{signing},revoke:web", "revoke:web,revoke:b,{next}"]
+)
+def test_a_second_key_stays_valid_beside_a_revocation(tmp_path, rest):
+    text = f"{CLUSTER_KEY}\n" + rest.format(signing="0" * 32, next=NEXT_KEY)
+    for read in keys_from_each_source(text, tmp_path / "key"):
+        _, second = read()
+        assert "web" in second.revoked
+
+
+@pytest.mark.parametrize("old", [[CLUSTER_KEY], [CLUSTER_KEY, NEXT_KEY]], ids=len)
+@pytest.mark.parametrize("new", [[CLUSTER_KEY], [CLUSTER_KEY, NEXT_KEY]], ids=len)
+def test_a_reload_names_the_revocations_that_it_lifts(caplog, old, new):
+    warn_of_rotation(cluster_keys([*old, "revoke:web", "revoke:api"]), cluster_keys([*new, "revoke:api"]), "n1")
+    (warning,) = caplog.messages
+    assert "no longer revokes web:" in warning
