@@ -249,3 +249,17 @@ def test_only_the_chosen_timeouts_of_a_redis_object_count():
 def test_a_group_in_place_of_the_url_gets_a_hint():
     with pytest.raises(InvalidArgument, match=r"invalid transport URL.*group="):
         Client("primitives")
+
+
+def test_a_client_with_a_url_warns_once_of_the_key_file_that_it_ignores(nowhere, monkeypatch, caplog):
+    environment._warn.cache_clear()
+    Client(f"redis://{nowhere}").close()
+    monkeypatch.setenv("RAFTPLUG_KEY_FILE", "missing.key")  # To obey it would raise.
+    Client(f"redis://{nowhere}", key="0" * 32).close()
+    Client("memory://of-a-test").close()
+    assert not caplog.messages
+    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", "0" * 32)
+    for _ in range(2):
+        Client(f"redis://{nowhere}", prefix="mine").close()
+    (warning,) = caplog.messages
+    assert "ignores RAFTPLUG_KEY_FILE" in warning
