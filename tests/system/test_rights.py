@@ -375,6 +375,30 @@ def test_an_sql_reader_keeps_its_snapshot_until_its_transaction_ends(tmp_path, l
             assert not any(node.read(lambda it: it._readers.views._deadlines) for node in deployment.nodes.values())
 
 
+@pytest.mark.parametrize("first", ["", "BEGIN", "SELECT x FROM t"])
+@pytest.mark.parametrize("level", [None, "DEFERRED", "SNAPSHOT", "SERIALIZABLE", "READ COMMITTED"])
+def test_an_sql_reader_can_select_inside_savepoints_also_after_a_refused_write(tmp_path, level, first):
+    def connect(right, **options):
+        key = client_key(f"web+a={right}")
+        return contextlib.closing(raftplug_sqlite.connect(deployment.url, group="a", key=key, **options))
+
+    with Deployment(tmp_path, {"a": "sqlite"}, key=CLUSTER_KEY, peers=["n1"]) as deployment:
+        deployment.start("n1").sleep(5)
+        with connect("write") as writer, connect("read", isolation_level=level) as db:
+            writer.executescript("CREATE TABLE t (x); INSERT INTO t VALUES (7)")
+            db.execute(first if level else "BEGIN")  # With autocommit, a savepoint is refused for any key.
+            for name in "one", "two":
+                db.execute(f"SAVEPOINT {name}")
+                assert db.execute("SELECT x FROM t").fetchall() == [(7,)]
+            with pytest.raises(sqlite3.OperationalError, match="lacks the right 'write'"):
+                db.execute("DELETE FROM t")
+            db.execute("ROLLBACK TO two")
+            assert db.execute("SELECT x FROM t").fetchall() == [(7,)]
+            db.execute("RELEASE one")
+            db.commit()
+            assert not db.in_transaction
+
+
 DJANGO = """
 import sys, django, sqlalchemy
 from django.conf import settings
@@ -389,7 +413,11 @@ from django.contrib.contenttypes.models import ContentType
 READ = """
 with transaction.atomic():
     print(ContentType.objects.count())
+    with transaction.atomic():
+        assert ContentType.objects.count() == 1
 with sqlalchemy.create_engine("sqlite+raftplug:///sqlite?url=" + sys.argv[1]).begin() as db:
+    with db.begin_nested():
+        assert db.scalar(sqlalchemy.text("SELECT count(*) FROM django_content_type")) == 1
     print(db.scalar(sqlalchemy.text("SELECT count(*) FROM django_content_type")))
 ContentType.objects.create(model="other")
 """

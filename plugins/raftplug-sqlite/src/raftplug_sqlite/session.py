@@ -269,6 +269,8 @@ class Session(_Calls):
 
     def _defers(self, sql: str) -> bool:
         """Whether a statement about a savepoint can wait.  After reads, it must keep the turn from being given up."""
+        if self.is_open and self._client.is_read_only:  # It never writes, so the nodes need none of its savepoints.
+            return self._savepoints.defer(sql)
         if not self.is_open or self._may_have_ended or self._failed or (self._ticket and not self.must_wait):
             return False
         if self._lease:
