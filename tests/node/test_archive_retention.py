@@ -19,6 +19,7 @@ from raftplug.node.start.recovery import recover
 from raftplug.storage.archive.files import Source, read_file, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import Deployment
+from support.processes import invoke, succeeded
 from support.replays import back_up, restore
 
 pytestmark = pytest.mark.sim
@@ -226,3 +227,16 @@ def test_the_settings_of_deploy_last_400_days(tmp_path):
     for series in counts, sizes:
         assert series[20] > 1.5 * series[10]  # It grows for the 21 days of the retention,
         assert max(series) < 1.1 * series[21]  # and then no more.
+
+
+@pytest.mark.parametrize(("has_archive", "more"), [(True, []), (False, []), (True, ["--stale"])])
+def test_record_only_says_for_each_group_whether_it_has_recorded(tmp_path, has_archive, more):
+    is_recorded = has_archive and not more
+    with Site(tmp_path, {"a": "kv", "b": "kv"}, settings=None if has_archive else Settings()) as site:
+        site.start("n1").sleep(5)
+        back_up(site, tmp_path / "all.backup", "ab")
+        words = ["backup", str(tmp_path / "all.backup"), "--record-only", "--redis", site.url, *more]
+        said = succeeded(invoke(*words)).stdout
+        assert ("recorded by a, b" if is_recorded else "not recorded") in said
+        assert ("not recorded" in said) != is_recorded
+        assert json.loads(invoke(*words, "--json").stdout)["recorded"] == (["a", "b"] if is_recorded else [])

@@ -77,8 +77,8 @@ def command(
 
     counts = not (stale or no_record)
     if record_only:
-        if counts:
-            _record_file(ManyGroups(url, prefix, key, timeout), file)
+        outcomes = _record_file(ManyGroups(url, prefix, key, timeout), file) if counts else {}
+        _show_records(file, outcomes, as_json)
         return
     streams, find_s = file == "-", min(timeout, options.DISCOVERY_S)
     if streams and sys.stdout.isatty():
@@ -120,7 +120,24 @@ def command(
             click.echo(line.format_map(each), err=streams)
 
 
-def _record_file(cluster: ManyGroups, file: str) -> None:
+def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
+    """Say which groups have recorded a backup."""
+    recorded = [group for group, is_recorded in outcomes.items() if is_recorded]
+    others = [group for group, is_recorded in outcomes.items() if not is_recorded]
+    if as_json:
+        click.echo(output.as_json({"file": file, "recorded": recorded, "not_recorded": others}))
+        return
+    if recorded:
+        click.echo(f"{file}: recorded by {listed(recorded)}")
+    if others:
+        click.echo(
+            f"{file}: not recorded by {listed(others)}: that needs a leader with max_backup_age_ms or an archive"
+        )
+    if not outcomes:
+        click.echo(f"{file}: not recorded, because of --stale or --no-record")
+
+
+def _record_file(cluster: ManyGroups, file: str) -> dict[str, bool]:
     """Verify an existing backup, and have the groups in it record it."""
     from raftplug.client.backup import verified
     from raftplug.storage.filesystem import os_errors
@@ -133,24 +150,27 @@ def _record_file(cluster: ManyGroups, file: str) -> None:
         with suppress(RaftplugError):  # It only saves requests.
             placement = cluster.placement(backups[0].group)
     records = {each.group: RecordBackup(each.snapshot.index, origin, each.snapshot.checksum) for each in backups}
-    _record(cluster, records, placement)
+    return _record(cluster, records, placement)
 
 
-def _record(cluster: ManyGroups, records: dict[str, RecordBackup], placement: Placement) -> None:
-    """Have the groups record that they were backed up now."""
+def _record(cluster: ManyGroups, records: dict[str, RecordBackup], placement: Placement) -> dict[str, bool]:
+    """Have the groups record that they were backed up now.  Return for each whether it has."""
+    outcomes = dict.fromkeys(records, False)
     unwatched = set()  # Groups on the same nodes share their settings.
     for group, record in records.items():
         if (nodes := frozenset(placement.get(group, ()))) and nodes in unwatched:
             continue
         try:
             with cluster.connect(group) as client:
-                if not client._admin().record_backup(min(cluster.timeout, options.DISCOVERY_S), *record):
+                outcomes[group] = client._admin().record_backup(min(cluster.timeout, options.DISCOVERY_S), *record)
+                if not outcomes[group]:
                     unwatched.add(nodes)
                 elif record.cluster not in ("", client._loop.discovery().cluster_id.hex()):
                     output.note(f"warning: group {group} has recorded a backup of another cluster, {record.cluster}")
         except RaftplugError as error:
             output.note(f"warning: the backup is complete, but group {group} has not recorded it: {error}")
             break
+    return outcomes
 
 
 def _warn_of_conflicts(cluster: ManyGroups, groups: list[str], placement: Placement) -> None:
