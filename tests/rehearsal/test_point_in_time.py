@@ -21,9 +21,10 @@ from raftplug._machine.fingerprint import code_of
 from raftplug._machine.machine_factory import for_node
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import main
+from raftplug.cli.replaying.replayer import Replayer
 from raftplug.cli.replaying.span import Span
 from raftplug.client.backup_origin import clusters_of
-from raftplug.errors import InvalidArgument, LocalFailure, RaftplugError
+from raftplug.errors import InvalidArgument, LocalFailure, MachineFailed, RaftplugError
 from raftplug.storage.archive.files import Contents, Source, write_file
 from raftplug.storage.archive.reader import ArchiveReader
 from support.deployment import IDS, Deployment, Ledger
@@ -551,3 +552,42 @@ def test_any_text_is_a_point_or_one_error(text):
     except InvalidArgument:
         return
     assert point >= 0 if isinstance(point, int) else point.tzinfo
+
+
+@pytest.mark.parametrize("fails_once", [False, True])
+def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypatch, fails_once):
+    def install(source):
+        kind = class_in(source)
+        sys.modules["edited_wallet"].machine = kind
+        return dict.fromkeys("abc", lambda: for_node(kind))
+
+    def deposit(groups):
+        for group in groups:
+            site.client(group).propose(["deposit", 10], 60)
+        site.sleep(1)
+
+    def run(replayer, *arguments, real=Replayer.run):
+        if replayer._span.backup.group == "b":
+            raise MachineFailed("another fault")
+        return real(replayer, *arguments)
+
+    old, new = wallet(), wallet(deposit="self.balance += 2 * amount")
+    with Site(tmp_path, install(old)) as site:
+        site.begin(["deposit", 1])
+        deposit("abc")
+        site.restart("n1", groups=install(new))
+        deposit("ab")  # The old code finishes the last group, and that progress must be kept too.
+        site.end()
+        install(old)
+        if fails_once:
+            with monkeypatch.context() as patch:
+                patch.setattr(Replayer, "run", run)
+                errors = site.restore(machine="edited_wallet:machine").stderr
+            assert "another fault" in errors
+            assert "group a needs the code" in errors
+        assert "group a needs the code" in site.restore(machine="edited_wallet:machine").stderr
+        install(new)
+        result = site.restore("--save", tmp_path / "saved", machine="edited_wallet:machine")
+        assert result.exit_code == 0, result.output
+    states = [item["state"] for group in "abc" for item in raftplug.export_objects(tmp_path / "saved", group=group)]
+    assert [state["balance"] for state in states] == [31, 31, 11]

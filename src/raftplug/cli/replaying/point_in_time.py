@@ -26,7 +26,7 @@ from raftplug.cli.replaying.span import Span
 from raftplug.client.backup import Backup, Progress, StreamWriter, ignore
 from raftplug.client.new_file import NewFile
 from raftplug.client.restore import open_all
-from raftplug.errors import InvalidArgument, MachineFailed
+from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.rehearsal.replica import LocalReplica, Machine
 from raftplug.storage.archive.files import ArchiveFile
 from raftplug.storage.archive.inspection import about_unread, reaches
@@ -167,25 +167,39 @@ class PointInTime:
         starts = self._starts()
         self._states = {group: start.reader() for group, start in starts.items()}
         machines = {span: self._machine_of(span.backup) for span in self.spans if self._index_of(span) < span.target}
+        # Each group goes as far as this code takes it.  Otherwise each would need its own run with every release.
+        advice = ""
         for span, machine in machines.items():
-            start = starts[span.backup.group]
             try:
-                with self._replayer(span, start, *machine) as replayer:
-                    self._advance(replayer, span, span.target)
-            except NotReproduced as stop:
-                text = _explanation(stop, replayer, span)
-                if not (replayer.check.is_own(stop.code) or self._accepts_changes):
-                    # A machine cannot undo entries.  One more replay costs less than a snapshot at each seal would.
-                    if replayer.check.own_seal > start.snapshot.index:
-                        with self._replayer(span, start, *machine) as again, suppress(NotReproduced):
-                            self._advance(again, span, replayer.check.own_seal)
-                    text += self._save_progress()
+                needed = self._replay_group(span, starts[span.backup.group], *machine)
+                advice = advice or needed
+            except RaftplugError as error:
+                if not advice:
+                    raise
+                self._warn(f"group {span.backup.group} was not replayed either: {error}")
+        if advice:
+            raise MachineFailed(advice + self._save_progress())
+
+    def _replay_group(self, span: Span, start: Backup, machine: Machine, options: Mapping[str, Any]) -> str:
+        """Replay one group.  Return what to do if other code must go on with it, and otherwise an empty text."""
+        try:
+            with self._replayer(span, start, machine, options) as replayer:
+                self._advance(replayer, span, span.target)
+        except NotReproduced as stop:
+            text = _explanation(stop, replayer, span)
+            if replayer.check.is_own(stop.code) or self._accepts_changes:
                 raise MachineFailed(text) from None
-            if replayer.check.doubt is not None:
-                self._warn(
-                    f"group {span.backup.group}: accept_changed_outcomes is set, and the state after entry "
-                    f"{replayer.check.confirmed} may differ from what callers were told"
-                )
+            # A machine cannot undo entries.  One more replay costs less than a snapshot at each seal would.
+            if replayer.check.own_seal > start.snapshot.index:
+                with self._replayer(span, start, machine, options) as again, suppress(NotReproduced):
+                    self._advance(again, span, replayer.check.own_seal)
+            return text
+        if replayer.check.doubt is not None:
+            self._warn(
+                f"group {span.backup.group}: accept_changed_outcomes is set, and the state after entry "
+                f"{replayer.check.confirmed} may differ from what callers were told"
+            )
+        return ""
 
     def _index_of(self, span: Span) -> int:
         return self._states[span.backup.group].snapshot.index
