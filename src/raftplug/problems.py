@@ -124,7 +124,7 @@ CODES: Final = {
     ),
     "disk_nearly_full": _Code(
         "The disk of the data directory has less than min_free_disk_bytes free, and less than a tenth of its size; "
-        "or it is as short of inodes.",
+        "or it is as short of inodes; or the archive will soon run out of room.",
         "Enlarge the disk, or free space outside the data directory.",
     ),
     "disk_slow": _Code(

@@ -86,3 +86,52 @@ def test_what_root_archives_belongs_to_the_owner_of_the_data_or_else_of_the_volu
         site.stop()
     assert list(tmp_path.glob("volume/**/*.log"))
     assert {path.stat().st_uid for path in tmp_path.glob("volume/**/*")} == {USER}
+
+
+@pytest.fixture
+def own_disk(tmp_path, monkeypatch):
+    """Moves the archive to another device, which has what `disk` has set, and leaves the data a roomy one."""
+
+    def move():
+        stat, small = os.stat, os.statvfs
+        roomy = os.statvfs_result((MIB, MIB, 1000, 1000, 1000, 0, 0, 0, 0, 255))
+
+        def on_another_device(path, **options):
+            found = stat(path, **options)
+            return os.stat_result((*found[:2], 0, *found[3:])) if path == str(tmp_path / "archive") else found
+
+        monkeypatch.setattr(os, "stat", on_another_device)
+        monkeypatch.setattr(
+            os, "statvfs", lambda path: small(path) if str(path) == str(tmp_path / "archive") else roomy
+        )
+
+    return move
+
+
+# The archive stops at about 185 MiB or 150 inodes beside the data, and at none on its own disk.
+@pytest.mark.parametrize(
+    ("is_own", "little", "enough"),
+    [
+        (False, {"mib": 350}, {"mib": 420}),
+        (False, {"inodes": 230}, {"inodes": 270}),
+        (True, {"mib": 199}, {"mib": 200}),
+        (True, {"inodes": 99}, {"inodes": 100}),
+    ],
+)
+def test_an_archive_warns_while_it_still_works_and_also_while_idle(tmp_path, disk, own_disk, is_own, little, enough):
+    def codes_with(free):
+        disk(**free)
+        if is_own:
+            own_disk()
+        site.sleep(15)
+        return site.codes("n1")
+
+    with Deployment(tmp_path, peers=["n1"], settings=Settings(archive_dir=tmp_path / "archive")) as site:
+        site.start("n1").client().propose(1)
+        assert codes_with({}) == codes_with(enough) == set()
+        assert codes_with(little) == {"disk_nearly_full"}
+        files = set(tmp_path.glob("archive/**/*.log"))
+        site.client().propose(2)
+        assert codes_with(little) == {"disk_nearly_full"}
+        assert files < set(tmp_path.glob("archive/**/*.log"))
+        assert codes_with(enough) == set()

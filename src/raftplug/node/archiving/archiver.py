@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 _DELAY_US: Final = 9_000_000  # Entries wait so long to share a file.
 _RETRY_US: Final = 2_000_000
+_LOOK_US: Final = 2_000_000  # Between looks at the room on the archive's disk.
 _STUCK_US: Final = 20_000_000  # A write that takes longer is reported.
 _CLIENT_WAIT_US: Final = 2_000_000  # The longest that the archive delays a requested snapshot or a backup.
 _STOP_WAIT_S: Final = 5
@@ -84,6 +85,7 @@ class Archiver:
         self._groups: dict[str, _Group] = {}
         self._busy: dict[str, _Group] = {}  # Those with entries that are not archived, so that idle ones cost nothing.
         self._size = 0  # Of all backlogs.
+        self._look_at = 0
 
     def open_group(self, make: Callable[..., Driver], stored: StoredGroup) -> Driver:
         """Return the driver that `make` creates from `stored`, and begin to archive its group."""
@@ -108,6 +110,7 @@ class Archiver:
             self._advance(group)
             if group.backlog.first_unarchived() > group.driver.raft.log.last_index:
                 del self._busy[name]
+        self._look_at_room()
         cluster = self._loop.cluster_id
         if self._retention is not None and cluster is not None and self._retention.is_due(self._loop.now):
             backups = {name: group.driver.membership.backups.last_index() for name, group in self._groups.items()}
@@ -230,6 +233,14 @@ class Archiver:
 
     # -------------------------------------------------------------- reporting
 
+    def _look_at_room(self) -> None:
+        """Keep the warning current without writes, since other files can fill or free the disk."""
+        reserve = self._writer.reserve
+        # On a stuck disk the looks must not pile up.  An error is left to the next write, which reports it.
+        if reserve is not None and self._loop.now >= self._look_at and not self._worker.has_jobs():
+            self._look_at = self._loop.now + _LOOK_US
+            self._worker.submit(partial(reserve.require_room, self._writer.directory, 0), lambda error: None)
+
     def _report_gap(self, group: _Group, first: int, last: int) -> None:
         group.dropped += last - first + 1
         group.dropped_ms = self._wall_us() // 1000
@@ -253,6 +264,9 @@ class Archiver:
             problems.append(Problem("archive_failed", f"entries are not archived: {group.error}"))
         elif self._retention is not None and (error := self._retention.errors.get(name)):
             problems.append(Problem("archive_failed", f"old files are not deleted: {error}"))
+        reserve = self._writer.reserve
+        if reserve is not None and (warning := reserve.warning) and not group.driver.is_witness:
+            problems.append(Problem("disk_nearly_full", warning))
         if group.dropped_ms > description_of(group.driver.raft.configuration).backup_ms:
             problems.append(Problem("archive_gap", f"{group.dropped:,} entries were compacted without being archived"))
         return problems

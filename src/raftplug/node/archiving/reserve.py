@@ -1,4 +1,4 @@
-"""The room that an archive leaves to a data directory on the same disk."""
+"""The room that an archive leaves to a data directory on the same disk, and the warning before it runs out."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from raftplug.storage.inodes import Inodes
 _LOG_BYTES: Final = 16 << 20  # So much is logged between two snapshots, however small they are.
 _LOG_FILES: Final = 32  # For that log and the backlog.
 _LEAST_DRIFT_BYTES: Final = 4 << 20
+_REMEDY: Final = "enlarge its disk, run `raftplug prune`, or lower archive_retention_ms"
 
 
 class Reserve:
@@ -26,10 +27,14 @@ class Reserve:
 
     Args:
         data_dir: the node's.
-        min_free_disk_bytes: the setting; 0 turns the reserve off.
+        min_free_disk_bytes: the setting; 0 turns the reserve and the warning off.
+
+    Attributes:
+        warning: why the archive will soon stop; empty if it has room.  Any thread may read it.
     """
 
     def __init__(self, data_dir: str, min_free_disk_bytes: int) -> None:
+        self.warning = ""
         self._data_dir = data_dir
         self._min_free_disk_bytes = min_free_disk_bytes
         self._bytes = 0
@@ -37,23 +42,43 @@ class Reserve:
         self._valid_for = range(0)  # The disk's free bytes with which those two need no new measurement.
 
     def require_room(self, archive: str, size: int) -> None:
-        """Raise DiskFull unless the archive may have another file of `size` bytes."""
+        """Update `warning`, and raise DiskFull unless the archive may have another file of `size` bytes."""
+        if not self._min_free_disk_bytes:
+            return
         missing = filesystem.missing(archive)
         existing = os.path.dirname(missing[0]) if missing else archive
-        if not self._min_free_disk_bytes or os.stat(existing).st_dev != os.stat(self._data_dir).st_dev:
+        inodes = Inodes.of(existing)
+        if os.stat(existing).st_dev != os.stat(self._data_dir).st_dev:
+            with suppress(OSError):  # On its own disk, the archive stops only when a write fails.
+                disk = shutil.disk_usage(existing)
+                self._warn_if_short(disk.free, disk.total, inodes)
             return
+
         disk = shutil.disk_usage(existing)
         if disk.free not in self._valid_for:
             self._measure(disk.free, disk.total)
+        spare_inodes = inodes.free - inodes.margin(self._min_free_disk_bytes) - self._files
+        self._warn_if_short(disk.free - self._bytes, disk.total, Inodes(spare_inodes, inodes.total))
         # The errors have no changing numbers, since each new text is logged.
         if disk.total and disk.free - size < self._bytes:
             raise DiskFull(
                 f"{archive} is full: the rest of the disk is left to the data directory, which may grow by 1.5 times "
                 "its size plus 80 MiB; a disk of its own avoids that"
             )
-        inodes = Inodes.of(existing)
-        if inodes.total and inodes.free < inodes.margin(self._min_free_disk_bytes) + self._files:
+        if inodes.total and spare_inodes < 0:
             raise DiskFull(f"{archive} is full: the rest of the disk's inodes is left to the data directory")
+
+    def _warn_if_short(self, spare_bytes: int, total_bytes: int, spare: Inodes) -> None:
+        if total_bytes and spare_bytes < self._warning_bytes(total_bytes):
+            self.warning = f"the archive stops within {max(0, spare_bytes) >> 20:,} MiB: {_REMEDY}"
+        elif spare.total and spare.free < spare.margin(self._min_free_disk_bytes):
+            self.warning = f"the archive stops within {max(0, spare.free):,} inodes: {_REMEDY}"
+        else:
+            self.warning = ""
+
+    def _warning_bytes(self, total: int) -> int:
+        # Twice the usual tenth: a burst of writes grows the log and this reserve along with the archive.
+        return min(self._min_free_disk_bytes, total // 5)
 
     def _measure(self, free: int, total: int) -> None:
         sizes = _file_sizes(self._data_dir)
@@ -61,8 +86,10 @@ class Reserve:
         growth = sum(sizes) * 3 // 2 + _LOG_BYTES + BACKLOG_BYTES
         self._bytes = min(self._min_free_disk_bytes, total // 10) + growth
         self._files = 2 * len(sizes) + _LOG_FILES
-        # The data directory's growth shows in the free bytes, and cannot change the verdict while it is this small.
-        drift = max(_LEAST_DRIFT_BYTES, abs(free - self._bytes) // 4)
+        # The data directory's growth shows in the free bytes, and cannot change a verdict while it is this small.
+        spare = free - self._bytes
+        distance = min(abs(spare), abs(spare - self._warning_bytes(total)))
+        drift = max(_LEAST_DRIFT_BYTES, distance // 4)
         self._valid_for = range(free - drift, free + drift)
 
 

@@ -31,7 +31,7 @@ class ArchiveWriter:
     def __init__(self, directory: str, name: str, data_dir: str | None, min_free_disk_bytes: int) -> None:
         self.directory = directory
         self._name = name
-        self._reserve = None if data_dir is None else Reserve(data_dir, min_free_disk_bytes)
+        self.reserve = None if data_dir is None else Reserve(data_dir, min_free_disk_bytes)
         self._owner = None if data_dir is None else owner.service_user(data_dir)
         self._last: dict[str, int] = {}  # By group: the last index in this node's files.
 
@@ -47,8 +47,8 @@ class ArchiveWriter:
             self._last[group] = max(own, default=0)
         for contents in _as_files(_after(self._last[group], runs)):
             with filesystem.os_errors(self.directory, "written"):
-                if self._reserve is not None:
-                    self._reserve.require_room(self.directory, len(contents.block))
+                if self.reserve is not None:
+                    self.reserve.require_room(self.directory, len(contents.block))
                 write_file(self.directory, cluster, group, self._name, contents, self._owner)
             if 0 < self._last[group] < contents.first - 1:
                 text = "group %s: this node has not archived the entries %d to %d: a restore needs another node's copy"
