@@ -77,6 +77,11 @@ def time() -> float:
 
 def monotonic() -> float:
     """Return logged time in seconds: it never goes back, and pauses while the group has no leader."""
+    if here.state is None:
+        raise ReadOnlyState(
+            "logged.monotonic works only in a replicated method: mark it with @raftplug.replicated, or if a read needs "
+            "the time, use logged.time() both there and where the time is stored"
+        )
     return _entry("monotonic").time_us / 1e6
 
 

@@ -152,6 +152,9 @@ def _served_versions(kind: type, version: int) -> frozenset[int]:
     """Return the declared versions.  Any other value may be the class's own, from before the name had a meaning."""
     served = getattr(kind, "serves_versions", ())
     if isinstance(served, tuple | range) and all(type(each) is int and 1 <= each <= version for each in served):
+        if version > 1 and version in served:
+            text = "remove %d from %s.serves_versions: it would let the methods of version %d run before their migrate"
+            _logger.warning(text, version, kind.__name__, version + 1)
         return frozenset(served)
     if version > 1 and not callable(served):
         text = "%s.serves_versions is %s, so calls wait for migrate: write a tuple of earlier versions, such as (1,)"

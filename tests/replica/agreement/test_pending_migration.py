@@ -612,3 +612,9 @@ def test_a_rollout_may_go_on_while_an_inherited_call_waits_for_the_migration(wal
     assert wallets.nodes[follower].status("a")["machine_version"] == 1
     wallets.roll_out(Cents, absent)
     assert (wallets.euros(), wallets.version()) == (100, 2)  # The new code refuses a call that precedes `migrate`.
+
+
+@pytest.mark.parametrize(("served", "is_warned"), [((1, 2), True), (range(1, 3), True), ((2,), True), ((1,), False)])
+def test_a_declaration_that_would_waive_the_wait_of_the_next_migration_gets_a_warning(served, is_warned, caplog):
+    assert pauses(type("Wallet", (Cents,), {"serves_versions": served}), 1, by_declaration=True) == (1 not in served)
+    assert ("remove 2 from Wallet.serves_versions" in caplog.text) == is_warned

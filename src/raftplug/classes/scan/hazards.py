@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from raftplug._util.sources import MUTATORS
 
-CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time()"
+CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time(), also in reads that compare with this time"
 RANDOM: Final = "use raftplug.logged.random()"
 ARGUMENT: Final = "do that in the caller, and pass the result as an argument"
 IN_STATE: Final = "keep the value in an attribute that __init__ assigns"
