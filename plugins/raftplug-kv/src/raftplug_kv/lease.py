@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
 from weakref import WeakSet
 
 from raftplug import Client, Future
+from raftplug.errors import TooLarge, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
+
+_MOST_IDS: Final = 10_000  # In one transition.
 
 
 class Lease:
@@ -60,7 +64,7 @@ class Lease:
         """Send an extra renewal without waiting for it, unless the lease is stopped or lost."""
         self.used_with(client)
         if self._keepalive is not None and not self.lost.done():
-            next(_renew(client, [self.id], self.ttl / 3))
+            next(_renew_singly(client, [self.id], self.ttl / 3))
 
 
 def stop_renewing(client: Client, id: int) -> None:
@@ -71,6 +75,29 @@ def stop_renewing(client: Client, id: int) -> None:
 
 
 def _renew(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
+    """Renew leases in few log entries, so that they do not delay other writers.  Returns those that have expired."""
+    if len(ids) == 1:
+        return (yield from _renew_singly(client, ids, timeout))
+    parts = [ids[start : start + _MOST_IDS] for start in range(0, len(ids), _MOST_IDS)]
+    renewals = [client.propose_async({"op": "lease_keepalive_all", "ids": part}, timeout) for part in parts]
+    expired = []
+    for part, renewal in zip(parts, renewals, strict=True):
+        yield _end_of(renewal)
+        try:
+            expired += [id for id, ttl in zip(part, renewal.result(0)["ttls"], strict=True) if not ttl]
+        except (TransitionFailed, TooLarge):  # A member runs release 0.2.0, or transitions must be small.
+            expired += yield from _renew_singly(client, part, timeout)
+    return expired
+
+
+def _end_of(future: Future) -> Future[None]:
+    """Return a future that succeeds once another has ended.  A `Keepalive` does not resume a renewal after an error."""
+    ended: Future[None] = Future()
+    future.when_done(lambda _: ended.set_result(None))
+    return ended
+
+
+def _renew_singly(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
     expired = []
     for future in [client.propose_async({"op": "lease_keepalive", "id": id}, timeout) for id in ids]:
         answer = yield future
