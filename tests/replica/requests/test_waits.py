@@ -25,6 +25,7 @@ def test_only_a_current_caller_joins_the_parked_query_of_a_replica_that_is_cut_o
 
     world = World(core, machine=Awaited)
     leader = world.elect()
+    world.run(500)  # The followers learn the cluster's id.
     follower = next(id for id in IDS if id != leader)
     driver = world.driver(follower)
     wait(0)
