@@ -18,9 +18,10 @@ from raftplug._deprecations import deprecated
 _FOLDERS: Final = {
     ("", "_base"): "constants ids operations protocol settings statuses version",
     ("", "_compat"): "_compat=deprecations",
-    ("", "_machine"): "adapters apply_context failures fingerprint hooks machine_factory state_machine",
+    ("", "_machine"): "adapters apply_context failures fingerprint machine_factory state_machine",
     ("", "classes"): "replicated_class",
     ("_compat", "typed"): "earlier_types",
+    ("_machine", ""): "hooks",
     ("_util", ""): "syncs=system",
     ("classes", "classes.calling"): "proxies workers",
     ("classes", "classes.evolution"): "additions aside edits",

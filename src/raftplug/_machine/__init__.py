@@ -4,7 +4,6 @@ state_machine.py    `StateMachine`
 apply_context.py    time, entropy and topics for an entry
 adapters.py         the machine that is driven in place of a user's object
 machine_factory.py  factories and their arguments
-hooks.py            the functions that a plugin can implement
 failures.py         whether an exception is a result
 fingerprint.py      identifies the code that computes the results; surroundings.py adds what that code uses
 identity.py         names that code in entries, snapshots and reports

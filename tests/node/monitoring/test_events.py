@@ -213,7 +213,7 @@ def test_a_waiting_reader_is_woken_by_an_event_and_by_the_end() -> None:
 
 
 def test_every_kind_of_event_is_a_hook() -> None:
-    from raftplug._machine import hooks
+    from raftplug import hooks
 
     assert {f"raftplug_{kind}" for kind in KINDS} <= set(vars(hooks))
 

@@ -1,0 +1,45 @@
+"""Finds and loads plugins, and calls their hooks.  A broken plugin is reported, and does not affect the others.
+
+`raftplug/hooks.py` specifies the hooks.  The built-in transports use the same ones as those of other packages.
+
+manager.py       registers plugins with pluggy; begin here
+entry_points.py  finds the installed plugins
+checks.py        checks their hooks, and what those return
+registry.py      `Plugins`: imports them, and looks up what they provide
+events.py        delivers events to their observers
+transports.py    the built-in transports, and the opening of any
+"""
+
+from __future__ import annotations
+
+import threading
+
+from raftplug._util.forks import notice, on_fork
+from raftplug.plugins.registry import Plugins
+from raftplug.plugins.transports import without_secrets as without_secrets
+
+__all__ = ["Plugins"]
+
+_default: Plugins | None = None
+_default_lock = threading.Lock()
+
+
+def _forked() -> None:
+    global _default_lock
+    _default_lock = threading.Lock()
+
+
+on_fork(_forked)
+
+
+def default() -> Plugins:
+    """The installed plugins, loaded at the first call in a process."""
+    global _default
+    notice()
+    if (plugins := _default) is None:
+        found = Plugins()
+        found._find_installed()
+        with _default_lock:
+            plugins = _default = _default or found
+    plugins._load_pending(wait=False)
+    return plugins

@@ -1,0 +1,104 @@
+"""The built-in transports as a plugin, and the opening of any transport without an error that shows its password."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import unquote
+
+from raftplug import hooks, urls
+from raftplug._base.settings import Settings
+from raftplug._util.faults import located
+from raftplug._util.foreign import is_interrupt, trace_of, type_name
+from raftplug.errors import InvalidArgument, RaftplugError, TransportError
+from raftplug.plugins.manager import Record
+from raftplug.transport.message_size import room_in_messages
+
+_TELLING: Final = 4  # A shorter part of a password is replaced only as a whole word.
+
+
+class BuiltIn:
+    """The transports that come with raftplug."""
+
+    @hooks.hookimpl
+    def raftplug_clusters(self) -> dict[str, Callable[..., Any]]:
+        return {"memory": _open_memory, **dict.fromkeys(urls.REDIS_SCHEMES, _open_redis)}
+
+
+def _open_redis(url: str, **options: Any) -> Any:
+    from raftplug.transport.redis.streams import RedisStreams  # Imported here: redis-py takes 100 ms.
+
+    return RedisStreams(url, **options)
+
+
+def _open_memory(url: str, **options: Any) -> Any:
+    from raftplug.transport.memory import open_memory
+
+    return open_memory(url, **options)
+
+
+def _check_redis(url: str, *, prefix: str, **options: Any) -> None:
+    from raftplug.transport.redis import validation
+
+    validation.check_url(url)
+    validation.check_prefix(prefix)
+
+
+def _check_memory(url: str, **options: Any) -> None:
+    from raftplug.transport.memory import hub_name
+
+    hub_name(url)
+
+
+vars(_open_redis).update(check_url=_check_redis)
+vars(_open_memory).update(check_url=_check_memory)
+
+
+def open_checked(plugin: Record, factory: Callable[..., Any], scheme: str, url: str, options: dict[str, Any]) -> Any:
+    """Call a transport's factory, and check its result.  Raises as `Plugins.open_cluster`."""
+    try:
+        cluster = factory(url, **options)
+    except BaseException as error:
+        if is_interrupt(error):
+            raise
+        if isinstance(error, InvalidArgument) and isinstance(plugin.plugin, BuiltIn):
+            raise  # These quote no secrets.
+        # The traceback in a log, with the causes, may repeat the URL.
+        trace = trace_of(error, sys.maxsize)
+        tells = trace != without_secrets(trace, url)
+        if isinstance(error, RaftplugError) and not tells:
+            raise
+        text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(located(error), url)}"
+        refusal = InvalidArgument(text) if isinstance(error, InvalidArgument) else TransportError(text)
+        if isinstance(error, TransportError):
+            vars(refusal).update(may_pass=error.may_pass)
+        raise refusal from (None if tells else error)
+    for method in ("send_message", "receive_messages"):
+        if not callable(getattr(cluster, method, None)):
+            kind = type_name(cluster)
+            raise TransportError(f"plugin {plugin.name}: the {scheme}:// transport {kind} has no method {method}")
+    if isinstance(options.get("settings"), Settings):
+        try:
+            room_in_messages(cluster, options["settings"])
+        except InvalidArgument:
+            cluster.close()
+            raise
+    return cluster
+
+
+def without_secrets(text: str, url: str) -> str:
+    """`text` without the secrets in `url`: the password, encoded or not, each part of it, and the query's values."""
+    scheme, _, rest = url.partition("://")
+    text = text.replace(url, f"{scheme}://…")
+    user = rest.rpartition("@")[0]
+    password = user.partition(":")[2] or user
+    values = [pair.partition("=")[2] for pair in rest.partition("?")[2].split("&")]
+    secrets = {user, password, *re.split("[:@/?#]", password), *values}
+    for secret in sorted(secrets | set(map(unquote, secrets)), key=len, reverse=True):
+        if len(secret) >= _TELLING:
+            text = text.replace(secret, "…")
+        elif secret:
+            text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "…", text)
+    return text
