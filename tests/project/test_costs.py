@@ -77,7 +77,7 @@ def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
             sys.setprofile(None)
             sys.settrace(None)
 
-    instructions = benchmark("instructions")
+    instructions = benchmark("commits/instructions")
     instructions.postpone_periodic_work(monkeypatch.setattr)
     trio = instructions.Trio(valkey_server.url, tmp_path, measured)
     for _ in range(20):

@@ -377,7 +377,7 @@ def test_a_transition_of_the_wanted_size_is_made(size: int) -> None:
 @pytest.mark.slow
 def test_growth_measures_every_curve(scripts: Path, tmp_path: Path) -> None:
     options = ("--longest", "1000", "--groups", "1", "--runs", "1", "--json", str(tmp_path / "g.json"))
-    succeeded(_run(scripts / "growth.py", *options))
+    succeeded(_run(scripts / "commits/growth.py", *options))
     records = json.loads((tmp_path / "g.json").read_text())["records"]
     curves = {record["name"].partition(".")[0] for record in records}
     assert curves == {"log_length", "voters", "payload", "groups", "idle_groups"}
@@ -389,7 +389,7 @@ def test_growth_measures_every_curve(scripts: Path, tmp_path: Path) -> None:
 def test_carts_are_measured_without_their_peers(scripts: Path, bare_path: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['asyncpg'] = None\n")
     options = ("--load=retried", "--load=read", "--rounds=2", "--seconds=0", "--carts=10", f"--json={tmp_path}/c.json")
-    done = _run(scripts / "per_key.py", *options, PATH=bare_path, PYTHONPATH=path_with(tmp_path))
+    done = _run(scripts / "classes/per_key.py", *options, PATH=bare_path, PYTHONPATH=path_with(tmp_path))
     succeeded(done)
     assert re.findall(r"skipped: (\w+)", done.stderr) == ["transaction", "statement"]
     loads = json.loads((tmp_path / "c.json").read_text())["loads"]
@@ -488,7 +488,7 @@ def test_a_full_disk_names_the_file_and_loses_no_figures() -> None:
 @pytest.mark.slow
 def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_path: Path) -> None:
     import_large("matplotlib")
-    plot.main(str(scripts / "bench.json"), str(tmp_path / "again.svg"))
+    plot.main(str(scripts / "results/bench.json"), str(tmp_path / "again.svg"))
     titles = [
         set(re.findall("<!-- (.*) -->", texts_of(file)))
         for file in (tmp_path / "again.svg", scripts.parent / "docs" / "bench.svg")

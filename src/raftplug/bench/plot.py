@@ -231,7 +231,7 @@ def _short(value: float) -> str:
 
 
 def main(source: str, target: str) -> None:
-    """Draw what `raftplug bench --json` or `benchmarks/growth.py --json` wrote."""
+    """Draw what `raftplug bench --json` or `benchmarks/commits/growth.py --json` wrote."""
     data = json.loads(Path(source).read_text())
     records = [Record(**record) for record in data["records"]]
     draw(Report(records, warnings=data.get("warnings", []), machine=data["machine"]), Path(target))

@@ -371,7 +371,7 @@ def _short(value: float) -> float | int:
 def _peers() -> Any:
     """The module of level `peers`, which only the repository has; None outside a checkout."""
     for root in (Path(raftplug.__file__).parents[2], Path.cwd()):
-        file = root / "benchmarks" / "peers.py"
+        file = root / "benchmarks" / "beside_etcd" / "peers.py"
         spec = spec_from_file_location("raftplug_peers", file)
         if file.is_file() and (root / "src" / "raftplug" / "_core.pyx").is_file() and spec and spec.loader:
             module = module_from_spec(spec)

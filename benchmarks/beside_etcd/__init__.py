@@ -1,0 +1,1 @@
+"""raftplug beside etcd and other implementations of Raft."""

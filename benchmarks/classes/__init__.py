@@ -1,0 +1,1 @@
+"""Replicated classes and keyed objects, also beside PostgreSQL."""

@@ -1,0 +1,1 @@
+"""What one commit costs: instructions, system calls, and their growth."""

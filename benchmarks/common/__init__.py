@@ -1,0 +1,1 @@
+"""What the scripts share.  Each of them puts benchmarks/ on its import path."""

@@ -1,0 +1,1 @@
+"""The bundled state machines, and blocking queries."""

@@ -1,0 +1,1 @@
+"""What running a cluster costs: restarts, archives, scrubs, encryption and many groups."""
