@@ -1,9 +1,10 @@
 """The time from a put until the last of many watchers has it, beside etcd.  Needs raftplug-kv, etcd and aetcd.
 
-    python benchmarks/beside_etcd/watchers.py [--watchers N] [--bytes N] [--rounds N] [--json FILE]
+    python benchmarks/beside_etcd/watchers.py [--watchers N] [--processes N] [--bytes N] [--rounds N] [--json FILE]
 
-Each watcher is a client with its own connections; four processes for each system hold them.  Both clusters have three
-synced nodes and run throughout.  They take turns of five changes, and the ratio is the median over the pairs of turns.
+Each watcher is a client with its own connections, and one of raftplug has a thread too.  Forked processes hold them:
+with as many processes as watchers, they are like the workers of a web server.  Both clusters have three synced nodes
+and run throughout.  They take turns of five changes, and the ratio is the median over the pairs of turns.
 """
 
 from __future__ import annotations
@@ -35,20 +36,25 @@ from common.figures import spread, write
 from beside_etcd.peers import etcd_commands
 
 KEY = b"rules"
-PROCESSES = 4
 CHANGES = 5
 PATIENCE_S = 120
 
 
-async def watch(address: str) -> Any:
+def connect(address: str) -> Any:
+    """Return an asyncio client: raftplug's for a URL, and etcd's for HOST:PORT."""
     if "://" in address:
-        store = AsyncKV(Client(address), PATIENCE_S)
-        events = store.watch(KEY)
-        await store.get(KEY)  # The watch has begun once a later request is answered.
-        return events
+        return AsyncKV(Client(address), PATIENCE_S)
     host, port = address.split(":")
-    client = importlib.import_module("aetcd").Client(host, int(port), options={"grpc.use_local_subchannel_pool": 1})
-    return aiter(await client.watch(KEY))
+    return importlib.import_module("aetcd").Client(host, int(port), options={"grpc.use_local_subchannel_pool": 1})
+
+
+async def watch(address: str) -> Any:
+    store = connect(address)
+    if not isinstance(store, AsyncKV):
+        return aiter(await store.watch(KEY))
+    events = store.watch(KEY)
+    await store.get(KEY)  # The watch has begun once a later request is answered.
+    return events
 
 
 async def follow(address: str, count: int, pipe: Connection) -> None:
@@ -75,13 +81,17 @@ def run_watchers(address: str, count: int, pipe: Connection) -> None:
 class Crowd:
     """The watchers of one system, and its writer."""
 
-    def __init__(self, stack: ExitStack, address: str, put: Callable[[bytes], object], watchers: int) -> None:
+    def __init__(
+        self, stack: ExitStack, address: str, put: Callable[[bytes], object], watchers: int, processes: int
+    ) -> None:
         self._put = put
         self._pipes = []
-        for first in range(min(PROCESSES, watchers)):
+        context = multiprocessing.get_context("forkserver")  # gRPC cannot be forked once it is in use, as it is here.
+        context.set_forkserver_preload(["aetcd", "raftplug_kv.client", "raftplug.testing", "redis"])
+        for first in range(min(processes, watchers)):
             ours, theirs = multiprocessing.Pipe()
-            arguments = address, len(range(first, watchers, PROCESSES)), theirs
-            process = multiprocessing.get_context("spawn").Process(target=run_watchers, args=arguments)
+            arguments = address, len(range(first, watchers, processes)), theirs
+            process = context.Process(target=run_watchers, args=arguments)
             process.start()
             stack.callback(process.kill)
             self._pipes.append(ours)
@@ -102,7 +112,8 @@ class Crowd:
         return 1e3 * statistics.median(times)
 
 
-def start_etcd(stack: ExitStack, watchers: int) -> Crowd:
+def start_etcd(stack: ExitStack) -> tuple[str, Callable[[bytes], object]]:
+    """Start three members.  Return the leader's address, and a function that puts a value there."""
     grpc = importlib.import_module("grpc")
     rpc = importlib.import_module("aetcd.rpc")
     channels = {}
@@ -117,33 +128,40 @@ def start_etcd(stack: ExitStack, watchers: int) -> Crowd:
 
     leader = next(filter(leads, channels))
     store = rpc.KVStub(channels[leader])
-    return Crowd(stack, leader, lambda value: store.Put(rpc.PutRequest(key=KEY, value=value)), watchers)
+    return leader, lambda value: store.Put(rpc.PutRequest(key=KEY, value=value))
+
+
+def compared(client: Client, ours: Callable[[], float], theirs: Callable[[], float], rounds: int) -> dict[str, Any]:
+    """Let two measurements of milliseconds take turns.  Print and return the figures."""
+    term = client.status(PATIENCE_S)["term"]
+    _, *pairs = ((ours(), theirs()) for _ in range(1 + rounds))  # The first warms up.
+    figures = {
+        "raftplug_ms": spread([one for one, _ in pairs]),
+        "etcd_ms": spread([other for _, other in pairs]),
+        "ratio": spread([one / other for one, other in pairs]),
+        "elections": client.status(PATIENCE_S)["term"] - term,
+    }
+    for name, value in figures.items():
+        click.echo(f"{name}: {value}")
+    return figures
 
 
 @click.command()
 @click.option("--watchers", type=click.IntRange(1), default=200, show_default=True, help="Clients of each system.")
+@click.option("--processes", type=click.IntRange(1), default=4, show_default=True, help="That hold the clients.")
 @click.option("--bytes", "size", type=click.IntRange(1), default=100, show_default=True, help="Size of the value.")
 @click.option("--rounds", type=click.IntRange(1), default=7, show_default=True, help="Turns of each system.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
-def main(watchers: int, size: int, rounds: int, file: Path | None) -> None:
+def main(watchers: int, processes: int, size: int, rounds: int, file: Path | None) -> None:
     """Measure how soon one change reaches many watchers."""
     with ExitStack() as stack:
         url = stack.enter_context(EmbeddedServer(real=True)).url
         client = stack.enter_context(NodeProcesses("kv", url=url)).client
         store = KV(client, PATIENCE_S)
         store.put(KEY, b"")
-        term = client.status()["term"]
-        crowds = [Crowd(stack, url, lambda value: store.put(KEY, value), watchers), start_etcd(stack, watchers)]
-        _, *pairs = ([crowd.turn_ms(size) for crowd in crowds] for _ in range(1 + rounds))  # The first warms up.
-        figures = {
-            "raftplug_ms": spread([ours for ours, _ in pairs]),
-            "etcd_ms": spread([theirs for _, theirs in pairs]),
-            "ratio": spread([ours / theirs for ours, theirs in pairs]),
-            "elections": client.status(PATIENCE_S)["term"] - term,
-        }
-    for name, value in figures.items():
-        click.echo(f"{name}: {value}")
-    write(file, figures)
+        ours = Crowd(stack, url, lambda value: store.put(KEY, value), watchers, processes)
+        theirs = Crowd(stack, *start_etcd(stack), watchers, processes)
+        write(file, compared(client, lambda: ours.turn_ms(size), lambda: theirs.turn_ms(size), rounds))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """User-space instructions of a commit, by role: a figure that the noise of the machine does not change.
 
-    python benchmarks/commits/instructions.py [--client [--kv] [--writes]] [--replicated] [--outstanding 24] [--json FILE]
+    python benchmarks/commits/instructions.py [--client [--kv] [--writes]] [--replicated] [--outstanding 24]
+        [--json FILE]
 
 Three node loops with data directories, and one client's, over a real server, take turns in one thread, on a clock that
 is stopped: no heartbeat and no election falls into the measurement.  callgrind counts while a role has its turn.  Not

@@ -530,6 +530,45 @@ def tls(smoke: bool) -> Section:
     return Section(table(["", "raftplug, TLS / none", "etcd, TLS / none", "raftplug / etcd, with TLS"], rows))
 
 
+def times_beside_etcd(title: str, loads: dict[str, Any]) -> str:
+    rows = [
+        [label, median(found["raftplug_ms"]), median(found["etcd_ms"]), cell(found["ratio"], 2)]
+        for label, found in loads.items()
+    ]
+    elections = sum(found["elections"] for found in loads.values())
+    text = table([title, "over Redis, ms", "etcd, ms", "Redis / etcd"], rows)
+    return f"{text}\n\nraftplug had {elections} elections in these runs." if elections else text
+
+
+def watchers(smoke: bool) -> Section:
+    def crowd(count: int, processes: int = 4, size: int = 100) -> Any:
+        count, rounds = (2, 1) if smoke else (count, 7)
+        return script("beside_etcd/watchers.py", watchers=count, processes=processes, bytes=size, rounds=rounds)
+
+    workers = crowd(50, processes=50)
+    loads = {
+        "50 forked processes": workers,
+        "200 threads": crowd(200),
+        "1,000 threads": crowd(1_000),
+        "60 threads, a value of 400 KB": crowd(60, size=400_000),
+    }
+    return Section(times_beside_etcd("watchers", loads), {"watchers": f"{times(workers['ratio'])} etcd's time"})
+
+
+def other_clients(smoke: bool) -> Section:
+    def load(name: str, size: int = 1) -> Any:
+        return script("beside_etcd/clients.py", name, size=2 if smoke else size, rounds=1 if smoke else 7)
+
+    started = load("script")
+    loads = {
+        "a script starts, and gets one key": started,
+        "one watcher gets 2,000 puts from a fast writer": load("firehose", 2_000),
+        "a writer's p99 beside 5,000 leases": load("leases", 5_000),
+        "a writer's p99 beside 5,000 held locks (etcd: leases)": load("locks", 5_000),
+    }
+    return Section(times_beside_etcd("load", loads), {"script": f"{times(started['ratio'])} etcd's time"})
+
+
 def restart(smoke: bool) -> Section:
     found = script("operations/restart.py", **({"scale": 0.01, "rounds": 1} if smoke else {}))["states"]
     rows = [[state, *(median(runs, 2) for runs in each.values())] for state, each in found.items()]
@@ -540,6 +579,8 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "core": cores,
     "e2e": end_to_end,
     "etcd": beside_etcd,
+    "watchers": watchers,
+    "clients": other_clients,
     "large": large_store,
     "distance": network,
     "failover": failover,
