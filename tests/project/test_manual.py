@@ -12,11 +12,13 @@ import pytest
 import raftplug
 from raftplug.problems import CODES
 from raftplug.testing import VirtualCluster
+from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.dev import dev
 from support.manual import section, shown_output
 from support.pages import DOCS, ROOT
 from support.ports import REFUSED_URL
+from support.processes import path_with
 from support.shells import ZSH
 from support.waiting import wait_until
 
@@ -81,6 +83,23 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     assert "\ngreen\n" in output and "group default: leader" in output
     assert f"machine kv, its typical load\ntransport #1: {valkey_server.url}\n" in output
     assert output.endswith("; machine kv\n")
+
+
+@pytest.mark.slow
+@pytest.mark.every_commit
+def test_the_readme_leads_from_the_quick_start_to_a_call_of_ones_own_package(tmp_path):
+    text = readme("Your own class")
+    example, hook = blocks(text, "python")
+    module, project = (tmp_path / name for name in re.findall(r"`(counter/.*?)`", text))
+    module.parent.mkdir()
+    module.write_text("import raftplug\n" + example[example.index("class ") : example.index("with ")] + hook)
+    project.write_text(*blocks(text, "toml"))
+    (steps,) = blocks(text, "sh")
+    steps = steps.replace("pip install", "python -m pip install -q --no-index --no-build-isolation --target site")
+    with EmbeddedServer() as server:
+        start, stop = quick_start().replace("redis://localhost:6379", server.url).split("raftplug status\n")
+        output = shell(f"{start}{steps}{stop}wait", tmp_path, PYTHONPATH=path_with(tmp_path / "site"))
+    assert output.endswith("\ngreen\n3\n")
 
 
 @pytest.mark.slow
