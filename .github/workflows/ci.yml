@@ -1,4 +1,5 @@
-# This workflow has never run.  Only actionlint has checked it.
+# .ci/run passes on Debian before every merge; steps of .ci/long, and .ci/release, are run there by hand.
+# This workflow, which calls them, has never run, nor has its job `wheels`.  Only actionlint has checked it.
 name: CI
 
 on:

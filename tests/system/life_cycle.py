@@ -2,7 +2,7 @@
 
     python tests/system/life_cycle.py [--old-python PATH] [--redis sentinel|cluster] [--only STEP ...]
 
-There are two lives.  The one on Sentinel begins with release 892cfac, the one on Redis Cluster with 0d552a0.  The old
+There are two lives.  The one on Sentinel begins with release 0.1.1, the one on Redis Cluster with 0.2.0.  The old
 release gets the file's values as options, and is upgraded; without that step a life begins with this release.
 
 The script exits with 0 if the history is linearizable, no call failed, no write was lost or doubled, no replica

@@ -29,7 +29,7 @@ from raftplug.wire.overview import GroupRow
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
 """The columns of a node's row, besides "problems", "problem_details", and optional ones such as "liveness"."""
 INFO: Final = ("machine", "machine_version", "protocol", "epoch")
-"""The fields of a node's answer that describe the group; a node of release 892cfac reports none of them."""
+"""The fields of a node's answer that describe the group; a node of release 0.1.1 reports none of them."""
 _FRESH_MS: Final = 5_000.0
 """The age of a directory record up to which its node probably runs; a node renews it every 3 s."""
 _SINCE_MS: Final = 1_000.0
@@ -123,7 +123,7 @@ def merge_status(
         if isinstance(row.get("sizes"), dict):
             shown["sizes"] = {name: size for name, size in row["sizes"].items() if type(size) is int}
         nodes.append(shown | _host(id, row, reference))
-    if any("peer_states" in row for row in rows.values()):  # Release 892cfac has no failure detector.
+    if any("peer_states" in row for row in rows.values()):  # Release 0.1.1 has no failure detector.
         for node in nodes:
             node["liveness"] = _state(rows, node["id"])
     unacknowledging = _unacknowledging(rows, leader).intersection([*voters, *outgoing]) - missing

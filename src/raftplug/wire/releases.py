@@ -95,7 +95,7 @@ class Releases:
         self._send(id, _BODY.pack(SUPPORTED, False) + encode(note))
 
     def not_believed(self, source: Id, nonce: int, now: int) -> None:
-        """A frame carries the cluster's names and not its id.  All processes learn it soon, but those of 5ebeb5a."""
+        """A frame carries the cluster's names and not its id.  Release 0.1.0 never learns the id; others soon do."""
         if len(self._strangers) > _MOST:
             self._strangers.clear()
         if now - self._strangers.setdefault((source, nonce), now) >= _LEARNS_US and self._nonce_of(source) != nonce:

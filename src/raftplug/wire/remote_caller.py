@@ -57,7 +57,7 @@ class RemoteCaller:
         self._send(self.source, REPLY, pack([self.nonce, self.counter, code, value]))
 
     def report_progress(self, place: Any = None) -> None:
-        """Tell the caller not to retry yet.  Release 892cfac ignores it, since it knows no such counter."""
+        """Tell the caller not to retry yet.  Release 0.1.1 ignores it, since it knows no such counter."""
         if 0 < self.counter < LIMIT:
             self._send(self.source, REPLY, pack([self.nonce, -self.counter, OK, place]))
 

@@ -189,7 +189,7 @@ class Probes:
         answers = set(suspicion.answers.values())
         if ALIVE in answers:
             return ALIVE
-        # Nodes that do not watch the peer never answer, nor do those of release 892cfac.
+        # Nodes that do not watch the peer never answer, nor do those of release 0.1.1.
         is_complete = len(suspicion.answers) == len(others) or now - suspicion.since > 2 * self._timeout_us
         if suspicion.state == DEAD or (answers == {DEAD} and is_complete):
             return DEAD
