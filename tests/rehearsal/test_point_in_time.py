@@ -554,31 +554,41 @@ def test_any_text_is_a_point_or_one_error(text):
     assert point >= 0 if isinstance(point, int) else point.tzinfo
 
 
+def install_in_groups(source):
+    kind = class_in(source)
+    sys.modules["edited_wallet"].machine = kind
+    return dict.fromkeys("abc", lambda: for_node(kind))
+
+
+def deposit_in_groups(site, groups):
+    for group in groups:
+        site.client(group).propose(["deposit", 10], 60)
+    site.sleep(1)
+
+
+def restored_balances(site, **more):
+    saved = site.root / "saved"
+    result = site.restore("--save", saved, machine="edited_wallet:machine", **more)
+    assert result.exit_code == 0, result.output
+    return [item["state"]["balance"] for group in "abc" for item in raftplug.export_objects(saved, group=group)]
+
+
 @pytest.mark.parametrize("fails_once", [False, True])
-def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypatch, fails_once):
-    def install(source):
-        kind = class_in(source)
-        sys.modules["edited_wallet"].machine = kind
-        return dict.fromkeys("abc", lambda: for_node(kind))
-
-    def deposit(groups):
-        for group in groups:
-            site.client(group).propose(["deposit", 10], 60)
-        site.sleep(1)
-
+@pytest.mark.parametrize(("busy", "first_balance"), [("abc", 31), ("bc", 21)])
+def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypatch, fails_once, busy, first_balance):
     def run(replayer, *arguments, real=Replayer.run):
         if replayer._span.backup.group == "b":
             raise MachineFailed("another fault")
         return real(replayer, *arguments)
 
     old, new = wallet(), wallet(deposit="self.balance += 2 * amount")
-    with Site(tmp_path, install(old)) as site:
+    with Site(tmp_path, install_in_groups(old)) as site:
         site.begin(["deposit", 1])
-        deposit("abc")
-        site.restart("n1", groups=install(new))
-        deposit("ab")  # The old code finishes the last group, and that progress must be kept too.
+        deposit_in_groups(site, busy)
+        site.restart("n1", groups=install_in_groups(new))
+        deposit_in_groups(site, "ab")  # The old code finishes the last group, and that progress must be kept too.
         site.end()
-        install(old)
+        install_in_groups(old)
         if fails_once:
             with monkeypatch.context() as patch:
                 patch.setattr(Replayer, "run", run)
@@ -586,8 +596,20 @@ def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypat
             assert "another fault" in errors
             assert "group a needs the code" in errors
         assert "group a needs the code" in site.restore(machine="edited_wallet:machine").stderr
-        install(new)
-        result = site.restore("--save", tmp_path / "saved", machine="edited_wallet:machine")
-        assert result.exit_code == 0, result.output
-    states = [item["state"] for group in "abc" for item in raftplug.export_objects(tmp_path / "saved", group=group)]
-    assert [state["balance"] for state in states] == [31, 31, 11]
+        install_in_groups(new)
+        assert restored_balances(site) == [first_balance, 31, 11]
+
+
+def test_a_run_with_a_later_release_replays_nothing_that_its_correction_should(tmp_path):
+    good, faulty = wallet(), wallet(deposit="self.balance += 2 * amount")
+    with Site(tmp_path, install_in_groups(good)) as site:
+        site.begin(["deposit", 1])
+        deposit_in_groups(site, "a")  # So only this group needs the earlier code.
+        site.restart("n1", groups=install_in_groups(faulty))
+        deposit_in_groups(site, "abc")
+        site.end()
+        for source in faulty, good:
+            install_in_groups(source)
+            assert "group a needs the code" in site.restore(machine="edited_wallet:machine").stderr
+        install_in_groups(wallet(deposit="self.balance += 1 * amount"))
+        assert restored_balances(site, env=ACCEPT) == [21, 11, 11]

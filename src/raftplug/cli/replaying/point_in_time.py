@@ -37,6 +37,14 @@ from raftplug.storage.snapshot_format import Reader
 PROGRESS_SUFFIX: Final = ".replay"
 
 
+class _NeedsOtherCode(Exception):
+    """A group's replay has stopped.  `is_earlier` says that the needed code ran before the present one."""
+
+    def __init__(self, advice: str, *, is_earlier: bool) -> None:
+        super().__init__(advice)
+        self.is_earlier = is_earlier
+
+
 class PointInTime:
     """One run of a replay: call `survey`, `replay` and `write`, and `remove_progress` after the restore.
 
@@ -171,8 +179,11 @@ class PointInTime:
         advice = ""
         for span, machine in machines.items():
             try:
-                needed = self._replay_group(span, starts[span.backup.group], *machine)
-                advice = advice or needed
+                self._replay_group(span, starts[span.backup.group], *machine)
+            except _NeedsOtherCode as need:
+                advice = advice or str(need)
+                if need.is_earlier:
+                    break  # This code gets its turn later, and the operator may then use its correction instead.
             except RaftplugError as error:
                 if not advice:
                     raise
@@ -180,8 +191,8 @@ class PointInTime:
         if advice:
             raise MachineFailed(advice + self._save_progress())
 
-    def _replay_group(self, span: Span, start: Backup, machine: Machine, options: Mapping[str, Any]) -> str:
-        """Replay one group.  Return what to do if other code must go on with it, and otherwise an empty text."""
+    def _replay_group(self, span: Span, start: Backup, machine: Machine, options: Mapping[str, Any]) -> None:
+        """Replay one group, or raise `_NeedsOtherCode` after as much of it as this code has decided."""
         try:
             with self._replayer(span, start, machine, options) as replayer:
                 self._advance(replayer, span, span.target)
@@ -189,17 +200,18 @@ class PointInTime:
             text = _explanation(stop, replayer, span)
             if replayer.check.is_own(stop.code) or self._accepts_changes:
                 raise MachineFailed(text) from None
+            has_advanced = replayer.check.own_seal > start.snapshot.index
             # A machine cannot undo entries.  One more replay costs less than a snapshot at each seal would.
-            if replayer.check.own_seal > start.snapshot.index:
+            if has_advanced:
                 with self._replayer(span, start, machine, options) as again, suppress(NotReproduced):
                     self._advance(again, span, replayer.check.own_seal)
-            return text
+            comes_later = span.authors.get(replayer.code.id, 0) > replayer.check.confirmed
+            raise _NeedsOtherCode(text, is_earlier=comes_later and not has_advanced) from None
         if replayer.check.doubt is not None:
             self._warn(
                 f"group {span.backup.group}: accept_changed_outcomes is set, and the state after entry "
                 f"{replayer.check.confirmed} may differ from what callers were told"
             )
-        return ""
 
     def _index_of(self, span: Span) -> int:
         return self._states[span.backup.group].snapshot.index

@@ -40,6 +40,7 @@ class Span:
         configuration: the members there, as plain data.
         is_cut: whether the archive has an entry beyond the point.
         waived: the position of the last WAIVE entry that concerns the span; 0 if there is none.
+        authors: by the id of each code that has decided entries of the span, the last index that it has sealed.
     """
 
     def __init__(self, archive: ArchiveReader, backup: Backup, cluster: bytes, seals_path: str) -> None:
@@ -49,6 +50,7 @@ class Span:
         self.configuration = backup.reader().configuration
         self.is_cut = False
         self.waived = 0
+        self.authors: dict[bytes, int] = {}
         self._archive = archive
         self.cluster = cluster
         self._seals_path = seals_path
@@ -162,6 +164,7 @@ class Span:
                 return  # Every replica has ignored it too.
             seals.write(msgpack.packb([entry.index, entry.payload]))
             if seal.act is Act.SEAL:
+                self.authors[seal.code.id] = seal.sums.index
                 self._sealed = max(self._sealed, seal.sums.index)
             elif seal.act is Act.WAIVE and self._sealed < self._changed:
                 self.waived = entry.index
