@@ -150,3 +150,14 @@ def test_a_job_that_outlasts_its_renewed_lease_is_released_with_its_client(virtu
         start_job(virtual, client, "job", 10, last_step_s=100)
         assert seconds_of_exit(virtual) == pytest.approx(10, abs=0.1)
     assert not Election(virtual.client, "job").locked()
+
+
+def test_a_job_that_is_cut_off_for_another_s_loss_is_told_why_and_released(virtual, caplog):
+    with Client(virtual.url) as client:
+        start_job(virtual, client, "broken", 5, last_step_s=100)
+        start_job(virtual, client, "healthy", 60, last_step_s=100)
+        Election(virtual.client, "broken").break_lock()
+        virtual.sleep(10)
+        assert seconds_of_exit(virtual) == 0
+    assert not Election(virtual.client, "healthy").locked()
+    assert caplog.text.count("another process may run the job of 'broken'") == 2
