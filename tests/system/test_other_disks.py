@@ -1,5 +1,6 @@
 """Each bundled state machine works where other hosts keep their files: behind links, and on disks without limits."""
 
+import errno
 import os
 import tempfile
 from contextlib import closing
@@ -13,9 +14,11 @@ from raftplug_queue import Jobs
 import raftplug
 from raftplug import Client, Settings
 from raftplug.client.erasure import erase
-from raftplug.errors import StorageFailed
+from raftplug.errors import DiskFull, StorageFailed
+from raftplug.storage.filesystem import room
 from support.carts import Cart
 from support.deployment import Deployment
+from support.ports import REFUSED_URL
 from support.processes import invoke, succeeded
 from support.replays import back_up, restore, started
 
@@ -135,3 +138,10 @@ def test_root_runs_no_sql_behind_a_link_of_another_user(tmp_path, planted):
         os.lchown(link, 10001, 10001)
         with pytest.raises(StorageFailed, match="root does not follow it"):
             site.start("n1")
+
+
+def test_a_disk_without_a_size_gets_no_figure_and_no_warning(tmp_path, monkeypatch):
+    without_limits(tmp_path, monkeypatch)
+    with pytest.raises(DiskFull, match="needed for a test: nothing"), room(str(tmp_path), 1, "a test"):
+        raise OSError(errno.ENOSPC, "full")
+    assert "reports no size" in invoke("doctor", "--data-dir", str(tmp_path), "--redis", REFUSED_URL).stdout

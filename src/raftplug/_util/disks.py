@@ -5,6 +5,9 @@ from __future__ import annotations
 import shutil
 import sys
 from pathlib import Path
+from typing import Final
+
+UNLIMITED: Final = sys.maxsize
 
 
 def free_bytes(path: str | Path) -> int:
@@ -13,4 +16,4 @@ def free_bytes(path: str | Path) -> int:
     ramfs and many FUSE file systems report 0 of 0 bytes.  There, only a write that fails shows a lack of space.
     """
     disk = shutil.disk_usage(path)
-    return disk.free if disk.free or disk.total else sys.maxsize
+    return disk.free if disk.free or disk.total else UNLIMITED

@@ -6,7 +6,6 @@ import os
 import platform
 import re
 import secrets
-import shutil
 import statistics
 import sys
 import time
@@ -19,6 +18,7 @@ from typing import Any, Final
 
 import click
 
+from raftplug._util.disks import UNLIMITED, free_bytes
 from raftplug._util.foreign import described
 from raftplug.cli import options, output, reinstall
 from raftplug.errors import InvalidArgument, RaftplugError, StorageError, TransportError
@@ -343,7 +343,7 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
     try:
         refuse_planted(str(place))
         times = sorted(_sync_times(place))
-        free = shutil.disk_usage(place).free
+        free = free_bytes(place)
     except StorageError as error:
         yield _Check("data directory", _FAIL, str(error), "run the check as the directory's owner")
         return
@@ -359,7 +359,7 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
         yield _Check("fsync", _NOTE, found, "every write waits for it on a majority: use a faster disk")
     else:
         yield _Check("fsync", _OK, found)
-    space = f"{free / (1 << 30):.1f} GiB free"
+    space = "the file system reports no size" if free == UNLIMITED else f"{free / (1 << 30):.1f} GiB free"
     if free < _LEAST_SPACE:
         yield _Check("space", _WARN, space, "a node with a full disk cannot acknowledge writes: free some space")
     else:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import system
-from raftplug._util.disks import free_bytes
+from raftplug._util.disks import UNLIMITED, free_bytes
 from raftplug._util.foreign import is_interrupt
 from raftplug.errors import DiskFull, InvalidArgument, StorageError, StorageFailed
 from raftplug.storage import owner
@@ -128,7 +128,9 @@ def room(directory: str, size: int, what: str) -> Iterator[None]:
     def full(free: int) -> DiskFull:
         if Inodes.of(directory).are_exhausted():
             return DiskFull(f"{directory}: nothing was changed, since {NONE_LEFT}")
-        text = f"{directory}: {size:,} bytes are needed for {what}, {free:,} are free"
+        text = f"{directory}: {size:,} bytes are needed for {what}"
+        if free != UNLIMITED:
+            text += f", {free:,} are free"
         return DiskFull(f"{text}: nothing was changed, make room for it")
 
     free = free_bytes(directory)
