@@ -18,7 +18,7 @@ KEPT = (
     *("CC", "SDKROOT", "DEVELOPER_DIR", "ASAN_OPTIONS", "UBSAN_OPTIONS", "PYTHONMALLOC"),
     # What a developer tells the suite.
     *("RAFTPLUG_CORE", "RAFTPLUG_REQUIRE_EXT", "RAFTPLUG_REWRITE_*", "RAFTPLUG_TEST_*", "SQL_SIGNALS_STEP", "MUTANT"),
-    *("PYTHONHASHSEED", "PYTEST_VERSION", "PYTEST_XDIST_*", "PYTEST_DEBUG_TEMPROOT"),
+    *("PYTHONHASHSEED", "PYTHONBREAKPOINT", "PYTEST_TIMEOUT", "PYTEST_VERSION", "PYTEST_XDIST_*", "PYTEST_DEBUG*"),
 )
 FIXED = {
     "no_proxy": "*",  # On macOS, urllib would take the system's proxy.
@@ -26,9 +26,14 @@ FIXED = {
 }
 
 
+def pytest_addoption(parser):
+    parser.addoption("--keep-env", action="append", default=[], metavar="NAME", help="pass this variable to the tests")
+
+
 @pytest.hookimpl(trylast=True)  # pytest has chosen its own colors by then, and has started no worker yet.
-def pytest_configure():
+def pytest_configure(config):
+    kept = [*KEPT, *config.getoption("keep_env")]
     for name in list(os.environ):
-        if not any(fnmatchcase(name, pattern) for pattern in KEPT):
+        if not any(fnmatchcase(name, pattern) for pattern in kept):
             del os.environ[name]
     os.environ.update(FIXED)
