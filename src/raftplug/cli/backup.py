@@ -131,7 +131,7 @@ def _show_records(file: str, outcomes: dict[str, bool], as_json: bool) -> None:
         click.echo(f"{file}: recorded by {listed(recorded)}")
     if others:
         click.echo(
-            f"{file}: not recorded by {listed(others)}: that needs a leader with max_backup_age_ms or an archive"
+            f"{file}: not recorded by {listed(others)}: a leader must answer, and have max_backup_age_ms or an archive"
         )
     if not outcomes:
         click.echo(f"{file}: not recorded, because of --stale or --no-record")

@@ -84,7 +84,7 @@ def warn_of_ignored_prefix() -> None:
 def warn_of_ignored_key_file() -> None:
     """For a client with a URL and no key: it may have no rights, or more than its operator meant to give."""
     if os.environ.get(name := VARIABLES["key_file"]):
-        _warn(f"a client with a URL ignores {name}: give the file's content in RAFTPLUG_CLUSTER_KEY, or as key=")
+        _warn(f"a client with a URL ignores {name}: unset it, and give the key in RAFTPLUG_CLUSTER_KEY or as key=")
 
 
 def _file() -> str | None:
