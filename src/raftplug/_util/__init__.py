@@ -9,6 +9,7 @@ reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution
 reloads.py     recognizes classes that a notebook has reloaded
+disks.py       the free space of a disk
 exits.py       runs functions after the last `atexit` handler
 threads.py     starts threads, and knows which of them may wait
 uwsgi.py       the forks of uWSGI

@@ -15,9 +15,7 @@ from pathlib import Path
 from raftplug import hooks
 from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.errors import InvalidArgument
-from raftplug.plugins.checks import (
-    name_of,
-)
+from raftplug.plugins.checks import name_of
 
 Report = Callable[[str, str | None, BaseException], None]
 """Takes the name, version and error of a broken distribution."""

@@ -11,9 +11,7 @@ import pluggy
 from raftplug import hooks
 from raftplug._util.foreign import described, is_interrupt, log_raised
 from raftplug._util.signatures import signature_of
-from raftplug.plugins.checks import (
-    EVENTS,
-)
+from raftplug.plugins.checks import EVENTS
 from raftplug.plugins.manager import Manager, Record
 
 _logger = logging.getLogger("raftplug.plugins")

@@ -16,11 +16,7 @@ from raftplug import hooks
 from raftplug._util.faults import located
 from raftplug._util.foreign import is_interrupt
 from raftplug.errors import InvalidArgument
-from raftplug.plugins.checks import (
-    EVENTS,
-    check_hooks,
-    name_of,
-)
+from raftplug.plugins.checks import EVENTS, check_hooks, name_of
 
 _logger = logging.getLogger("raftplug.plugins")
 

@@ -29,17 +29,7 @@ from raftplug._util.forks import follow
 from raftplug._util.imports import import_thread_pool, is_being_imported, unfinished_module, wait_for_import
 from raftplug._util.reserved_stdout import keeping_reserved_stdout
 from raftplug.errors import InvalidArgument, RaftplugError, UnknownMachine
-from raftplug.plugins.checks import (
-    CLUSTERS,
-    COMMANDS,
-    GIVING,
-    KINDS,
-    MACHINES,
-    SERVICES,
-    name_of,
-    suggestion,
-    usable,
-)
+from raftplug.plugins.checks import CLUSTERS, COMMANDS, GIVING, KINDS, MACHINES, SERVICES, name_of, suggestion, usable
 from raftplug.plugins.entry_points import import_remedy, installed
 from raftplug.plugins.events import Observer, collect_observers
 from raftplug.plugins.manager import Manager, Record
