@@ -15,6 +15,22 @@ new subject, which is used once more afterwards, so that damage shows.  One reco
     "empty: append argument 0 is None": ["TypeError!", "what the log was like afterwards"]
 
 FILE always holds the name of the call that is under way, so that the test can tell which one has crashed.
+
+To run it under sanitizers, with gcc and in a copy of the tree:
+
+    find src/raftplug -name '_*.so' -delete
+    CFLAGS="-O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined -fno-wrapv" \\
+        LDFLAGS="-fsanitize=address,undefined" python setup.py build_ext --inplace
+    export LD_PRELOAD="$(gcc -print-file-name=libasan.so) $(gcc -print-file-name=libubsan.so)" PYTHONMALLOC=malloc
+    export ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 PYTHONPATH=src
+    python tests/proof/odd_calls.py cython --all
+    python tests/proof/fuzz.py cython 1 100000
+    pytest tests/core tests/proof/test_rules.py
+
+`odd_calls.py` gives invalid values to every method and attribute; `fuzz.py` damages frames, messages and blocks.
+
+Any AddressSanitizer report or `runtime error` line is a bug. Leak detection is off, because the interpreter keeps
+memory until exit.
 """
 
 from __future__ import annotations
