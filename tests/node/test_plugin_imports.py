@@ -112,3 +112,7 @@ plugins.machine("stock")
 """
     pause = "import __main__; __main__.began.set(); __main__.asked.wait()"
     run(tmp_path, program, warehouse=pause + CLIENT + MACHINE + HOOK)
+
+
+def test_the_hooks_need_no_import_of_their_own():
+    subprocess.run([sys.executable, "-c", "import raftplug; assert raftplug.hooks.hookimpl"], check=True)

@@ -22,6 +22,6 @@ def test_an_entry_point_is_blamed_only_if_its_own_module_is_missing(tmp_path, mo
     (tmp_path / "imports_absent.py").write_text("import absent_package")
     monkeypatch.syspath_prepend(tmp_path)
     entry = metadata.EntryPoint("bank", module, "raftplug")
-    monkeypatch.setattr(Plugins, "_entries", lambda self: [(entry, None)])
+    monkeypatch.setattr("raftplug.plugins.registry.installed", lambda report: [(entry, "bank", None)])
     errors = str(Plugins(built_in=False).load().problems())
     assert "No module named" in errors and ("pyproject.toml" in errors) == is_blamed
