@@ -7,7 +7,7 @@ from raftplug.testing import VirtualCluster
 
 
 @pytest.fixture
-def cluster():
+def cluster(only_own_losses):
     with VirtualCluster("kv") as cluster:
         cluster.leader()
         yield cluster
