@@ -7,8 +7,8 @@ firehose  the time until one watcher has SIZE puts, which are sent in waves of 2
 leases    the p99 of a writer with up to 50 puts a second, while another process renews SIZE leases of 10 s
 locks     the same, with held locks and a `Value` of their group; etcd has a lease for each lock
 
-Both clusters have three synced nodes.  They run throughout, with their leases, and are measured in turns.  So on a small
-host, each p99 also has some of the other system's renewals in it.
+Both clusters have three synced nodes.  They run throughout, with their leases, and are measured in turns.
+So on a small host, each p99 also has some of the other system's renewals in it.
 """
 
 from __future__ import annotations

@@ -45,14 +45,14 @@ def read_all(descriptor):
     return received
 
 
-def received_from(function):
+def received_from(function, encoding="utf-8"):
     """Call a function with a terminal as stdout, and return what the terminal has received."""
     ours, theirs = open_terminal()
     with ThreadPoolExecutor(1) as pool:
         received = pool.submit(read_all, ours)
-        with open(theirs, "w", encoding="utf-8") as stream, contextlib.redirect_stdout(stream):
+        with open(theirs, "w", encoding=encoding) as stream, contextlib.redirect_stdout(stream):
             function()
-        return received.result().decode()
+        return received.result().decode(encoding)
 
 
 def run(line):
@@ -195,6 +195,20 @@ def test_the_demo_fits(rich, monkeypatch):
 
     received = received_from(play)
     assert "…" not in received and " ".join(screen_of(received)).split().count("unbroken") == 20
+
+
+@pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
+def test_the_demo_runs_in_a_narrow_terminal_without_unicode(monkeypatch, encoding):
+    monkeypatch.setattr("raftplug.cli.demo.screen._EVERY_S", {True: 0, False: 0})
+    monkeypatch.setenv("COLUMNS", "50")
+    node = {"id": "n1", "role": "pre-candidate", "term": 2, "commit": 1_234_567, "applied": 1_234_567, "lag": 0}
+
+    def play():
+        screen = Screen(to_stderr=False)
+        screen.show({"nodes": [node]}, (), None)
+        screen.close()
+
+    assert "n1" in received_from(play, encoding)
 
 
 def test_no_list_of_commands_cuts_a_description():

@@ -7,7 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
@@ -138,7 +138,8 @@ def _table(status: Mapping[str, Any], dead: Collection[str], numbers: str) -> An
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for name in _COLUMNS:
-        table.add_column(name, justify="left" if name in ("node", "role") else "right", min_width=8)
+        justify: Literal["left", "right"] = "left" if name in ("node", "role") else "right"
+        table.add_column(name, justify=justify, min_width=8, overflow="fold")  # Not every encoding has an ellipsis.
     for row in status.get("nodes", []):
         killed = row["id"] in dead
         role = "killed" if killed else row["role"] or "no answer"
