@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import raftplug
+from raftplug import core
 from raftplug.problems import CODES
 from raftplug.testing import VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -75,7 +76,8 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
     example = blocks((ROOT / "README.md").read_text(), "python")[0]
     (tmp_path / "example.py").write_text(example.replace("redis://localhost:6379", valkey_server.url))
-    after = after.replace("kill ", "python example.py > printed 2>&1\nkill ")
+    # Without a compiler, only the choice of a core spares the program a warning.
+    after = after.replace("kill ", f"RAFTPLUG_CORE={core.name} python example.py > printed 2>&1\nkill ")
     after += re.search(r"`(raftplug bench .*?)`", readme("Cython against pure Python"))[1]
     after += " --seconds 0.02 --url $RAFTPLUG_REDIS"
     output = shell(before + valkey_server.url + after, tmp_path)
