@@ -15,6 +15,7 @@ from raftplug.replica.agreement.trial import Trial
 from raftplug.replica.leader.upgrades import Upgrades
 from support.deployment import IDS, Deployment
 from support.fleet import Fleet
+from support.servers import inside
 
 
 class Euros(Replicated):
@@ -525,6 +526,48 @@ def test_no_leader_waives_outcomes_before_its_migrate(tmp_path):
         wallets.force(Euros, "n1")
         wallets.call("deposit", 1)
         assert wallets.euros() == 56
+
+
+def test_the_early_save_is_prompt_and_precedes_each_answer(wallets):
+    wallets.roll_out(Cents, "n1", "n2")
+    wallets.call("deposit", 1)
+    driver = inside(wallets.nodes["n3"]).loop.drivers["a"]
+    snapshot_index = driver.raft.snapshot_index
+    for _ in range(3):
+        wallets.call("deposit", 1, timeout=0.05)  # Less than a heartbeat, so it has waited for no timer.
+        assert driver.compaction.saved_index() >= driver.applier.changed
+    assert (driver.raft.snapshot_index == snapshot_index) == wallets.is_keyed
+
+
+@pytest.mark.parametrize("is_requested", [True, False])
+def test_only_the_early_save_stores_an_unsealed_state_even_if_a_snapshot_is_due(wallets, monkeypatch, is_requested):
+    """Keyed objects get only a checkpoint.  If the seal is lost, a patch replaces that, but no snapshot."""
+
+    def lose_the_seal(compaction, index, save=early_save.Compaction.save_unsealed):
+        wallets.cut.add("n3")
+        compaction.want(index)
+        return is_requested and save(compaction, index)
+
+    wallets.roll_out(Cents, "n1", "n2")
+    wallets.call("deposit", 1)
+    wallets.sleep(1)
+    monkeypatch.setattr(early_save.Compaction, "save_unsealed", lose_the_seal)
+    with pytest.raises(OutcomeUnknown):
+        wallets.call("deposit", 1, timeout=0.4)
+    driver = inside(wallets.nodes["n3"]).loop.drivers["a"]
+    assert (driver.compaction.saved_index() >= driver.applier.changed) == is_requested
+    assert (driver.raft.snapshot_index >= driver.applier.changed) == (is_requested and not wallets.is_keyed)
+
+
+def test_no_early_save_is_made_or_awaited_if_snapshots_are_off(tmp_path):
+    with Wallets(tmp_path, settings=Settings(snapshot_entries=0)) as wallets:
+        wallets.deploy(Euros, *IDS)
+        wallets.call("deposit", 1)
+        wallets.roll_out(Cents, "n1", "n2")
+        wallets.sleep(1)
+        wallets.call("deposit", 1, timeout=0.5)
+        driver = inside(wallets.nodes["n3"]).loop.drivers["a"]
+        assert driver.compaction.saved_index() < driver.applier.changed
 
 
 def test_calls_do_not_wait_again_for_a_save_that_takes_too_long(wallets, monkeypatch, caplog):
