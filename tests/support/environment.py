@@ -23,6 +23,9 @@ KEPT = (
 FIXED = {
     "no_proxy": "*",  # On macOS, urllib would take the system's proxy.
     "PIP_CONFIG_FILE": os.devnull,
+    "PYTHONUNBUFFERED": "1",  # Tests read what a process has printed before it ends, or is killed.
+    "LC_CTYPE": "C.UTF-8",
+    "TERM": "xterm",
 }
 
 
