@@ -146,23 +146,33 @@ def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path
         assert b"events" in events.readline()
 
 
-def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_body_late", [False, True])
+def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path, monkeypatch, is_body_late):
+    """The status is answered without its body.  A request in one read with that body counts as pipelined."""
     forwarded, application = [], Connections.application
 
     async def record(connections, scope, receive, send):
         forwarded.append(scope["path"])
         await application(connections, scope, receive, send)
 
+    body = b'{"key": "YQ=="}'
+    put, status, get = (
+        b"POST /v3/%b HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n" % (path, len(body))
+        for path in (b"kv/put", b"maintenance/status", b"kv/range")
+    )
+    middle = [[status], [body + get, body]] if is_body_late else [[status + body], [get, body]]
     monkeypatch.setattr(Connections, "application", record)
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()
         forwarded.clear()
-        with contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=60)) as client:
-            for path in ("/v3/kv/put", "/v3/maintenance/status", "/v3/kv/range"):
-                client.request("POST", path, b'{"key": "YQ=="}')
-                answer = client.getresponse()
-                assert answer.status == 200 and answer.read() and answer.headers["Date"].endswith(" GMT")
-    assert forwarded == ["/v3/maintenance/status"]
+        with socket.create_connection((urlsplit(url).hostname, urlsplit(url).port), timeout=60) as client:
+            for writes in ([put, body], *middle, [put, body]):
+                for data in writes:
+                    client.sendall(data)
+                with http.client.HTTPResponse(client) as answer:
+                    answer.begin()
+                    assert answer.status == 200 and answer.read() and answer.headers["Date"].endswith(" GMT")
+    assert forwarded == ["/v3/maintenance/status"] + ["/v3/kv/range"] * is_body_late
 
 
 def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path, monkeypatch):
