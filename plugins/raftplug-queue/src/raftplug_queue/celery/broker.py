@@ -80,6 +80,13 @@ def _may_take_effect(write: Future) -> bool:
     return error is None or was_executed(error) is not False
 
 
+def _read_key(file: str) -> str | list[str]:
+    """Return the `key` of a client.  Several words stay one text, since the rule about revocations needs its lines."""
+    text = reading.read_text(file, "key file", max_bytes=4096)
+    words = text.replace(",", " ").split()
+    return text if len(words) > 1 else words
+
+
 class Broker:
     """A client of the group, with one lease.  It lasts until the process exits, or its cluster is replaced.
 
@@ -99,8 +106,7 @@ class Broker:
         self.unconfirmed: deque[Future] = deque()
         self.refusal: BaseException | None = None
         self.is_refusing = False
-        file = place.key_file
-        key = reading.read_text(file, "key file", max_bytes=4096).replace(",", " ").split() if file else None
+        key = _read_key(place.key_file) if place.key_file else None
         servers = [each.pool() if isinstance(each, WithObjects) else each for each in place.urls]
         url = servers[0] if len(servers) == 1 else servers
         self._new_client = partial(Client, url, place.group, prefix=place.prefix, key=key, settings=Settings.load())
