@@ -148,7 +148,7 @@ def test_an_idle_connection_is_closed_but_not_one_that_waits_for_events(tmp_path
 
 @pytest.mark.parametrize("is_body_late", [False, True])
 def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path, monkeypatch, is_body_late):
-    """The status is answered without its body.  A request in one read with that body counts as pipelined."""
+    """The status route does not wait for its request's body.  What arrives with that late body goes to uvicorn too."""
     forwarded, application = [], Connections.application
 
     async def record(connections, scope, receive, send):
@@ -156,23 +156,31 @@ def test_small_requests_bypass_uvicorn_also_after_one_that_it_answered(tmp_path,
         await application(connections, scope, receive, send)
 
     body = b'{"key": "YQ=="}'
-    put, status, get = (
+    put_head, status_head, range_head = (
         b"POST /v3/%b HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n" % (path, len(body))
         for path in (b"kv/put", b"maintenance/status", b"kv/range")
     )
-    middle = [[status], [body + get, body]] if is_body_late else [[status + body], [get, body]]
+    put_writes = [put_head, body]
+    if is_body_late:
+        status_writes = [status_head]
+        range_writes = [body + range_head, body]
+        expected = ["/v3/maintenance/status", "/v3/kv/range"]
+    else:
+        status_writes = [status_head + body]
+        range_writes = [range_head, body]
+        expected = ["/v3/maintenance/status"]
     monkeypatch.setattr(Connections, "application", record)
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()
         forwarded.clear()
         with socket.create_connection((urlsplit(url).hostname, urlsplit(url).port), timeout=60) as client:
-            for writes in ([put, body], *middle, [put, body]):
+            for writes in (put_writes, status_writes, range_writes, put_writes):
                 for data in writes:
                     client.sendall(data)
                 with http.client.HTTPResponse(client) as answer:
                     answer.begin()
                     assert answer.status == 200 and answer.read() and answer.headers["Date"].endswith(" GMT")
-    assert forwarded == ["/v3/maintenance/status"] + ["/v3/kv/range"] * is_body_late
+    assert forwarded == expected
 
 
 def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path, monkeypatch):
