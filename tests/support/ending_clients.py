@@ -141,8 +141,18 @@ async def _cancel_at(op, client, call):
             return future
         del client.propose_async
         task.cancel()
-        return future
+        # asyncio delivers a cancellation only if the task suspends, so withhold the reply until it has.
+        reply = raftplug.Future()
+        task.get_loop().call_soon(future.when_done, partial(_copy_outcome, reply))
+        return reply
 
     client.propose_async = propose_and_cancel
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+def _copy_outcome(target, source):
+    if error := source.exception(0):
+        target.set_exception(error)
+    else:
+        target.set_result(source.result(0))
