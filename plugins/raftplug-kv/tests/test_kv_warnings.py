@@ -45,6 +45,22 @@ def test_a_reader_that_is_cut_off_warns_once_and_says_when_it_has_recovered(clus
     assert ["recovered" in each for each in said()] == [False, True]
 
 
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("offset", [0.8, 0.6, 0.4, 0.2])
+def test_a_mirror_warns_only_once_wherever_in_its_poll_the_outage_begins(cluster, caplog, offset):
+    # The client checks for outages once a second.  The offset shifts the mirror's polls against those checks.
+    cluster.client.info()
+    cluster.sleep(offset)
+    _kept = DistributedDict(cluster.client, "flags/").mirror(max_age=None)
+    cluster.sleep(5)
+    for id in ("n1", "n2", "n3"):
+        cluster.kill(id)
+    for _ in range(70):
+        cluster.sleep(1)
+    warnings = [each.partition(":")[0] for each in caplog.messages if each.startswith(("the mirror of", "watches"))]
+    assert warnings == ["the mirror of 'flags/' cannot be updated"]
+
+
 def test_a_prefix_without_a_separator_is_reported_once(cluster, caplog, monkeypatch):
     monkeypatch.setattr(dictionary, "_has_warned_of_prefix", False)
     for prefix in ("", "flags/", "cart:", "cart:1", "cart:2"):
