@@ -129,7 +129,10 @@ def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -
     cluster.start("n1", "n2", bootstrap=True, RAFTPLUG_LEAD_RELUCTANCE="3")
     for _ in range(3):  # By chance alone it would not be n3 each time.
         assert cluster.leader() == "n3"
-        cluster.kill(*PEERS)
+        # A leader sends entries before it has written them.  If n3 were killed in between, its log would be shorter
+        # than the others', and it could not be elected.  So n3 stops last, and gracefully.
+        cluster.kill("n1", "n2")
+        assert cluster.nodes.pop("n3").end(signal.SIGTERM) == 0
         cluster.start("n3")
         cluster.start("n1", "n2", RAFTPLUG_LEAD_RELUCTANCE="3")
     cluster.kill("n3")
