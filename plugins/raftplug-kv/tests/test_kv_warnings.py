@@ -13,17 +13,19 @@ def cluster(only_own_losses):
         yield cluster
 
 
+def outage_messages(caplog):
+    return [each for each in caplog.messages if each.startswith(("the mirror of", "watches"))]
+
+
+def wait(cluster, seconds):
+    for _ in range(seconds):
+        cluster.sleep(1)
+
+
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("killed", [["n1", "n2"], ["n1", "n2", "n3"]])
 @pytest.mark.parametrize("reader", ["mirror", "watch", "watch that begins in the outage"])
 def test_a_reader_that_is_cut_off_warns_once_and_says_when_it_has_recovered(cluster, caplog, reader, killed):
-    def said():
-        return [each for each in caplog.messages if each.startswith(("the mirror of", "watches"))]
-
-    def wait(seconds):
-        for _ in range(seconds):
-            cluster.sleep(1)
-
     def watch():
         return cluster.spawn(lambda: next(KV(cluster.client).watch(b"flags/a")))
 
@@ -31,18 +33,18 @@ def test_a_reader_that_is_cut_off_warns_once_and_says_when_it_has_recovered(clus
         _kept = DistributedDict(cluster.client, "flags/").mirror(max_age=None)
     elif reader == "watch":
         watch()
-    wait(30)
-    assert said() == []
+    wait(cluster, 30)
+    assert outage_messages(caplog) == []
     for id in killed:
         cluster.kill(id)
     if "begins" in reader:
         watch()
-    wait(70)
-    assert ["cannot" in each for each in said()] == [True]
+    wait(cluster, 70)
+    assert ["cannot" in each for each in outage_messages(caplog)] == [True]
     for id in killed:
         cluster.restart(id)
-    wait(20)
-    assert ["recovered" in each for each in said()] == [False, True]
+    wait(cluster, 20)
+    assert ["recovered" in each for each in outage_messages(caplog)] == [False, True]
 
 
 @pytest.mark.slow_cases
@@ -55,9 +57,8 @@ def test_a_mirror_warns_only_once_wherever_in_its_poll_the_outage_begins(cluster
     cluster.sleep(5)
     for id in ("n1", "n2", "n3"):
         cluster.kill(id)
-    for _ in range(70):
-        cluster.sleep(1)
-    warnings = [each.partition(":")[0] for each in caplog.messages if each.startswith(("the mirror of", "watches"))]
+    wait(cluster, 70)
+    warnings = [each.partition(":")[0] for each in outage_messages(caplog)]
     assert warnings == ["the mirror of 'flags/' cannot be updated"]
 
 
