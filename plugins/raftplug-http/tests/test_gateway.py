@@ -130,6 +130,13 @@ def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
     assert 'raftplug_is_leader{group="default",node="n1"} 1.0' in text
 
 
+@pytest.mark.parametrize("accept", [None, "*/*", "text/plain;version=0.0.4", "application/openmetrics-text,*/*;q=0.1"])
+def test_metrics_declare_the_text_format_that_every_scraper_accepts(url, accept):
+    request = urllib.request.Request(f"{url}/metrics", headers={"Accept": accept} if accept else {})
+    with urllib.request.urlopen(request, timeout=30) as answer:
+        assert answer.headers["Content-Type"] == "text/plain; version=0.0.4; charset=utf-8"
+
+
 @pytest.mark.process
 @pytest.mark.slow
 def test_etcd3gw_passes_its_own_tests(url: str) -> None:

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CollectorRegistry, Metric
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
@@ -84,6 +83,7 @@ METRICS: Final = {
     "refused_frames_total": "Refused frames, by `reason`.",
 }
 """The help text of each metric, keyed by the metric's name without the `raftplug_` prefix."""
+_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"  # The only version that every scraper accepts.
 _HISTOGRAMS: Final = ("commit_seconds", "request_seconds", "turn_seconds", "disk_seconds")
 _TRAFFIC: Final = ("sent_frames", "sent_bytes", "received_frames", "received_bytes")
 
@@ -112,7 +112,7 @@ class _Scrape(Collector):
         registry = CollectorRegistry()
         registry.register(self)
         ProcessCollector(registry=registry)
-        return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+        return Response(generate_latest(registry), media_type=_CONTENT_TYPE)
 
     def add(self, group: str, name: str, value: float, suffix: str = "", /, **labels: str) -> None:
         """Add a sample to the metric `name`, labelled with the group and this node.  `suffix` extends its name."""
