@@ -121,6 +121,7 @@ SUBJECTS: dict[str, dict[str, Callable[[Any], Any]]] = {
     },
     "Future": {"pending": lambda c: c.Future(), "done": a_used_future},
     "Calls": {"used": a_calls},
+    "Durations": {"used": lambda c: _after(c.Durations(), lambda d: d.add(5)), "empty": lambda c: c.Durations()},
     "functions": {"module": lambda c: c},
 }
 
@@ -222,6 +223,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         "put_back": lambda c: ([(None, 1)],),
         "take": lambda c: (2, deque()),
     },
+    "Durations": {"add": lambda c: (7, 2), "plain": lambda c: ()},
     "functions": {
         "answer": lambda c: (1, [(1, 1, b"x")], [(0, "result")], {1: (1, 5, c.Future())}, True, lambda *_: None),
         "append_proposals": lambda c: (a_leader(c), deque([("d", b"x", c.Future(), 5)]), {}, 1, 99, lambda *_: None),
@@ -251,6 +253,7 @@ CONSTRUCTORS: dict[str, Callable[[Any], tuple[Any, ...]]] = {
     "Ready": lambda c: (),
     "Future": lambda c: (),
     "Calls": lambda c: (lambda: 5, lambda: None, lambda: None),
+    "Durations": lambda c: (),
 }
 
 
@@ -280,6 +283,7 @@ USES: dict[str, Callable[[Any], Any]] = {
     "Ready": lambda s: [s.write, s.term, s.first, s.block],
     "Future": lambda s: [s.done(), repr(s)],
     "Calls": lambda s: [len(s), s.sleeping, s.closed],
+    "Durations": lambda s: s.plain(),
     "functions": lambda s: None,
 }
 
@@ -310,7 +314,7 @@ def meddling(core: Any, name: str, subject: Any) -> Callable[[], object]:
                 subject.set_configuration(core.Configuration(["z"]))
             else:
                 subject.__init__("z", core.Configuration(["z"]), core.Log(), 0, None, *_TIMING)
-        elif name == "Future":
+        elif name in ("Future", "Durations"):
             subject.__init__()
         elif name == "Calls":
             subject.take(9, deque())

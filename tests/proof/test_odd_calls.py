@@ -34,7 +34,8 @@ def in_a_process(*arguments: str) -> subprocess.CompletedProcess[str]:
     paths = [str(Path(raftplug.__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
     return subprocess.run(
         [sys.executable, *arguments],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))},
+        # The debug allocator overwrites freed memory, so that a use after free crashes instead of going unnoticed.
+        env={**os.environ, "PYTHONMALLOC": "debug", "PYTHONPATH": os.pathsep.join(filter(None, paths))},
         capture_output=True,
         text=True,
         timeout=LIMIT_S,
@@ -56,6 +57,13 @@ def outcomes(core: str, name: str, watch: Path) -> dict[str, tuple[str, str]]:
 @pytest.fixture(scope="session")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("odd_calls") / "call"
+
+
+@pytest.mark.every_commit
+def test_no_odd_call_crashes_the_compiled_core(both_cores: tuple[Any, Any]) -> None:
+    done = in_a_process(odd_calls.__file__, "cython", "--all")
+    assert done.returncode == 0, done.stdout + done.stderr[-2000:]
+    assert [line.partition(":")[0] for line in done.stdout.splitlines()] == list(odd_calls.SUBJECTS)
 
 
 @pytest.mark.parametrize("name", odd_calls.SUBJECTS)

@@ -9,6 +9,7 @@ from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 
 _BUCKETS = cython.declare(cython.longlong, 25)  # The last bucket counts everything from about 8 s up.
+_MAX_TOTAL_US = cython.declare(cython.longlong, 0x7FFF_FFFF_FFFF_FFFF)  # A larger sum would overflow in C.
 
 
 @cython.cfunc
@@ -28,7 +29,7 @@ class Durations:
 
     Attributes:
         counts: `counts[k]` is the number of durations below 2^k µs, but at least half of that.
-        total_us: the sum of all durations, in µs.
+        total_us: the sum of all durations, in µs, up to 2^63 - 1.
     """
 
     counts: list[int] = cython.declare(list, visibility="readonly")
@@ -43,9 +44,11 @@ class Durations:
 
     @cython.ccall
     def add(self, us: cython.longlong, times: cython.longlong = 1) -> None:
-        """Record a duration of `us` µs, `times` times."""
+        """Record a duration of `us` µs, `times` times.  A negative argument counts as 0."""
+        us, times = max(us, 0), max(times, 0)
         self.counts[min(_bit_length(us), _BUCKETS - 1)] += times
-        self.total_us += us * times
+        room: cython.longlong = _MAX_TOTAL_US - self.total_us
+        self.total_us += room if times and us > room // times else us * times
 
     def plain(self) -> dict[str, Any]:
         """Return the measurements as plain data."""

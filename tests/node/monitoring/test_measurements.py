@@ -31,6 +31,20 @@ def test_durations_are_counted_by_powers_of_two() -> None:
     assert found["counts"][:4] == [1, 1, 2, 1] and found["counts"][10:12] == [1, 1] and found["counts"][-1] == 1
 
 
+def test_a_negative_duration_is_counted_as_zero(core):
+    durations = core.Durations()
+    durations.add(-1, 3)
+    assert (durations.total_us, durations.counts[0], sum(durations.counts)) == (0, 3, 3)
+
+
+def test_the_total_duration_saturates_instead_of_overflowing(core):
+    durations = core.Durations()
+    durations.add(1 << 61, 3)
+    assert durations.total_us == 3 << 61
+    durations.add(1 << 61, 2)
+    assert durations.total_us == (1 << 63) - 1
+
+
 def test_commit_latency_is_of_entries_that_were_committed_in_their_term() -> None:
     generator = random.Random(5)
     latency, expected = CommitLatency(), 0
