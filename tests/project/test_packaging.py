@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -221,6 +222,12 @@ def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> No
     assert extras["lint"] == {"ruff", "mypy", "pyright", "cython-lint"}
     assert not extras["lint"] & extras["test"]
     assert "raftplug[embedded]" in project["optional-dependencies"]["test"]
+
+
+def test_click_9_is_excluded_because_it_removes_the_parser_that_the_commands_use(project):
+    (click,) = [each for each in map(Requirement, project["dependencies"]) if each.name == "click"]
+    assert "8.2.0" in click.specifier
+    assert "9.0.0" not in click.specifier
 
 
 def test_the_extras_for_tests_cover_the_extras_of_every_plugin(project):
