@@ -217,7 +217,8 @@ def raftplug_group_failed(group: str, node: int | str, error: str, resumes: bool
         group: name of the group.
         node: id of the node.
         error: the cause.
-        resumes: whether the replica resumes by itself once its disk has space; otherwise the node needs a restart.
+        resumes: whether the replica resumes by itself, once its full disk has space or its corrupt state has been
+            rebuilt.  Otherwise the node needs a restart.
     """
 
 

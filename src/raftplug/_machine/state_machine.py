@@ -320,6 +320,8 @@ class StateMachine:
 
         Called once at startup, before any other method that reads the state, and only if the storage is empty.  The
         group's log begins with this snapshot, so all initial members must return the same one.
+
+        Never called unless the state machine also defines `set_snapshot`, and can create snapshots.
         """
         return None
 

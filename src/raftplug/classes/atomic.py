@@ -37,7 +37,7 @@ if not cython.compiled:
 
 T = TypeVar("T")
 
-# Tags identify objects in checksums (see `Tracked._tag_`).  All other tags derive from those of the two root dicts.
+# Tags identify objects in checksums (see `Tracked._tag_`).  The tags of the two root dicts' contents derive from these.
 ATTRIBUTES_TAG = 2
 TIMERS_TAG = 3
 # The checksums are polynomial hashes.  Their moduli keep each product within 64 bits.

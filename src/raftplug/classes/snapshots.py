@@ -114,7 +114,8 @@ class Loader:
     _built: dict[int | str, Any]  # The frozen objects, by identity.
     _table: list[Any]  # The mutable objects, by number.
     _tag: Any  # See `part`.
-    _carried: list[tuple[Any, str]]  # Each placeholder for an unknown class, with the error to raise if it is used.
+    # Each placeholder for an unknown class or Enum member, with the error to raise if it is used.
+    _carried: list[tuple[Any, str]]
     _names: dict[str, str]  # Recent keys, so that the records of a class share the strings of their field names.
     _pieces: Iterator[bytes]
     _piece: Any  # The unread rest of the current piece.
