@@ -1,0 +1,38 @@
+"""Chooses the directory for temporary files, and names it in errors.
+
+A write runs on every replica, so a temporary directory that is missing or small would stop all of them.  Writes
+therefore use the data directory, which must be writable anyway.  Queries use the system's temporary directory: a query
+that fails there stops nothing, whereas one that filled the data disk would stall the Raft log.
+"""
+
+import os
+import tempfile
+from pathlib import Path
+from typing import Final
+
+_SYSTEM_DIRECTORIES: Final = ("/var/tmp", "/usr/tmp", "/tmp", ".")  # In the order in which SQLite tries them.
+
+
+def _is_usable(directory: str) -> bool:
+    return os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK)
+
+
+def directory_for_writes(data_directory: Path) -> Path:
+    """Return SQLITE_TMPDIR if it names a writable directory, and otherwise `data_directory`."""
+    chosen = os.environ.get("SQLITE_TMPDIR", "")
+    return Path(chosen if _is_usable(chosen) else data_directory).absolute()
+
+
+def directory_for_queries() -> Path:
+    """Return the directory that SQLite would choose.
+
+    Raises:
+        OSError: no directory is writable.  The message lists those that were tried.
+    """
+    if os.name == "nt":
+        return Path(tempfile.gettempdir())
+    candidates = [*filter(None, map(os.environ.get, ("SQLITE_TMPDIR", "TMPDIR"))), *_SYSTEM_DIRECTORIES]
+    for candidate in candidates:
+        if _is_usable(candidate):
+            return Path(candidate).absolute()
+    raise OSError(f"none of these directories is writable: {', '.join(candidates)}; set TMPDIR to one that is")
