@@ -260,6 +260,30 @@ def test_no_patch_passes_a_skipped_entry(fleet):
     assert not fleet.heal()
 
 
+def test_member_survives_a_request_for_a_patch_while_a_snapshot_replaces_its_log(fleet):
+    fleet.run(600)
+    leader, source = fleet.driver(fleet.first), fleet.driver(fleet.other)
+    saved = source.compaction.saved_index()
+    fleet.cut.add(fleet.other)
+    fleet.call("cold 1", "put", b"")
+    pinned = leader.applied
+    fleet.nodes[fleet.first].call(leader, leader.compaction.pin, pinned)
+    fleet.until(lambda: leader.raft.log.base_index >= pinned)
+    fleet.cut.clear()
+    # Hold back the disk write that installs the snapshot.  Until it ends, the state is older than the log.
+    commits = fleet.stuck[fleet.other] = []
+    fleet.until(lambda: commits)
+    while source.raft.log.base_index <= source.applied:
+        commits.pop()()
+        fleet.until(lambda: commits)
+
+    asker = fleet.driver(fleet.one)
+    fleet.nodes[fleet.one].call(asker, asker.agreement.reports.ask, [fleet.other], saved, saved - 1)
+    fleet.until(lambda: any(patch.making and patch.making.is_complete for patch in source.snapshots.patches.values()))
+    fleet.stuck.pop(fleet.other).pop()()
+    fleet.until(lambda: source.applied >= pinned)
+
+
 @pytest.mark.slow
 def test_a_snapshot_of_deleted_objects_is_replaced(core, tmp_path, monkeypatch):
     monkeypatch.setattr(policy, "_SHRUNK_BYTES", 0)

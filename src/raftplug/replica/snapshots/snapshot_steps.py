@@ -152,8 +152,10 @@ class SnapshotSteps:
 
         That is a fixed multiple of the size of the entries applied since the last step, up to index `applied`.
         """
-        first = max(self._applied, making.index) + 1
-        return self._debt_factor * int(self._raft.log.bytes_between(first, applied + 1))
+        log = self._raft.log
+        # Since the last step, the log may have been compacted or replaced, or the state rewound to an earlier index.
+        first = max(self._applied, making.index, log.base_index) + 1
+        return self._debt_factor * int(log.bytes_between(first, applied + 1)) if first <= applied else 0
 
     def _executor(self) -> Executor:
         """Return the executor for the next step: a dedicated thread if steps have been slow and one is available."""
