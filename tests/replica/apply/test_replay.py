@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator
 from importlib import import_module
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftplug._base.constants import SEAL, STALE, TRANSITION
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import Adapter
 from raftplug._machine.state_machine import StateMachine
+from raftplug.core import load
 from raftplug.errors import Diverged, MachineFailed, Unavailable
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.apply.checksums import checksum_of
@@ -367,3 +369,15 @@ def test_tracked_machines_are_compared_after_each_election_or_by_each_change(cor
     else:
         world.nodes[leader].call(world.driver(leader), world.raft(leader).transfer, successor)
     world.until(lambda: world.driver(wrong).diverged is not None, 2_000)
+
+
+def test_error_names_its_entry_even_if_the_log_has_been_compacted_up_to_that_entry() -> None:
+    # A diverged replica may store another member's snapshot while its own state machine is still applying an entry.
+    python = load("python")
+    driver = added(python, 1).driver("n1")
+    entry = driver.raft.log.append(driver.raft.term, TRANSITION, codec.encode({"add": 1}))
+    driver.raft.log.compact(entry)
+    error = MachineFailed("it failed")
+    with mock.patch.object(python.Applier, "running", return_value=(entry, entry)):
+        driver.replay.name_entry(error)
+    assert str(error) == f"it failed; it stopped at entry {entry} of group counters"

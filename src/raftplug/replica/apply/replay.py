@@ -300,7 +300,7 @@ class Replay:
         text = f"it stopped at {entries_named(first, last)} of group {self._group}"
         if first < last:
             text += "; the next start applies them one at a time, and names the entry"
-        elif first > self.record.last and log.term_at(first) >= 0 and log.kind_at(first) in _TRANSITIONS:
+        elif first > max(self.record.last, log.base_index) and log.kind_at(first) in _TRANSITIONS:
             text += "; if it stops every replica, `raftplug skip` gets past it"
         if type(error) is MachineFailed:
             error.args = (f"{error}; {text}",)
