@@ -69,7 +69,7 @@ from raftplug.replica.leader.full_disk import hand_over, wake_voters
 from raftplug.replica.members.cluster_identity import greeting
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Storage, Write
-from raftplug.transport.cluster import Cluster, trust
+from raftplug.transport.cluster import Cluster, problems_of, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.key_report import report_keys
 
@@ -125,6 +125,7 @@ class NodeLoop:
         keys: the cluster keys.  The first signs, and all are accepted.  If empty, frames are unsigned.
         declared: what the node's configuration says about its cluster.
         make_archiver: creates the component that writes to `archive_dir`; None if archiving is off.
+        is_sigterm_handled: returns False if SIGTERM would kill the node.  The node then warns after its first write.
 
     Raises:
         WrongDirectory: the stored data belongs to a different state machine or cluster name.
@@ -153,6 +154,7 @@ class NodeLoop:
         keys: Sequence[Key] = (),
         declared: Declared | None = None,
         make_archiver: Callable[[NodeLoop], Archiver] | None = None,
+        is_sigterm_handled: Callable[[], bool] = lambda: True,
     ) -> None:
         declared = declared or Declared()
         self._identity = storage.identity
@@ -185,7 +187,9 @@ class NodeLoop:
         # The nodes that were already sent the list of this data directory's recent startups: see `introduce`.
         self.introduced: set[Id] = set()
 
-        parts = Parts(self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders)
+        parts = Parts(
+            self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders, is_sigterm_handled
+        )
         # See `Parts` for the purpose of each component.
         self._turn = parts.turn
         self.calls = parts.turn.calls
@@ -194,6 +198,7 @@ class NodeLoop:
         self._commit = parts.commit
         self._measurements = parts.measurements
 
+        self.diagnostics = parts.diagnostics
         self._sender = parts.sender
         self._outbox = parts.outbox
         self.lanes = parts.lanes
@@ -559,14 +564,14 @@ class NodeLoop:
             return False
         is_punctual = self._peers.begin_check(now)  # If the loop gets here late, it is overloaded or was stalled.
         self._campaigns.adjust(keeps_up=is_punctual)
-        self._disk_speed.tick(now, is_punctual)
+        self.diagnostics.run(self._disk_speed.tick, now, is_punctual)
         if self._members_changed:
             self._update_peers(now)
         self._find_lost(now)
         self._notice_clock_jump(now)
         self._timekeeper.tick(now)
         self.lanes.tick()
-        self._tell_own_problems(now)
+        self.diagnostics.run(self._tell_own_problems, now)
         if self.should_lead() and not self._disk_speed.may_be_slow():
             self._balance.tick(now)  # Asks nodes that lead more groups to transfer some to this node.
         self._slow_leader.tick(now, self._peers.heard)
@@ -866,7 +871,7 @@ class NodeLoop:
         if self.archiver is not None:
             notes += self.archiver.notes(group)
         registry_fields, registry_problems = self.registry.status(group)
-        problems = self.cluster.problems() + node_problems + release_problems + registry_problems
+        problems = problems_of(self.cluster) + node_problems + release_problems + registry_problems
         if not registry_fields["waiting"]:  # A group that does not exist yet cannot be joined.
             problems += self.joining.problems(group)
         return {

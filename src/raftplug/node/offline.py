@@ -17,7 +17,7 @@ from raftplug.codec import encode
 from raftplug.core import Future
 from raftplug.problems import coded
 from raftplug.replica.driver import Driver
-from raftplug.transport.cluster import Cluster
+from raftplug.transport.cluster import Cluster, problems_of
 
 _logger = logging.getLogger("raftplug")
 _INTERVAL_US: Final = 500_000
@@ -48,7 +48,7 @@ def report(
     if not sole_voters:
         return NEVER
     next_at = now + _INTERVAL_US
-    is_offline = any(problem.code == "redis_unreachable" for problem in coded("transport", cluster.problems()))
+    is_offline = any(problem.code == "redis_unreachable" for problem in coded("transport", problems_of(cluster)))
     if not is_offline:
         return next_at
     for driver in sole_voters:

@@ -19,7 +19,7 @@ from raftplug import codec
 from raftplug import core as chosen_core
 from raftplug._base.ids import Id, listed
 from raftplug._util.reporters import Reporter
-from raftplug._util.threads import REAL, Executor, Worker
+from raftplug._util.threads import REAL, Worker
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.identity.verdicts import Join, Restart
 from raftplug.node.archiving.archiver import Archiver
@@ -33,7 +33,7 @@ from raftplug.node.runtime import Runtime
 from raftplug.node.scrubber import Scrubber
 from raftplug.node.start.joining import ClusterFound
 from raftplug.node.start.last_location import LastLocation
-from raftplug.node.start.sigterm import warning_of_sigterm
+from raftplug.node.start.sigterm import has_sigterm_handler
 from raftplug.node.start.startup_checks import StartupChecks, looks
 from raftplug.node.teardown import Teardown
 from raftplug.problems import Problem
@@ -233,7 +233,7 @@ class Startup:
             executors=Executors(
                 commit=self._store_worker.submit,
                 commit_here=thread.execute,
-                apply=self._executor_for_machines(thread),
+                apply=thread.execute,
                 own_thread=runtime.machine_executor,
                 write_rows=runtime.write_rows,
                 check_files=runtime.check_files,
@@ -247,6 +247,7 @@ class Startup:
             keys=plan.keys,
             declared=plan.declared,
             make_archiver=self._make_archiver if runtime.settings.archive_dir else None,
+            is_sigterm_handled=self._is_sigterm_handled,
         )
 
         joining = loop.joining
@@ -281,10 +282,11 @@ class Startup:
             )
         return loop
 
-    def _executor_for_machines(self, thread: LoopThread) -> Executor:
+    def _is_sigterm_handled(self) -> bool:
+        """Return whether SIGTERM has a handler, or needs none because this node keeps no data."""
         runtime = self._runtime
         keeps_data = self._plan.data_dir is not None and runtime.clock is REAL and runtime.warns_of_sigterm
-        return warning_of_sigterm(runtime, thread.execute) if keeps_data else thread.execute
+        return not keeps_data or has_sigterm_handler()
 
     def _make_archiver(self, loop: NodeLoop) -> Archiver:
         """Create the archiver without accessing the archive, since a slow archive disk must not delay startup."""

@@ -7,18 +7,21 @@
 * `inspect` exposes internals to the simulator and the tests.
 
 Operators need all this most when something is broken, so exceptions from the state machine's reporting methods are
-ignored.
+ignored.  Any other exception fails only the status request, and never stops the node.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._base.constants import FOLLOWER, LEADER, LIMIT, ROLE_NAMES
 from raftplug._base.ids import Id
+from raftplug._util.foreign import described, log_raised
+from raftplug.errors import Unavailable
 from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.agreement.migration import FAILURE_REMEDY
@@ -30,6 +33,7 @@ from raftplug.wire.obstacle import NOT_ACKNOWLEDGING, WAITING, Codes, acknowledg
 if TYPE_CHECKING:
     from raftplug.replica.driver import Driver
 
+_logger = logging.getLogger("raftplug")
 _MAX_MACHINE_PROBLEMS: Final = 10  # The state machine's own list could be endless.
 _SILENT_TIMEOUTS: Final = 2  # A leader counts a member as missing after this many silent election timeouts.
 _REPAIR_NEEDS_LEADER = (
@@ -347,10 +351,25 @@ def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Probl
             yield Problem("slow_round_trip", text)
 
 
+@contextmanager
+def failing_only_the_request() -> Iterator[None]:
+    """Convert an error in building a status to `Unavailable`, which goes to the caller instead of stopping the node."""
+    try:
+        yield
+    except Exception as error:
+        text = f"this node cannot report its status: {described(error)}"
+        log_raised(_logger, error, "%s", text)  # `raftplug status` shows only that the node has not responded.
+        raise Unavailable(text) from error
+
+
+@failing_only_the_request()
 def status(driver: Driver) -> dict[str, Any]:
     """Return this replica's row for `raftplug status`.  A value of None means unknown.
 
     The result also has the fields that a client needs to combine the rows of several replicas.
+
+    Raises:
+        Unavailable: building the row has failed, for example in a plugin.
     """
     raft = driver.raft
     notes = driver.versions.notes() + driver.agreement.notes()

@@ -352,4 +352,19 @@ MUTANTS = (
         "else Phase.RESTING",
         tests=(RESTS + "test_nobody_rests_beside_a_node_that_does_not[python]",),
     ),
+    Mutant(
+        "the SIGTERM warning searches from a truncated index",
+        "node/start/sigterm.py",
+        "_has_write_after",
+        "indexes.start + bisect_right(indexes, searched, key=lambda index: (log.term_at(index), index))",
+        "max(searched.index, log.base_index) + 1",
+        faults=("crash", "isolate"),
+    ),
+    Mutant(
+        "the status measures the log from a compacted index",
+        "replica/status.py",
+        "_sizes",
+        "log.bytes_between(log.base_index + 1,",
+        "log.bytes_between(1,",
+    ),
 )

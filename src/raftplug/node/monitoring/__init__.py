@@ -1,5 +1,6 @@
 """What a node reports to observers and operators.
 
+diagnostics.py   keeps errors in code that only warns or measures from stopping the node
 events.py        events, with a queue and a thread for each observer
 health.py        the state of the node's disk, certificates and listeners
 measurements.py  counters and histograms of the node's work

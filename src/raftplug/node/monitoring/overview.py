@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftplug._base.ids import Id
 from raftplug.problems import Problem
 from raftplug.replica.driver import Driver
-from raftplug.replica.status import assess, own_problems
+from raftplug.replica.status import assess, failing_only_the_request, own_problems
 from raftplug.wire.obstacle import state_of
 from raftplug.wire.overview import MOST_PROBLEMS, MOST_ROWS, GroupRow, rank
 
@@ -66,6 +66,7 @@ class Overview:
         self._asked_at = 0
         self._kept_until = 0
 
+    @failing_only_the_request()
     def summary(self) -> dict[str, Any] | None:
         """Examine some more groups, and return the summary if it is complete.  If not, return None: call it again.
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from raftplug._base.ids import Id
 from raftplug._base.settings import DEFAULT_ELECTION_TIMEOUT_MS
 from raftplug._base.version import VERSION
-from raftplug.transport.cluster import Cluster
+from raftplug.transport.cluster import Cluster, problems_of
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import NodeRecord, farewell, sign_record
 from raftplug.wire.frames import Sender
@@ -168,7 +168,7 @@ class Announcements:
 
     def _log_problems(self) -> None:
         """Log each problem of the transport once when it begins, and once when it is over."""
-        problems = set(self._cluster.problems())
+        problems = set(problems_of(self._cluster))
         for text in sorted(problems - self._problems):
             _logger.warning("%s: %s", self._sender.source, text)
         for text in sorted(self._problems - problems):

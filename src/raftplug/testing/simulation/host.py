@@ -18,6 +18,7 @@ from raftplug.storage.records import RecordStorage
 from raftplug.testing.simulation.disk import SimulatedRows
 from raftplug.testing.simulation.network import Link, Network
 from raftplug.testing.simulation.plan import GROUP, MS
+from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.run import Run
 
 
@@ -55,7 +56,13 @@ class SimulatedHost:
     def _start_node(self, auto_join: bool, **parts: Any) -> tuple[NodeLoop, Link]:
         """Create a `NodeLoop` with the extra arguments `parts`, and connect it.  On an error the process stays down."""
         run, link = self._run, Link(self._network, self.id, self.wake)
-        node = NodeLoop(cluster=link, core=run.core, wall_ms=lambda: (self.wall_us + run.now) // MS, **parts)
+        node = NodeLoop(
+            cluster=link,
+            core=run.core,
+            wall_ms=lambda: (self.wall_us + run.now) // MS,
+            is_sigterm_handled=lambda: False,  # With a handler, the node would not run the code that warns of this.
+            **parts,
+        )
         if auto_join:
             node.joining.automate()
         self.node, self.link, self._network.links[self.id] = node, link, link
@@ -63,6 +70,8 @@ class SimulatedHost:
 
     def _turn_node(self, node: NodeLoop) -> None:
         self._run.report.paths["fast_turn" if node.turn() else "full_turn"] += 1
+        if node.diagnostics.errors:
+            raise Violation(f"diagnostics: {self.id} has caught errors: {node.diagnostics.errors}")
 
     def _due(self, node: NodeLoop) -> int:
         """Return when the next loop iteration is due, on the node's clock; 0 if frames are waiting in the inbox."""
