@@ -53,6 +53,7 @@ from raftplug.node.disk_speed import DiskSpeed
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.journal_repair import JournalRepair
 from raftplug.node.monitoring.health import DISK_FULL, Health
+from raftplug.node.monitoring.outages import Outages
 from raftplug.node.monitoring.overview import Overview
 from raftplug.node.monitoring.refused_keys import RefusedKeys
 from raftplug.node.peers.balance import Balance
@@ -246,6 +247,7 @@ class NodeLoop:
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
         self._key_reports = report_keys(keys)
         self._refused_keys = RefusedKeys(self.refusals, self.releases.send_note, self._election_us)
+        self.outages = Outages(self.id, settings, self.drivers, parts.peers.lost, self._is_pending)
         self.overview = Overview(
             drivers=self.drivers,
             machines=self.machine_names,
@@ -583,7 +585,12 @@ class NodeLoop:
             self._run_after_heartbeat()
         self.joining.tick(now, self._commit.state == IDLE)
         self.registry.tick(now, self._peers.heard, self._peers.lost, self._rest.is_resting())
+        self.outages.tick(now, self._campaigns.leaderless)
         return True
+
+    def _is_pending(self, group: str) -> bool:
+        """Return whether a group is still waiting to be created, or to admit this node."""
+        return self.registry.groups.obstacle(group) is not None or bool(self.joining.problems(group))
 
     def _update_peers(self, now: int) -> None:
         """Update the set of peers whose liveness this node monitors, to match the current members of its groups."""

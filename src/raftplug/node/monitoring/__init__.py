@@ -4,6 +4,7 @@ diagnostics.py   keeps errors in code that only warns or measures from stopping 
 events.py        events, with a queue and a thread for each observer
 health.py        the state of the node's disk, certificates and listeners
 measurements.py  counters and histograms of the node's work
+outages.py       the log lines about groups that have no leader
 overview.py      the node's summary of all groups
 refused_keys.py  the peers that refuse this node's cluster key
 """

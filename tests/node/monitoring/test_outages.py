@@ -1,0 +1,224 @@
+"""A node logs one warning when groups stay without a leader, and one line when they recover.
+
+The tests run on virtual time.  The default election timeout is 0.5 s, so the warning is due after 3 s.
+"""
+
+import logging
+import re
+
+import pytest
+
+from raftplug import Settings
+from raftplug.transport.memory import MemoryCluster
+from support.deployment import Deployment, Ledger
+from support.world import IDS, World
+
+
+@pytest.fixture
+def lines(caplog):
+    """A function that returns the level and text of each line that a node, or any node, has logged about outages."""
+    caplog.set_level(logging.INFO, "raftplug")
+
+    def lines(id=""):
+        found = [(each.levelname, each.getMessage()) for each in caplog.records]
+        return [line for line in found if line[1].startswith(id) and re.search("had no leader|a leader again", line[1])]
+
+    return lines
+
+
+def seconds_in(text):
+    return float(re.search(r"([\d.]+) s\b", text)[1])
+
+
+def others(*ids):
+    return [id for id in IDS if id not in ids]
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("survivor_leads", [True, False])
+def test_a_lost_quorum_is_logged_once_and_its_recovery_with_the_duration(core, lines, survivor_leads):
+    world = World(core)
+    leader = world.elect()
+    world.run(2000)  # The group quiesces.
+    survivor = leader if survivor_leads else others(leader)[0]
+    world.cut.update(others(survivor))
+    world.run(2900)
+    assert lines() == []
+    world.run(9100)
+    voters = ", ".join(others(survivor))
+    warning = "WARNING", f"{survivor}: group counters has had no leader for 3.0 s; unreachable voters: {voters}"
+    assert lines(survivor) == [warning]
+    world.cut.clear()
+    world.run(3000)
+    _, (level, text) = lines(survivor)
+    assert level == "INFO"
+    assert text.startswith(f"{survivor}: group counters has a leader again, after ")
+    assert 10.5 <= seconds_in(text) <= 13
+
+
+def test_a_second_outage_is_logged_again(core, lines):
+    world = World(core)
+    world.elect()
+    for _ in range(2):
+        world.cut.add("n1")
+        world.run(5000)
+        world.cut.clear()
+        world.run(1500)
+    assert [level for level, _ in lines("n1")] == ["WARNING", "INFO"] * 2
+    assert lines("n2") == lines("n3") == []
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize("seed", range(5))
+def test_a_failover_logs_nothing_on_the_surviving_nodes(core, lines, seed):
+    world = World(core, seed)
+    del world.nodes[world.elect()]
+    world.run(8000)
+    assert world.leader() is not None
+    assert lines() == []
+
+
+@pytest.mark.slow
+def test_resting_nodes_log_nothing_until_they_lose_their_quorum(core, lines):
+    class Metered(MemoryCluster):
+        is_metered = True
+
+    world = World(core)
+    for id in IDS:
+        world.boot(id, cluster=Metered(world.hub, id, world.uuid))
+    leader = world.elect()
+    world.run(15_000)
+    assert world.nodes[leader].inspect().resting
+    assert lines() == []
+    world.cut.add(leader)
+    world.run(7000)
+    assert [level for level, _ in lines()] == [level for level, _ in lines(leader)] == ["WARNING"]
+
+
+def test_a_witness_logs_an_outage_although_it_never_campaigns(core, lines):
+    world = World(core, witnesses=["n3"])
+    world.elect()
+    world.cut.add("n3")
+    world.run(5000)
+    assert lines() == [("WARNING", "n3: group counters has had no leader for 3.0 s; unreachable voters: n1, n2")]
+
+
+def test_the_warning_waits_longer_with_a_longer_election_timeout(core, lines):
+    world = World(core, settings=Settings(election_timeout_ms=1000))
+    world.elect()
+    world.cut.add("n1")
+    world.run(5900)
+    assert lines() == []
+    world.until(lines, 3000)
+    assert seconds_in(lines()[0][1]) == 6
+
+
+def test_an_outage_with_all_voters_reachable_points_to_the_status(core, lines):
+    world = World(core)
+    world.stuck = {id: [] for id in IDS}  # No vote becomes durable.
+    world.until(lambda: lines("n1"), 5000)
+    assert lines("n1")[0][1].endswith("; all voters are reachable, so see `raftplug status` for the cause")
+
+
+def test_a_stall_of_the_node_during_an_election_is_not_an_outage(core, lines):
+    world = World(core)
+    world.run(200)
+    assert world.leader() is None
+    world.now += 10_000_000
+    world.elect()
+    world.run(500)
+    assert lines() == []
+
+
+@pytest.mark.parametrize("count", [12, pytest.param(150, marks=pytest.mark.slow)])
+def test_many_groups_share_one_warning_and_one_recovery_line(core, lines, count):
+    groups = [f"g{number:03}" for number in range(count)]
+    world = World(core, groups=groups)
+    world.run(5000)
+    world.elect()
+    world.cut.add("n1")
+    world.run(8000)
+    named = f"n1: groups {', '.join(groups[:10])} and {count - 10} more have"
+    assert [text.partition(" for ")[0] for _, text in lines()] == [f"{named} had no leader"]
+    world.cut.clear()
+    world.run(4000)
+    assert [text.partition(", after")[0] for _, text in lines()[1:]] == [f"{named} a leader again"]
+
+
+def test_a_log_handler_that_raises_does_not_stop_the_node(core, lines):
+    class Broken(logging.Handler):
+        calls = 0
+
+        def emit(self, record):
+            self.calls += 1
+            raise RuntimeError("the handler is broken")
+
+    world, handler = World(core), Broken(logging.WARNING)
+    world.elect()
+    logging.getLogger("raftplug").addHandler(handler)
+    try:
+        world.cut.update(IDS)
+        world.run(8000)
+    finally:
+        logging.getLogger("raftplug").removeHandler(handler)
+    world.cut.clear()
+    assert world.result(world.propose(world.elect(), {"add": 1})) == 1
+    assert handler.calls == len(IDS)
+
+
+@pytest.fixture
+def deployment(tmp_path):
+    with Deployment(tmp_path) as deployment:
+        deployment.start()
+        deployment.client().propose(1)
+        yield deployment
+
+
+def test_an_embedded_node_logs_a_lost_quorum(deployment, lines):
+    deployment.kill("n2")
+    deployment.kill("n3")
+    deployment.sleep(20)
+    assert lines() == [("WARNING", "n1: group a has had no leader for 3.0 s; unreachable voters: n2, n3")]
+
+
+@pytest.mark.slow
+def test_a_rolling_restart_that_adds_a_group_and_a_shutdown_log_no_outage(deployment, lines):
+    for id in IDS:
+        deployment.stop(id)
+        deployment.sleep(5)
+        deployment.start(id, groups={"a": Ledger, "b": Ledger})
+        deployment.sleep(5)
+    deployment.client("b").propose(1)
+    deployment.stop()
+    assert lines() == []
+
+
+@pytest.mark.slow
+def test_a_node_that_waits_to_join_logs_no_outage(deployment, lines):
+    deployment.replace_volume("n3")
+    deployment.start("n4", peers=(), bootstrap=False, auto_join=False, join=True)
+    deployment.until(lambda: deployment.has_caught_up("n3"))
+    deployment.sleep(10)
+    assert lines() == []
+
+
+def test_a_node_that_stops_slowly_does_not_warn_that_its_peers_have_stopped(deployment, lines, monkeypatch):
+    monkeypatch.setattr(deployment.nodes["n1"], "_hand_over", lambda loop: deployment.sleep(10))
+    deployment.stop("n3", "n2", "n1")
+    assert lines() == []
+
+
+@pytest.mark.slow
+def test_a_recovery_is_logged_although_another_group_stays_without_a_leader(tmp_path, lines):
+    with Deployment(tmp_path, {"a": Ledger, "b": Ledger}) as deployment:
+        deployment.start()
+        deployment.client("a").propose(1)
+        deployment.client("b").propose(1)
+        deployment.stop("n2", "n3")
+        deployment.sleep(10)
+        deployment.start("n2", groups={"a": Ledger})
+        deployment.sleep(30)
+        assert [text.partition(" leader")[0] for _, text in lines("n1")] == [
+            "n1: groups a, b have had no",
+            "n1: group a has a",
+        ]
