@@ -1,6 +1,7 @@
 """Sentinel, Redis Cluster, DNS names, a program's own client, and fakeredis.  redis_matrix.py runs every shape."""
 
 import contextlib
+import logging
 import socket
 import threading
 from pathlib import Path
@@ -22,6 +23,7 @@ from support.waiting import wait_until
 
 pytestmark = pytest.mark.server
 INBOX = "raftplug:{0000000000000000/n1}:inbox"
+MOVED = "another server is the primary now"
 
 
 def opened(url, id="n1"):
@@ -50,7 +52,7 @@ def test_the_tested_acls_are_the_documented_ones():
 
 
 @pytest.mark.slow
-def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answers(tmp_path):
+def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answers(tmp_path, caplog):
     with shapes.Sentinel(tmp_path, "acl") as shape, opened(shape.url) as streams:
         until(lambda: "db3" in shape.primary.says("INFO"), streams)
         successor = shape.server()
@@ -58,6 +60,7 @@ def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answ
             sentinel.ask("SENTINEL", "REMOVE", "main")
             sentinel.ask("SENTINEL", "MONITOR", "main", "127.0.0.1", successor.port, 2)
         until(lambda: "db3" in successor.says("INFO"), streams)
+        assert caplog.messages == [f"n1: redis main: lost the connection to 127.0.0.1:{shape.primary.port}: {MOVED}"]
         with opened(shape.url + "x") as wrong, pytest.raises(TransportError, match="sentinel_password") as caught:
             wrong.check()
         assert not caught.value.may_pass
@@ -67,7 +70,7 @@ def test_the_primary_that_most_sentinels_name_is_followed_while_the_old_one_answ
 
 
 @pytest.mark.slow
-def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_path, monkeypatch):
+def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_path, monkeypatch, caplog):
     resolve = socket.getaddrinfo
     with shapes.Single(tmp_path) as shape:
         named = shape.primary
@@ -78,8 +81,13 @@ def test_the_server_that_dns_names_is_followed_while_the_old_one_answers(tmp_pat
         )
         with opened("redis://redis.test") as streams:
             until(lambda: named.ask("EXISTS", INBOX), streams)
+            caplog.set_level(logging.INFO, "raftplug")
             named = shape.server()
             until(lambda: named.ask("EXISTS", INBOX), streams)
+        assert [text.partition(" after ")[0] for text in caplog.messages] == [
+            f"n1: redis redis.test:6379: lost the connection to 127.0.0.1:{shape.primary.port}: {MOVED}",
+            f"n1: redis redis.test:6379: reconnected to 127.0.0.1:{named.port}",
+        ]
 
 
 @pytest.mark.slow

@@ -25,5 +25,6 @@ Diagnosis:
     presence.py       detects that a peer's process has ended
     connect_probe.py  detects that the server refuses new clients
     problem_list.py   tracks the current problems; errors.py has their messages
+    loss_log.py       logs lost connections
     check.py          checks that a server is usable; trial.py sends test frames through it
 """

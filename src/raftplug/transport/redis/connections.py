@@ -25,6 +25,7 @@ from raftplug.transport.redis.directory import Directory
 from raftplug.transport.redis.errors import at_server
 from raftplug.transport.redis.inbox import Inbox, State
 from raftplug.transport.redis.link import Link
+from raftplug.transport.redis.loss_log import LossLog
 from raftplug.transport.redis.problem_list import Fault, ProblemList
 from raftplug.transport.redis.routes import Route
 from raftplug.transport.redis.survey import Survey
@@ -45,6 +46,7 @@ class Connections:
         route: determines which server holds a key.
         inbox, directory: notified when their connection is opened or lost.
         problems: collects the reasons why connections are down.
+        losses: logs each lost connection.
         is_client: whether the transport belongs to a client.
         block_s: how long a read of the inbox blocks on the server.
         read_replies: handles the replies that have arrived on a link.
@@ -68,6 +70,7 @@ class Connections:
         inbox: Inbox,
         directory: Directory,
         problems: ProblemList,
+        losses: LossLog,
         *,
         is_client: bool,
         block_s: float,
@@ -80,6 +83,7 @@ class Connections:
         self._inbox = inbox
         self._directory = directory
         self._problems = problems
+        self._losses = losses
         self._is_client = is_client
         self._block_s = block_s
         self._read_replies = read_replies
@@ -143,7 +147,10 @@ class Connections:
         return max(wakeup, self.maintain_at)
 
     def lose(self, link: Link, reason: str, now: float) -> None:
-        """Close the link's connection and schedule a reconnect.  Its pending commands will never get replies."""
+        """Close the link's connection and schedule a reconnect.  Its pending commands will never get replies.
+
+        `reason` is empty if the connection has not failed, but is no longer needed.
+        """
         self._before_loss()
         wire = link.wire
         if wire is None:
@@ -163,6 +170,8 @@ class Connections:
         if self._directory.key in unanswered_keys:
             self._directory.read_failed()
         self._back_off(link, reason, now)
+        if reason:
+            self._losses.lost(link.address, self._route.resolved(link.address, wire.peer), reason, now)
 
     def follow_key(self, key: bytes, now: float) -> None:
         """Connect to the server to which Redis Cluster has redirected `key`.  The route must already be updated."""
@@ -238,6 +247,7 @@ class Connections:
             self.single_writer = (link, wire)
         if link is self.writers.get(self._route.address(self._directory.key)):
             self._directory.connected()
+        self._losses.connected(link.address, self._route.resolved(link.address, wire.peer), now)
 
     def _on_connect_failed(self, link: Link, reason: str, now: float) -> None:
         self._route.failed(link.address)

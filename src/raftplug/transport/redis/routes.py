@@ -94,6 +94,11 @@ class Route:
         """Return the address of the server that holds `key`, such as host:port or a socket path."""
         return self._address
 
+    def resolved(self, address: str, peer: Endpoint) -> str:
+        """Return the connected `peer` as host:port if `address` is a name that can move to another server, else ""."""
+        text = _address_of(*peer) if self.survey_s else ""
+        return "" if text == address else text
+
     def redirect(self, key: bytes, text: str) -> bool:
         """Follow the MOVED or ASK reply `text` for `key`.  Returns False if this route cannot follow it."""
         return False
