@@ -2,6 +2,7 @@
 
 import errno
 import json
+import logging
 import os
 import random
 import select
@@ -142,6 +143,32 @@ def test_a_silent_connection_is_replaced_and_an_idle_one_is_kept(net, monkeypatc
 
 
 @pytest.mark.slow
+def test_each_silent_drop_is_logged_with_its_reason_but_not_as_a_warning(net, monkeypatch, caplog):
+    a = net.open("a")
+    b = net.open("b", a)
+    caplog.set_level(logging.INFO, "raftplug.tcp")
+    for _ in range(2):
+        net.until(lambda: len(a._proven.get("b", ())) == len(b._proven.get("a", ())) == 2)
+        ticks = min(a._ticks, b._ticks)
+        net.until(lambda: min(a._ticks, b._ticks) > ticks + 2 or tick(a, b))  # noqa: B023  # The connections are stable.
+        caplog.clear()
+        links = list(a._proven["b"])
+        while not all(link.is_closed for link in links):
+            a._tick()  # Time passes, and nothing arrives.
+        assert sorted(caplog.messages) == [
+            "a: closed the connection from b: no answer",
+            f"a: no connection to {b.own_address()}: no answer",
+        ]
+        assert {record.levelname for record in caplog.records} == {"INFO"}
+
+
+def tick(*transports):
+    """Run the one-second timer now, and deliver the pings that it sends."""
+    for each in transports:
+        each._tick()
+        each.flush()
+
+
 def test_a_name_is_resolved_again_to_all_its_addresses(net, monkeypatch):
     nodes, resolve = [], socket.getaddrinfo
 

@@ -356,7 +356,8 @@ class Tcp(Sockets):
         match note:
             case ["ping", *_] if link.is_proven:
                 if dial and dial.is_up:
-                    dial.pause = 0.0
+                    # The connection is stable, so its loss must be logged even if an earlier one had the same reason.
+                    dial.pause, dial.failure = 0.0, ""
                 elif dial:
                     dial.is_up, dial.is_rejected, dial.reached = True, False, handshake.peer
                     self._due = 0.0
@@ -448,6 +449,11 @@ class Tcp(Sockets):
             error = ConnectionResetError("closed without a greeting; do both ends have the same TLS options?")
         if link.dial:
             self._on_failed(link.dial, error)
+        elif link.is_proven and not (link.handshake.peer.is_client or isinstance(error, ConnectionError)):
+            # This end has closed a connection that another node opened.  That node may not learn the reason.
+            _logger.info(
+                "%s: closed the connection from %s: %s", self._own.id, link.handshake.peer.id, reason_of(error)
+            )
 
     def _on_failed(self, dial: Dial, error: Exception) -> None:
         is_tls = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
