@@ -25,12 +25,16 @@ _KEEP_BOTH: Final = (
     'the nodes, copy the directories, and follow "Two logs of one group" in docs/recovery.md.'
 )
 _IF_IT_RUNS: Final = " If it does run, compare the cluster keys with `raftplug doctor`."
+# The other nodes cannot tell a stopped node from one that is cut off, and restarting or emptying would not help that.
+_RESTART: Final = (
+    "If it still runs, it is cut off: read its log, and check its connection and cluster key with `raftplug doctor` on "
+    "its host. Otherwise restart it on its data directory, or start it if it has never run."
+)
 
 CODES: Final = {
     "node_down": _Code(
         "The node does not respond, and no other node hears from it.",
-        "Restart it on its data directory, or start it if it has never run. If its data or its host is lost, use "
-        "`raftplug members replace`." + _IF_IT_RUNS,
+        f"{_RESTART} If its data or its host is lost, use `raftplug members replace`.",
     ),
     "node_silent": _Code(
         "The node does not respond, and no other node can tell whether it is running.",
@@ -291,10 +295,10 @@ CODES: Final = {
 
 _ON_EMPTY: Final = "start it on an empty one: it joins by itself while a quorum runs"
 _REMEDIES: Final = {
-    ("node_down", "no_quorum"): "Restart it on its data directory, or start it if it has never run. No new directory "
-    'can join without a quorum: if the data of a majority is lost, follow "Lost quorum" in docs/recovery.md.',
-    ("node_down", "auto_join"): "Restart it on its data directory, or start it if it has never run. "
-    f"If its data is lost, {_ON_EMPTY}. If its host is lost, start a new node and use `raftplug members replace`.",
+    ("node_down", "no_quorum"): f"{_RESTART} No new directory can join without a quorum: if the data of a majority is "
+    'lost, follow "Lost quorum" in docs/recovery.md.',
+    ("node_down", "auto_join"): f"{_RESTART} If its data is lost, {_ON_EMPTY}. If its host is lost, start a new node "
+    "and use `raftplug members replace`.",
     ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
     ("entries_lost", "auto_join"): f"If the others have a quorum, stop that member, move its data directory away, "
     f"and {_ON_EMPTY}.",

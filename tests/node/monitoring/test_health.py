@@ -185,6 +185,15 @@ def test_the_remedy_for_a_silent_node_follows_the_nodes_that_answer(row, advice)
     assert advice in problems_in(silent)[0].remedy
 
 
+@pytest.mark.parametrize("voters", [[1, 2, 3], [1, 2]], ids=["quorum", "no quorum"])
+@pytest.mark.parametrize("auto_join", [False, True])
+def test_the_remedy_for_a_node_that_seems_down_first_covers_a_node_that_is_cut_off(auto_join, voters):
+    row = {"voters": voters, "peers": [[2, 9, True]], "auto_join": auto_join}
+    (problem,) = problems_in(merge_status("g", dict.fromkeys((1, 3), row), {2})["nodes"][1])
+    assert problem.code == "node_down"
+    assert re.match(r"If it still runs, it is cut off: .*`raftplug doctor`.* Otherwise restart it", problem.remedy)
+
+
 def test_every_code_has_exactly_one_alert():
     text = (Path(__file__).parents[3] / "deploy" / "alerts.yaml").read_text()
     selectors = re.findall(r"raftplug_problem\{(.*?)\}", re.sub(r"unless .*", "", text), re.DOTALL)
