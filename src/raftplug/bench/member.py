@@ -82,7 +82,8 @@ class _Complaint(logging.Handler):
         self.text, self._is_error = "", False
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not self._is_error:
+        # A warning about a missing leader follows most failures, and would hide the warning that names the cause.
+        if not self._is_error and not (self.text and getattr(record, "is_symptom", False)):
             self.text, self._is_error = record.getMessage(), record.levelno >= logging.ERROR
 
 

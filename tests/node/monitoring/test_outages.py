@@ -9,6 +9,7 @@ import re
 import pytest
 
 from raftplug import Settings
+from raftplug.bench.member import _Complaint
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import Deployment, Ledger
 from support.world import IDS, World
@@ -103,6 +104,20 @@ def test_a_witness_logs_an_outage_although_it_never_campaigns(core, lines):
     assert lines() == [("WARNING", "n3: group counters has had no leader for 3.0 s; unreachable voters: n1, n2")]
 
 
+def test_a_learner_logs_an_outage_although_it_still_reaches_the_former_leader(core, lines):
+    world = World(core)
+    leader = world.elect()
+    voter, learner = others(leader)
+    driver = world.driver(leader)
+    world.nodes[leader].call(driver, driver.raft.change, core.Configuration([leader, voter], learners=[learner]))
+    world.until(lambda: not world.raft(learner).configuration.is_voter(learner))
+    world.cut.add(voter)
+    world.run(6000)
+    assert lines(learner) == [
+        ("WARNING", f"{learner}: group counters has had no leader for 3.0 s; unreachable voters: {voter}")
+    ]
+
+
 def test_the_warning_waits_longer_with_a_longer_election_timeout(core, lines):
     world = World(core, settings=Settings(election_timeout_ms=1000))
     world.elect()
@@ -164,6 +179,15 @@ def test_a_log_handler_that_raises_does_not_stop_the_node(core, lines):
     world.cut.clear()
     assert world.result(world.propose(world.elect(), {"add": 1})) == 1
     assert handler.calls == len(IDS)
+
+
+def test_the_warning_does_not_hide_an_earlier_cause_from_the_benchmark(core, monkeypatch):
+    world, informed, uninformed = World(core), _Complaint(), _Complaint()
+    informed.handle(logging.makeLogRecord({"msg": "Redis is full", "levelno": logging.WARNING}))
+    monkeypatch.setattr(logging.getLogger("raftplug"), "handlers", [informed, uninformed])
+    world.cut.update(IDS)
+    world.until(lambda: "had no leader" in uninformed.text)
+    assert informed.text == "Redis is full"
 
 
 @pytest.fixture

@@ -152,7 +152,9 @@ class Outages:
         if unreachable:
             cause = f"unreachable voters: {listed(map(str, unreachable))}"
         seconds = (now - min(unlogged[group].began_at for group in groups)) / 1e6
-        _logger.warning("%s: %s had no leader for %.1f s; %s", self._own_id, _subject(groups), seconds, cause)
+        text = "%s: %s had no leader for %.1f s; %s"
+        marker = {"is_symptom": True}  # `raftplug bench` prefers to report an earlier warning, which names the cause.
+        _logger.warning(text, self._own_id, _subject(groups), seconds, cause, extra=marker)
 
     def _log_recovery(self, now: int) -> None:
         """Log the recovered groups.  While other groups still lack a leader, wait a little for those to recover too."""
