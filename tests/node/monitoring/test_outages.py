@@ -99,9 +99,12 @@ def test_resting_nodes_log_nothing_until_they_lose_their_quorum(core, lines):
 def test_a_witness_logs_an_outage_although_it_never_campaigns(core, lines):
     world = World(core, witnesses=["n3"])
     world.elect()
-    world.cut.add("n3")
+    world.cut.add(others(world.leader(), "n3")[0])
+    world.run(4000)  # The witness and the leader are a quorum.
+    assert lines("n3") == []
+    world.cut = {"n3"}
     world.run(5000)
-    assert lines() == [("WARNING", "n3: group counters has had no leader for 3.0 s; unreachable voters: n1, n2")]
+    assert lines("n3") == [("WARNING", "n3: group counters has had no leader for 3.0 s; unreachable voters: n1, n2")]
 
 
 def test_a_learner_logs_an_outage_although_it_still_reaches_the_former_leader(core, lines):

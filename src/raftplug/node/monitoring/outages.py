@@ -112,8 +112,11 @@ class Outages:
         raft = driver.raft
         if driver.leader is None or driver.leader in self._lost:
             return False
-        # Learners and witnesses never campaign, so they keep naming a leader that has stepped down and gone silent.
-        return raft.role == LEADER or raft.quiesced or now - raft.contact <= self._timeout_us
+        if raft.role == LEADER or raft.configuration.may_lead(self._own_id):
+            return True
+        # Learners and witnesses never campaign, so they keep naming a leader that has stepped down.  An idle (quiesced)
+        # group has no heartbeats to show that, so there the reachable voters decide.
+        return now - raft.contact <= self._timeout_us or (raft.quiesced and self._reaches_quorum(driver.group))
 
     def _expects_leader(self, driver: Driver) -> bool:
         """Return whether a replica takes part in its group.  A failed or joining one cannot tell who leads."""
@@ -128,8 +131,10 @@ class Outages:
         """Return whether an outage has outlasted an election.  With a quorum, the election may be queued for longer."""
         if observed_us < self._limit_us:
             return False
-        has_quorum = self._drivers[group].raft.configuration.has_quorum(self._voters(group) - self._lost)
-        return not has_quorum or observed_us >= self._limit_us + self._elections_us()
+        return not self._reaches_quorum(group) or observed_us >= self._limit_us + self._elections_us()
+
+    def _reaches_quorum(self, group: str) -> bool:
+        return bool(self._drivers[group].raft.configuration.has_quorum(self._voters(group) - self._lost))
 
     def _voters(self, group: str) -> set[Id]:
         configuration = self._drivers[group].raft.configuration
