@@ -12,6 +12,7 @@ from typing import Any
 
 import etcd_oracle
 import pytest
+from raftplug_kv import reads
 from served import Served, ask, served, wait_until_ready
 
 from support.ports import REFUSED
@@ -44,6 +45,16 @@ def test_a_key_that_was_written_on_one_node_is_read_on_each(cluster: Served) -> 
     assert ask(f"{one}/key/b?level=stale")[0] == 200
     assert ask(f"{one}/key/b", method="DELETE") == (200, None)
     assert ask(f"{others[0]}/key/b") == (200, {"b": ""})
+
+
+def test_keys_route_builds_only_the_rows_within_its_limit(cluster, monkeypatch):
+    url = cluster.urls["n1"]
+    ask(f"{url}/key", {f"limited/{number:03}": "value" for number in range(120)})
+    built, row = [], reads.row
+    monkeypatch.setattr(reads, "row", lambda key, *rest: built.append(key.decode()) or row(key, *rest))
+    _, listing = ask(f"{url}/keys?prefix=limited/&limit=3")
+    assert listing["count"] == 120
+    assert built == [each["key"] for each in listing["keys"]] == ["limited/000", "limited/001", "limited/002"]
 
 
 def test_keys_are_listed_by_their_beginning(cluster: Served) -> None:
