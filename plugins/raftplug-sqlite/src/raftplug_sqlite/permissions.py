@@ -48,7 +48,7 @@ class Mode(enum.Enum):
     READ = enum.auto()
     """A query, which may only read and is not logged."""
     ROWS = enum.auto()
-    """Read and change rows.  Users' statements are cached only in this mode."""
+    """Read and change rows.  The writing connection caches users' statements only in this mode."""
     SCHEMA = enum.auto()
     """Like `ROWS`, but may also change the schema, statistics and settings."""
     SAVEPOINTS = enum.auto()
