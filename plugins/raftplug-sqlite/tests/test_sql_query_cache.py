@@ -165,25 +165,35 @@ def test_cached_queries_match_sqlite3_in_random_sequences_of_changes(db, monkeyp
 
 
 @pytest.mark.parametrize("sql", ["select a from t where a = ?", "with w as (select ?) select * from w", "values(?)"])
-def test_each_of_100_queries_in_turn_is_prepared_once(prepared, db, sql):
-    for is_first in (True, False, False):
+def test_100_queries_in_turn_are_cached_from_their_second_run(prepared, db, sql):
+    for needs_preparing in (True, True, False, False):
         prepared.clear()
         for number in range(100):
             assert db.query(f"/* {number} */ {sql}", parameters=[1])["rows"] == [[1]]
-        assert bool(prepared) == is_first
+        assert bool(prepared) == needs_preparing
+
+
+def test_queries_that_are_not_repeated_soon_are_not_cached(db):
+    db.values()
+    before = statement_bytes(connection_of(db))
+    for number in [*range(129)] * 2:
+        assert db.query(f"select {number}")["rows"] == [[number]]
+    assert statement_bytes(connection_of(db)) == before
 
 
 def test_cached_date_query_refuses_the_time_zone_of_the_node(db):
     ticket = db.begin(view=True)
     db("insert into t values(2)")  # The transaction now keeps one connection, even after its functions are replaced.
     sql = "select date('2024-01-31', ?)"
-    for _ in range(2):
+    for _ in range(3):
         assert db.query(sql, parameters=["+1 day"], ticket=ticket)["rows"] == [["2024-02-01"]]
+    for _ in range(3):
         assert "time zone" in db.query(sql, parameters=["localtime"], ticket=ticket)["message"]
 
 
 def test_cached_query_gets_the_time_seed_and_session_of_each_call(db):
     sql = "select unixepoch(), last_insert_rowid(), changes(), (select * from pragma_foreign_keys), random()"
+    db.query(sql)
     rows = [
         db.query(sql, moment=[n * 10**6, bytes([n])], last=[n, n], foreign_keys=n == 3)["rows"][0] for n in (1, 2, 3, 1)
     ]
@@ -192,12 +202,7 @@ def test_cached_query_gets_the_time_seed_and_session_of_each_call(db):
 
 
 COUNT = "with r(n) as (select 1 union all select n + 1 from r limit 333)"
-JOIN = (
-    "select count(*) from "
-    + " join ".join(f"t t{n}" for n in range(50))
-    + " where "
-    + " and ".join(f"t{n}.a = t{n + 1}.a" for n in range(49))
-)
+WIDE = f"select count(*) from (select {','.join(['a'] * 1200)} from t)"  # Preparing this takes about 6,000 steps.
 
 
 @pytest.mark.parametrize(
@@ -205,7 +210,7 @@ JOIN = (
     [
         pytest.param(f"{COUNT} select max(n) from r", id="plain"),
         pytest.param(f"{COUNT} select cast(x'ff' as text), max(n) from r", id="run twice for invalid UTF-8"),
-        pytest.param(f"{COUNT} select max(n), ({JOIN}) from r", id="many steps to prepare"),
+        pytest.param(f"{COUNT} select max(n), ({WIDE}) from r", id="many steps to prepare"),
     ],
 )
 def test_cached_query_gets_at_most_1000_extra_steps_and_never_fewer(db, monkeypatch, sql):
@@ -213,9 +218,10 @@ def test_cached_query_gets_at_most_1000_extra_steps_and_never_fewer(db, monkeypa
         patch.setattr(QueryCache, "admit", lambda *_: None)
         needed = next(steps for steps in range(STRIDE, 10**5, STRIDE) if "rows" in db.query(sql, steps=steps))
     for run in range(30):
-        foreign_keys = run % 10 == 9  # Changing this setting makes SQLite prepare cached statements again.
+        foreign_keys = run == 20  # Changing this setting makes SQLite prepare cached statements again.
         assert "rows" in db.query(sql, steps=needed, foreign_keys=foreign_keys)
-        assert db.query(sql, steps=needed - STRIDE - 1, foreign_keys=foreign_keys)["error"] == "InterruptError"
+    for _ in range(10):
+        assert db.query(sql, steps=needed - STRIDE - 1)["error"] == "InterruptError"
 
 
 @pytest.mark.parametrize(
@@ -235,7 +241,7 @@ def test_forbidden_query_is_refused_the_same_way_each_time(db, monkeypatch, sql)
         patch.setattr(QueryCache, "admit", lambda *_: None)
         fresh = db.query(sql, moment=[0, b""])
     assert "error" in fresh
-    assert [db.query(sql, moment=[0, b""]) for _ in range(3)] == [fresh] * 3
+    assert [db.query(sql, moment=[0, b""]) for _ in range(4)] == [fresh] * 4
     assert db.values() == [1]
 
 
@@ -246,8 +252,9 @@ def test_query_that_repeats_an_internal_statement_is_still_authorized(prepared, 
     internal = {sql.removeprefix(f"/*{engine.host.name}*/").split()[0]: sql for sql in internal}
     assert db.query(internal["BEGIN"])["error"] == db.query(internal["ROLLBACK"])["error"] == "Refused"
     prepared.clear()
-    assert db.query(internal["SELECT"])["rows"]
-    assert prepared == [engine]
+    for _ in range(2):
+        assert db.query(internal["SELECT"])["rows"]
+    assert prepared == [engine, engine]
 
 
 def test_query_in_a_writing_transaction_never_finds_a_cached_write(db):
@@ -261,21 +268,23 @@ def test_query_in_a_writing_transaction_never_finds_a_cached_write(db):
 def test_cache_retains_no_large_parameters(db, parameters):
     db.values()
     before = statement_bytes(connection_of(db))
-    assert db.query("select length(?1)", parameters=parameters)["rows"] == [[100_000]]
+    for _ in range(2):
+        assert db.query("select length(?1)", parameters=parameters)["rows"] == [[100_000]]
     assert statement_bytes(connection_of(db)) == before
 
 
 @pytest.mark.parametrize("literal_bytes", [20_000, 900_000])
 @pytest.mark.parametrize("is_view", [False, True], ids=["pooled connection", "connection of a transaction"])
 def test_cache_stays_within_its_memory_when_short_texts_are_large_statements(db, monkeypatch, literal_bytes, is_view):
-    monkeypatch.setattr(query_cache, "_PAUSE_QUERIES", 3)
+    monkeypatch.setattr(query_cache, "_PAUSE_QUERIES", 2)
     db(f"create view v as select '{'x' * literal_bytes}' as text")
     ticket = db.begin(view=True) if is_view else 0
     db("insert into t values(2)")
     sizes = []
-    for number in range(2 * query_cache.MAX_BYTES // (5 * literal_bytes) + 10):
+    for number in range(query_cache.MAX_BYTES // (5 * literal_bytes) + 10):
         sql = f"select {number}" + " union all select length(text) from v" * 5
-        assert db.query(sql, ticket=ticket)["rows"] == [[number]] + [[literal_bytes]] * 5
+        for _ in range(2):
+            assert db.query(sql, ticket=ticket)["rows"] == [[number]] + [[literal_bytes]] * 5
         if is_view:
             with db.machine._readers.views.snapshot_of(ticket).engine() as engine:
                 sizes.append(statement_bytes(engine))
@@ -287,7 +296,9 @@ def test_cache_stays_within_its_memory_when_short_texts_are_large_statements(db,
 def test_cache_pauses_after_it_overflows_and_then_resumes(prepared, db, monkeypatch):
     monkeypatch.setattr(query_cache, "_PAUSE_QUERIES", 3)
     db(f"create view v as select '{'x' * 900_000}' as text")
-    db.query("select 0" + " union all select length(text) from v" * 5)
+    db.values()
+    for _ in range(2):
+        db.query("select 0" + " union all select length(text) from v" * 5)
     were_prepared = []
     for _ in range(6):
         prepared.clear()

@@ -13,7 +13,8 @@ from typing import Any, Final
 import apsw
 
 ENTRIES: Final = 512
-"""apsw keeps this many of the latest executions.  A query also runs three internal statements, so 128 texts fit."""
+"""apsw keeps the statements of this many executions, and accepts no larger number."""
+_MAX_TEXTS: Final = ENTRIES // 4  # Each query also runs three internal statements.
 MAX_BYTES: Final = 4 << 20
 """The memory that one connection's statements may retain."""
 _MAX_PARAMETER_BYTES: Final = 2 << 10  # A cached statement retains its last parameters.
@@ -28,6 +29,7 @@ class QueryCache:
     def __init__(self, db: apsw.Connection) -> None:
         self._db = db
         self._generation = 0
+        self._recent: dict[int, bool] = {}  # Its keys are the hashes of the latest texts, oldest first.
         self._paused_for = 0  # The number of queries that will still bypass the cache.
         self._memory_before = 0  # SQLite's memory usage at the start of the running query.
         self._unmeasured_bytes = 0  # An estimate of the cache's growth since it was last measured.
@@ -41,11 +43,21 @@ class QueryCache:
         if self._paused_for:
             self._paused_for -= 1
             return None
+        if not self._is_repeated(sql):  # Caching a text that is never used again only slows the query down.
+            return None
         values = parameters.values() if type(parameters) is dict else parameters
         if sum(map(sys.getsizeof, values)) > _MAX_PARAMETER_BYTES:
             return None
         self._memory_before = apsw.memory_used()
         return f"/*query {self._generation}*/{sql}"
+
+    def _is_repeated(self, sql: str) -> bool:
+        """Record a use of this text, and return whether it was among the latest ones."""
+        is_repeated = self._recent.pop(hash(sql), False)
+        self._recent[hash(sql)] = True
+        if len(self._recent) > _MAX_TEXTS:
+            del self._recent[next(iter(self._recent))]
+        return is_repeated
 
     def invalidate(self) -> None:
         """Keep later queries from finding the statements that are cached now."""
