@@ -6,7 +6,7 @@ Responses omit fields that are zero, empty or false.
 
 from __future__ import annotations
 
-import base64
+from binascii import b2a_base64
 from typing import Any, Final
 
 from raftplug_kv.etcd import Responses
@@ -15,7 +15,7 @@ from raftplug_kv.etcd import read as read
 
 def _text(value: Any) -> Any:
     if type(value) is bytes:
-        return base64.b64encode(value).decode()
+        return b2a_base64(value, newline=False).decode()
     return str(value) if type(value) is int else value
 
 

@@ -49,7 +49,8 @@ class Responses:
 
     def kv(self, found: list[Any]) -> Json:
         """Build a KeyValue message from `[key, value, create revision, mod revision, version, lease]`."""
-        return self.fields(dict(zip(_KV_FIELDS, found, strict=True)))
+        scalar = self.scalar  # Like `fields`, but without an intermediate dict, because this runs for each key.
+        return {name: scalar(value) for name, value in zip(_KV_FIELDS, found, strict=True) if value}
 
     def event(self, found: list[Any], has_before: bool) -> Json:
         """Build a watch Event message from `found`, a key's new and previous state.  Version 0 means a deletion.
