@@ -174,11 +174,17 @@ def test_100_queries_in_turn_are_cached_from_their_second_run(prepared, db, sql)
 
 
 def test_queries_that_are_not_repeated_soon_are_not_cached(db):
-    db.values()
-    before = statement_bytes(connection_of(db))
     for number in [*range(129)] * 2:
-        assert db.query(f"select {number}")["rows"] == [[number]]
-    assert statement_bytes(connection_of(db)) == before
+        assert db.query(f"values({number})")["rows"] == [[number]]
+    assert [entry for entry in connection_of(db).db.cache_stats(True)["entries"] if "values" in entry["query"]] == []
+
+
+def test_cached_query_reports_a_renamed_column_before_the_pool_replaces_its_connection(db, monkeypatch):
+    monkeypatch.setattr(Pool, "renew", lambda *_: None)
+    for _ in range(3):
+        assert db.query("select * from t")["columns"] == ["a"]
+    db("alter table t rename column a to b")
+    assert db.query("select * from t")["columns"] == ["b"]
 
 
 def test_cached_date_query_refuses_the_time_zone_of_the_node(db):
@@ -201,7 +207,7 @@ def test_cached_query_gets_the_time_seed_and_session_of_each_call(db):
     assert rows[0][4] == rows[3][4] != rows[1][4]
 
 
-COUNT = "with r(n) as (select 1 union all select n + 1 from r limit 333)"
+COUNT = "with r(n) as (select 1 union all select n + 1 from r limit 350)"
 WIDE = f"select count(*) from (select {','.join(['a'] * 1200)} from t)"  # Preparing this takes about 6,000 steps.
 
 
