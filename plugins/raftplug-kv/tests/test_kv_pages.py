@@ -49,6 +49,7 @@ def read_in_pages(cluster, request, node="n1"):
     return cluster.run(read())
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("page_bytes", [2000, reads.PAGE_BYTES])
 def test_pages_match_a_range_query_and_build_at_most_one_extra_row(cluster, answered, monkeypatch, page_bytes):
     monkeypatch.setattr(reads, "PAGE_BYTES", page_bytes)
