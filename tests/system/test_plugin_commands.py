@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 from click.testing import CliRunner
 
 from raftplug.cli import main
 from raftplug.cli.new_plugin import KINDS
-from support.processes import installed, raftplug
+from raftplug.plugins import Plugins
+from raftplug.urls import scheme_of
+from support.processes import installed, path_with, raftplug
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -36,10 +40,22 @@ def test_a_new_plugin_passes_its_own_test(kind: str, tmp_path: Path, monkeypatch
 def test_nothing_is_overwritten_and_a_wrong_name_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raftplug-here").mkdir()
-    for name, text in [("raftplug-here", "exists already"), ("json", "invalid plugin name")]:
+    for name, text in [("raftplug-here", "exists already"), ("my-counter", "must start with 'raftplug-'")]:
         code, output = new(name, "machine")
         assert (code, text in output) == (2, True), output
     assert [path.name for path in tmp_path.rglob("*")] == ["raftplug-here"]
+
+
+@pytest.mark.parametrize("name", ["raftplug-a", "raftplug-a/", "it's here/raftplug-a", "{}/it's here/raftplug-a"])
+def test_new_prints_commands_that_name_the_created_directory(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "it's here").mkdir()
+    _, output = new(name.format(tmp_path), "machine")
+    *pip, requirement, _, _, tests = shlex.split(output.partition("next: ")[2])
+    assert pip == ["pip", "install", "-e"]
+    assert requirement.startswith(("./", "/")) and requirement.endswith("/raftplug-a[test]")
+    (project,) = tmp_path.rglob("pyproject.toml")
+    assert Path(requirement.removesuffix("[test]")).resolve() == Path(tests).resolve() == project.parent.resolve()
 
 
 WRONG = """
@@ -72,6 +88,91 @@ def test_a_check_names_what_is_wrong_and_has_an_exit_code(tmp_path: Path) -> Non
     ]
     assert failed[0]["why"] == "Bare has no examples: write example_transition(self, random)"
     assert failed[1]["why"].startswith("time.time in wrong_machine.py:7")
+
+
+ENTRY_POINT = """
+import time
+from raftplug import StateMachine, hookimpl
+
+class Machine(StateMachine):
+    def __init__(self, options):
+        self.is_wrong = options.get("wrong", "{is_wrong}") == "True"
+    def apply_transition(self, transition):
+        return time.time() if self.is_wrong else 1
+    def example_transition(self, random):
+        return 1
+
+async def serve(node, group, url): ...
+
+@hookimpl
+def raftplug_state_machines():
+    return dict({name}=Machine)
+"""
+SERVICE = """
+@hookimpl
+def raftplug_services():
+    return dict({name}=serve)
+"""
+
+
+def shop(directory, **sources):
+    """Install the package `shop`, with an entry point for each source, and return the PYTHONPATH."""
+    info = directory / "shop-1.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: shop\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("\n".join(["[raftplug]", *(f"{name} = shop_{name}" for name in sources)]))
+    for name, source in sources.items():
+        (directory / f"shop_{name}.py").write_text(source.format(name=name, is_wrong=name == "wallets"))
+    return path_with(directory)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "failing"),
+    [
+        (["shop"], {"machine wallets"}),
+        (["shop", "--machine-option", "wallets:wrong=False"], set()),
+        (["shop", "--machine-option", "carts:wrong=True"], {"machine carts", "machine wallets"}),
+        (["shop", "--machine-option", "wrong=False"], {"machine wallets"}),  # It goes only to the first state machine.
+        (["shop:wallets", "--machine-option", "wrong=False"], set()),
+    ],
+)
+def test_check_covers_every_entry_point_of_a_package(arguments, failing, tmp_path):
+    path = shop(tmp_path, carts=ENTRY_POINT, wallets=ENTRY_POINT)
+    done = raftplug("plugins", "check", *arguments, "--json", PYTHONPATH=path)
+    assert done.returncode == bool(failing), done.stderr
+    assert {row["part"] for row in json.loads(done.stdout)["checks"] if row["result"] == "failed"} == failing
+
+
+def test_check_names_a_later_entry_point_that_does_not_load(tmp_path):
+    done = raftplug("plugins", "check", "shop", "--json", PYTHONPATH=shop(tmp_path, carts=ENTRY_POINT, tills="1 / 0"))
+    (failed,) = [row for row in json.loads(done.stdout)["checks"] if row["result"] == "failed"]
+    assert (done.returncode, failed["part"], failed["check"]) == (1, "plugin shop:tills", "it loads")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ([], {"carts": "carts", "wallets": "wallets"}),
+        (["--machine", "wallets"], {"carts": "wallets", "wallets": "wallets", "web": "wallets"}),
+        (["--machine", "carts"], {"carts": "carts", "wallets": "wallets", "web": "carts"}),
+    ],
+)
+def test_check_runs_a_service_with_the_state_machine_of_its_entry_point(arguments, expected, monkeypatch):
+    plugins = Plugins(built_in=False)
+    for entry_point, name in [("shop", "carts"), ("shop:wallets", "wallets"), ("shop:web", "web")]:
+        module = ModuleType(name)
+        exec((ENTRY_POINT + SERVICE).format(name=name, is_wrong=False), vars(module))  # noqa: S102
+        if name == "web":
+            del module.raftplug_state_machines
+        plugins.register(module, name=entry_point)
+    used = {}
+    monkeypatch.setattr("raftplug.cli.plugins.default", lambda: plugins)
+    monkeypatch.setattr("raftplug.cli.plugins._machine_checks", lambda *_: [])
+    monkeypatch.setattr(
+        "raftplug.cli.plugins._service_checks", lambda _, url, machine, __: used.update({scheme_of(url): machine}) or []
+    )
+    result = CliRunner().invoke(main, ["plugins", "check", "shop", *arguments])
+    assert (result.exit_code, used) == (0, expected)
 
 
 def test_a_check_of_an_unknown_plugin_says_which_there_are() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from difflib import get_close_matches
@@ -118,7 +120,8 @@ def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:
 @click.option(
     "--machine",
     help="Without NAME: the state machine to check, such as MODULE:CLASS. With NAME: the state machine to test the "
-    "plugin's services with; by default the plugin's first one.",
+    "plugin's services with; by default the plugin's first one. A later entry point that has a state machine uses "
+    "its own.",
 )
 @click.option(
     "--machine-option",
@@ -132,9 +135,10 @@ def check(
 ) -> None:
     """Run the conformance checks on an installed plugin, or on a class.
 
-    NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails. For a Replicated class, the
-    command also prints which packages count as its own code. Own code gets all of the determinism checks; other
-    packages are checked only for clocks and randomness.
+    NAME is a name listed by `raftplug plugins`. A package's name covers all of its entry points, each of which is
+    checked separately. The exit code is 1 if a check fails. For a Replicated class, the command also prints which
+    packages count as its own code. Own code gets all of the determinism checks; other packages are checked only for
+    clocks and randomness.
 
     State machines are checked in scratch directories. A state machine that stores its applied index anywhere else is
     skipped, since the checks would write to its real storage.
@@ -152,15 +156,24 @@ def check(
             raise click.UsageError("give the NAME of a plugin, or --machine MODULE:CLASS")
         plugins.machine_factory(machine)  # An unknown name is a usage error, not a failed check.
         name = machine
-        listing[name] = {"machines": [machine], "transports": [], "services": [], "errors": []}
+        listing = {name: {"name": name, "machines": [machine], "transports": [], "services": [], "errors": []}}
     if name not in listing:
         near = get_close_matches(name, listing, 1)
         known = f"did you mean {near[0]!r}?" if near else f"installed: {', '.join(listing)}"
         raise InvalidArgument(f"there is no plugin {name!r}: {known}")
-    rows = [["plugin", "it loads", "failed", error] for error in listing[name]["errors"]]
+    # A package's second and later entry points are listed as PACKAGE:ENTRY_POINT.
+    first, later = listing[name], [plugin for listed, plugin in listing.items() if listed.startswith(f"{name}:")]
+    chosen = _machine_options(machine_option, machine, [first, *later])
+    rows: list[list[str]] = []
     own_code: dict[str, list[str]] = {}
-    for part, make in _parts(plugins, listing[name], urls, machine, machine_option, own_code):
-        rows += _run(part, make)
+    for plugin in (first, *later):
+        label = "plugin" if plugin is first else f"plugin {plugin['name']}"
+        rows += [[label, "it loads", "failed", error] for error in plugin["errors"]]
+        # --machine does not displace a later entry point's own state machine, which its services may need.
+        takes_machine = machine and (plugin is first or machine in plugin["machines"])
+        beside = machine if takes_machine else next(iter(plugin["machines"]), machine)
+        for part, make in _parts(plugins, plugin, urls, beside, chosen, own_code):
+            rows += _run(part, make)
     if as_json:
         columns = ("part", "check", "result", "why")
         checks = [dict(zip(columns, row, strict=True)) for row in rows]
@@ -179,25 +192,34 @@ def check(
         raise click.exceptions.Exit(1)
 
 
+def _machine_options(
+    pairs: tuple[str, ...], machine: str | None, entry_points: list[dict[str, Any]]
+) -> dict[str, dict[str, str]]:
+    """Parse --machine-option into options by state machine.  An option without MACHINE: goes to only one of them."""
+    machines = [machine] if machine else []
+    machines += [name for plugin in entry_points for name in plugin["machines"]]
+    chosen = options.machine_options(pairs, next(iter(machines), ""))
+    if unknown := chosen.keys() - set(machines):
+        raise InvalidArgument(f"--machine-option: no state machine {min(unknown)!r} is being checked")
+    return chosen
+
+
 def _parts(
     plugins: Plugins,
     plugin: dict[str, Any],
     urls: tuple[str, ...],
-    machine: str | None,
-    pairs: tuple[str, ...],
+    beside: str | None,
+    chosen: dict[str, dict[str, str]],
     own_code: dict[str, list[str]],
 ) -> Iterator[tuple[str, Callable[[], list[Check] | str] | str]]:
     """Yield each part of a plugin that has a test kit, with a function that builds its checks or the reason to skip it.
 
-    Building the checks for a `Replicated` class also records in `own_code` which packages count as its own code.
+    The services run with the state machine `beside`, and `chosen` has each state machine's options.  Building the
+    checks for a `Replicated` class also records in `own_code` which packages count as its own code.
     """
     from raftplug.testing.kits import transport  # Imported late, because the kits are slow to import.
 
     given = {scheme_of(url): url for url in urls}
-    beside = machine or next(iter(plugin["machines"]), None)
-    chosen = options.machine_options(pairs, beside or "")
-    if unknown := chosen.keys() - {beside, *plugin["machines"]}:
-        raise InvalidArgument(f"--machine-option: no state machine {min(unknown)!r} is being checked")
     for name in plugin["machines"]:
         yield f"machine {name}", partial(_machine_checks, name, chosen.get(name), own_code)
     for scheme in plugin["transports"]:
@@ -267,7 +289,8 @@ def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[lis
 def new(name: str, kind: str) -> None:
     """Create a plugin package from a template.
 
-    Writes a working plugin and its test to the directory NAME, which must not exist.
+    Writes a working plugin and its test to the directory NAME, which must not exist. The directory's name becomes the
+    package's name, and must start with raftplug-.
 
     \b
     Example:
@@ -276,7 +299,9 @@ def new(name: str, kind: str) -> None:
     """
     directory = Path(name)
     new_plugin.write(directory, kind)
-    click.echo(f"created {directory}; next: pip install -e './{name}[test]' && pytest {name}")
+    # Without "./", pip would look for a package of that name.  `join` leaves an absolute path unchanged.
+    requirement = shlex.quote(f"{os.path.join('.', directory)}[test]")
+    click.echo(f"created {directory}; next: pip install -e {requirement} && pytest {shlex.quote(str(directory))}")
 
 
 def _listing(plugins: Plugins) -> list[dict[str, Any]]:
