@@ -8,13 +8,14 @@ import signal
 import socket
 import subprocess
 import sys
+import traceback
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from raftplug import Client, Node
-from raftplug.errors import TransportError
+from raftplug.errors import InvalidArgument, TransportError
 from raftplug.plugins import default
 from support.manual import section
 from support.ports import free_ports
@@ -38,6 +39,23 @@ def start(tmp_path):
 
     with ExitStack() as stack:
         yield start
+
+
+@pytest.mark.parametrize("query", ["listen={0}", "listen={0}&advertise={0}", "advertise=127.0.0.1&listen={0}"])
+def test_the_error_for_a_port_in_use_shows_the_address(query, url, start):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        with pytest.raises(TransportError, match=rf"cannot listen on {address} \(Address already in use\)"):
+            start("n1", f"{url}?{query.format(address)}")
+
+
+@pytest.mark.parametrize(
+    "query", ["listen=u:hunter2", "listen=localhost:1;key=hunter2", "certificate=c&ca=c&key=hunter2"]
+)
+def test_the_error_for_an_invalid_option_shows_no_secret(query, url):
+    with pytest.raises(InvalidArgument) as caught:
+        Client(f"{url}?{query}")
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
 
 
 def append(url, **options):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -67,10 +67,11 @@ def open_checked(plugin: Record, factory: Callable[..., Any], scheme: str, url: 
             raise  # The built-in transports never quote secrets in these errors.
         # A logged traceback, including its chained causes, may reveal the URL's secrets.  If so, hide this error.
         trace = trace_of(error, sys.maxsize)
-        tells = trace != without_secrets(trace, url)
+        public = _public_options(factory)
+        tells = trace != without_secrets(trace, url, public)
         if isinstance(error, RaftplugError) and not tells:
             raise
-        text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(located(error), url)}"
+        text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(located(error), url, public)}"
         refusal = InvalidArgument(text) if isinstance(error, InvalidArgument) else TransportError(text)
         if isinstance(error, TransportError):
             vars(refusal).update(may_pass=error.may_pass)
@@ -88,13 +89,23 @@ def open_checked(plugin: Record, factory: Callable[..., Any], scheme: str, url: 
     return cluster
 
 
-def without_secrets(text: str, url: str) -> str:
-    """Redact the secrets of `url` from `text`: the password (encoded or decoded), its parts, and the query values."""
+def _public_options(factory: Callable[..., Any]) -> Container[str]:
+    """Return the URL options whose values a transport's factory declares to be no secret, such as an address."""
+    names = getattr(factory, "public_options", ())
+    return names if isinstance(names, tuple | list | set | frozenset) else [names]
+
+
+def without_secrets(text: str, url: str, public: Container[str] = ()) -> str:
+    """Redact the secrets of `url` from `text`: the password (encoded or decoded), its parts, and the query values.
+
+    The values of the URL options that are named in `public` are not secrets.
+    """
     scheme, _, rest = url.partition("://")
     text = text.replace(url, f"{scheme}://…")
     user = rest.rpartition("@")[0]
     password = user.partition(":")[2] or user
-    values = [pair.partition("=")[2] for pair in rest.partition("?")[2].split("&")]
+    pairs = [pair.partition("=") for pair in rest.partition("?")[2].split("&")]
+    values = [value for name, _, value in pairs if name not in public]
     secrets = {user, password, *re.split("[:@/?#]", password), *values}
     for secret in sorted(secrets | set(map(unquote, secrets)), key=len, reverse=True):
         if len(secret) >= _TELLING:

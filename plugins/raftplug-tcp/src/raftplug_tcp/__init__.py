@@ -50,7 +50,9 @@ def _check_url(url: str, *, has_key: bool, **more: Any) -> None:
         require_loopback(*options.seeds, options.listen, options.advertise)
 
 
-vars(open_tcp).update(check_url=_check_url, path_options=("certificate", "key", "ca"))
+vars(open_tcp).update(
+    check_url=_check_url, path_options=("certificate", "key", "ca"), public_options=("listen", "advertise")
+)
 
 
 @hookimpl
