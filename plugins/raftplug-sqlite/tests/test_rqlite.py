@@ -180,6 +180,12 @@ def test_an_invalid_request_executes_nothing(port):
     assert ids(port) == []
 
 
+def test_load_logs_a_warning_about_a_default_that_uses_the_time_zone(port, caplog):
+    assert results(port, "load", b"create table outbox(created default (datetime('now', 'localtime')));") == []
+    assert "'localtime' or 'utc' appears in table 'outbox'" in caplog.text
+    results(port, "execute", ["drop table outbox"])
+
+
 def test_any_json_gives_sql_values_or_one_error():
     chance, accepted = random.Random(1), 0
     atoms = ["select ?", "'", None, True, 2**64, 1.5, [], [1], [[1]], ["a"], {}, {"a": [2]}, {"a": {}}]

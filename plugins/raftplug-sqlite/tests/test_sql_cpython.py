@@ -17,7 +17,6 @@ EXCLUDED = {
     "closed_set_progress_callback",
     "there is no setlimit": "execute_too_many_params cursor_executescript_too_large_script",
     "details and texts of the C module": "cursor_wrong_class closed_call execute_non_iterable",
-    "a mapping is copied, so __missing__ is not called": "execute_dict_mapping_mapping",
     "SQLite itself refuses a trailing /*": "execute_with_appended_comments",
     "VACUUM is refused": "rowcount_vaccuum",
     "a rolled-back transaction must be ended by the caller": "on_conflict_rollback_with_explicit_transaction "

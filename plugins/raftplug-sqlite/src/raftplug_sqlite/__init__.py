@@ -10,7 +10,10 @@ from raftplug import hookimpl
 if TYPE_CHECKING:
     from raftplug_sqlite.dbapi import *  # noqa: F403
 
-_LOWER_CASE = ("__all__", "connect", "apilevel", "paramstyle", "threadsafety", "register_adapter", "register_converter")
+_LOWER_CASE = (
+    *("__all__", "connect", "apilevel", "paramstyle", "threadsafety", "register_adapter", "register_converter"),
+    *("sqlite_version", "sqlite_version_info"),
+)
 
 
 def _public(name: str) -> Any:
@@ -18,6 +21,8 @@ def _public(name: str) -> Any:
 
     Every raftplug process imports this package, so the DB-API module is imported only on first use.
     """
+    if name.startswith("SQLITE_"):  # Such as the result codes that an exception's `sqlite_errorcode` holds.
+        return getattr(import_module("sqlite3"), name)
     if name[:1].isupper() or name in _LOWER_CASE:
         return getattr(import_module("raftplug_sqlite.dbapi"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,5 +1,6 @@
 """The driver for SQLAlchemy's `create_async_engine`: the DB-API driver, adapted to await instead of blocking."""
 
+from collections.abc import Callable
 from typing import Any, Self
 
 from sqlalchemy import util
@@ -30,9 +31,8 @@ class Connection(dbapi.Connection):
     def _wait(steps: Steps[Any]) -> Any:
         return _await(_as_coroutine(steps))
 
-    def cursor(self) -> dbapi.Cursor:
-        self._check()
-        return _Cursor(self)
+    def cursor(self, factory: Callable[[Any], dbapi.Cursor] | None = None) -> dbapi.Cursor:
+        return super().cursor(factory or _Cursor)
 
 
 class Context(SQLiteExecutionContext):

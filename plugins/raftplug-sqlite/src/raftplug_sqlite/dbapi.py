@@ -54,15 +54,17 @@ from raftplug.outcomes import executed_as, set_executed, was_executed
 from raftplug_sqlite import dumps, pragmas, scripts
 from raftplug_sqlite.client import STEPS, Database
 from raftplug_sqlite.errors import TransactionEnded, checked, refusal, temporary_file_error
+from raftplug_sqlite.mistakes import warn_once
 from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
 from raftplug_sqlite.syntax import CHANGING, is_blank, is_vacuum, verb_of
-from raftplug_sqlite.values import Converter, adapted, converted, detected
+from raftplug_sqlite.values import Converter, adapted, converted, detected, with_text_factory
 
 __all__ = [
     "BINARY",
     "DATETIME",
+    "LEGACY_TRANSACTION_CONTROL",
     "NUMBER",
     "PARSE_COLNAMES",
     "PARSE_DECLTYPES",
@@ -95,12 +97,18 @@ __all__ = [
     "paramstyle",
     "register_adapter",
     "register_converter",
+    "sqlite_version",
+    "sqlite_version_info",
     "threadsafety",
 ]
 
 apilevel, threadsafety, paramstyle = "2.0", 1, "qmark"
 sqlite_version = apsw.sqlite_lib_version()
+"""The version of the SQLite library that this package uses, as a string."""
 sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
+"""The same version as a tuple of integers."""
+LEGACY_TRANSACTION_CONTROL = -1
+"""As in `sqlite3`, the value of `autocommit` that lets `isolation_level` decide."""
 STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
@@ -168,6 +176,16 @@ def _check_options(timeout: object, options: dict[str, Any]) -> None:
         raise TypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}; {hint}")
 
 
+def _flag(value: object, name: str) -> bool:
+    """Return the truth of the argument `name`, and warn about a string such as "false", which counts as True."""
+    if isinstance(value, str) and value:
+        with suppress(InvalidArgument):
+            if reading.boolean(value):
+                return True
+        warn_once(f"{name}={value!r} counts as True, because it is a string: pass True or False")
+    return bool(value)
+
+
 def _execute(steps: Steps[Any]) -> Steps[Any]:
     """Run the generator `steps` and return its result, always closing it afterwards."""
     try:
@@ -183,7 +201,8 @@ class Connection:
         url: the cluster's URL, a `Client` to share, or a running `Node`.  If None, the connection reads the same
             environment variables and configuration file as the `raftplug` command.
         group: the name of the group.  Ignored if `url` is a `Client`.
-        autocommit: if True, each statement outside BEGIN … COMMIT is committed on its own.
+        autocommit: if True, each statement outside BEGIN … COMMIT is committed on its own.  With False or
+            `LEGACY_TRANSACTION_CONTROL`, that happens only if `isolation_level` is None.
         serializable: if False, a transaction begins only at its first write, and earlier reads do not wait for other
             transactions.
         foreign_keys: whether to enforce foreign keys.  `PRAGMA foreign_keys` changes the same setting.
@@ -196,10 +215,11 @@ class Connection:
             statement for this many seconds.  None means no limit.
         check_same_thread, cached_statements, uri: accepted for compatibility with `sqlite3`, and ignored.  Any thread
             may use the connection.
-        options: passed to `Client`, such as `key` and `prefix`.
+        options: passed to `Client`, such as `key` and `prefix`.  Ignored, with a warning, if `url` is a `Client`.
 
     Attributes:
         row_factory: the initial `Cursor.row_factory` of the cursors that are created afterwards; None by default.
+        text_factory: converts each text value of a result, which it receives in UTF-8; `str` by default.
         total_changes: the number of rows that this connection's statements have inserted, updated or deleted.
     """
 
@@ -213,7 +233,7 @@ class Connection:
         url: str | list[str] | Client | Node | None = None,
         group: str = _DEFAULT_GROUP,
         *,
-        autocommit: bool = False,
+        autocommit: bool | int = False,
         serializable: bool = True,
         foreign_keys: bool = False,
         timeout: float = 30,
@@ -232,15 +252,19 @@ class Connection:
             with _translated():
                 self._shared = share(self, url, group, options)
             url = self._shared.client
+        elif options:
+            warn_once(f"connect() ignores {', '.join(sorted(options))}, because it was given a Client")
         self._client, self._detect_types = url, detect_types
         self._session = Session(url, timeout, steps, idle_timeout)
         self._session.set_foreign_keys(
             reading.boolean(foreign_keys) if isinstance(foreign_keys, str) else bool(foreign_keys)
         )
         self._autocommit = self._closed = False
-        self.serializable, self.total_changes = serializable, 0
+        self.serializable, self.total_changes = _flag(serializable, "serializable"), 0
         self.isolation_level = isolation_level
-        self._autocommit |= bool(autocommit)
+        if autocommit != LEGACY_TRANSACTION_CONTROL:
+            self._autocommit |= _flag(autocommit, "autocommit")
+        self.text_factory: Callable[[bytes], Any] = str
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
 
     def __repr__(self) -> str:
@@ -253,8 +277,9 @@ class Connection:
         return self._autocommit
 
     @autocommit.setter
-    def autocommit(self, value: bool) -> None:
+    def autocommit(self, value: bool | int) -> None:
         self._check()
+        value = self._level_autocommits if value == LEGACY_TRANSACTION_CONTROL else _flag(value, "autocommit")
         if value and self.in_transaction:
             self.commit()
         self._autocommit = value
@@ -273,6 +298,7 @@ class Connection:
         if level not in (*_LEVELS, "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
             warnings.warn(f"unknown isolation_level {value!r} is ignored: use {', '.join(_LEVELS)}", stacklevel=3)
         self.autocommit, self._session.snapshot = level == "AUTOCOMMIT", level == "SNAPSHOT"
+        self._level_autocommits = level == "AUTOCOMMIT"
         self.serializable = {"SERIALIZABLE": True, "READ COMMITTED": False}.get(level, self.serializable)
 
     @property
@@ -357,10 +383,13 @@ class Connection:
         finally:
             self._session.drop()
 
-    def cursor(self) -> "Cursor":
-        """Return a new cursor on this connection."""
+    def cursor(self, factory: "Callable[[Any], Cursor] | None" = None) -> "Cursor":
+        """Return a new cursor on this connection.  `factory`, such as a subclass of `Cursor`, creates it."""
         self._check()
-        return Cursor(self)
+        cursor = (factory or Cursor)(self)
+        if not isinstance(cursor, Cursor):
+            raise TypeError(f"factory must return a raftplug_sqlite.Cursor, not {type(cursor).__name__}")
+        return cursor
 
     def execute(self, sql: str, parameters: Any = ()) -> "Cursor":
         """Create a cursor, call its `execute`, and return the cursor."""
@@ -389,10 +418,13 @@ class Connection:
                 raise temporary_file_error(error, problem) from error
             yield path
 
-    def iterdump(self) -> Iterator[str]:
-        """Yield SQL statements that recreate the committed state of the database."""
+    def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
+        """Yield SQL statements that recreate the committed state of the database.
+
+        `filter` is a LIKE pattern that selects tables, indexes, triggers and views by name.
+        """
         with self._copy() as path, closing(apsw.Connection(str(path))) as copy:
-            yield from map(dumps.terminated, dumps.statements(copy))
+            yield from map(dumps.terminated, dumps.statements(copy, like=filter))
 
     def backup(self, target: sqlite3.Connection, **options: Any) -> None:
         """Copy the committed database into `target`.  `options` are passed to `sqlite3.Connection.backup`."""
@@ -547,7 +579,10 @@ class Cursor:
             if "cursor" not in self._page:
                 raise StopIteration
             self._fetch()
-        row = converted(self._rows.popleft(), self._converters) if self._converters else tuple(self._rows.popleft())
+        values, converters, text_factory = self._rows.popleft(), self._converters, self.connection.text_factory
+        if text_factory is not str:
+            converters = with_text_factory(values, converters, text_factory)
+        row = converted(values, converters) if converters else tuple(values)
         if self.row_factory is None:
             return row
         return self.row_factory(_described(self.description) if _makes_rows(self.row_factory) else self, row)

@@ -104,16 +104,21 @@ def terminated(statement: str) -> str:
     return statement + (";" if apsw.complete(statement + ";") else "\n;")
 
 
-def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[str]:
-    """Yield the statements that recreate a database.  Triggers come after the rows, so that they do not fire."""
+def statements(db: apsw.Connection, tables: Collection[str] = (), like: str | None = None) -> Iterator[str]:
+    """Yield the statements that recreate a database.  Triggers come after the rows, so that they do not fire.
+
+    `tables` limits the dump to those tables, with their indexes and triggers.  `like`, a LIKE pattern, limits it to the
+    tables, indexes, triggers and views whose own names match.
+    """
     names = {name.lower() for (name,) in db.execute("SELECT tbl_name FROM sqlite_schema")}
     wanted = {name.lower() for name in tables}
     if missing := wanted - names:
         raise InvalidArgument(f"no such table: {min(missing)}")
     kinds = {name: kind for _, name, kind, *_ in db.execute("PRAGMA main.table_list")}
+    matching = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name LIKE ? ORDER BY rowid"
     schema = [
         (kind, name, sql)
-        for kind, name, table, sql in db.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY rowid")
+        for kind, name, table, sql in db.execute(matching, (like or "%",))
         if not name.startswith("sqlite_") and kinds.get(name) != "shadow" and (not wanted or table.lower() in wanted)
     ]
     own = {name: sql for kind, name, sql in schema if kind == "table"}
@@ -132,7 +137,7 @@ def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[st
             yield sql
             yield from _virtual_rows(db, name, sql)
     yield from (sql for kind, _, sql in schema if kind not in ("table", "view"))
-    for name in () if wanted else ("user_version", "application_id"):
+    for name in () if wanted or like else ("user_version", "application_id"):
         if value := db.pragma(name):
             yield f"PRAGMA {name}={value}"
     yield "COMMIT"

@@ -156,6 +156,7 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None], alone_
         file.seek(0)
         return _run(database, file, report, alone_from=failed_line)
     database.commit()
+    database._check_loaded_schema()
     return count
 
 

@@ -4,14 +4,18 @@ import math
 import re
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
+from itertools import zip_longest
 from sqlite3 import ProgrammingError
 from typing import Any
 
+from raftplug_sqlite.mistakes import warn_once
 from raftplug_sqlite.syntax import tokens
 
 Converter = Callable[[bytes], Any] | None
 _PLAIN = {type(None), str, int, float, bytes}
+_PLAIN_ADAPTERS = {(kind, sqlite3.PrepareProtocol) for kind in _PLAIN}  # The keys of their `sqlite3.adapters`.
 _MAX_VARIABLES = 32_766  # The limit on bound parameters that is compiled into apsw.
 MAX_PARAMETERS = 250_000  # The same limit as in Debian's SQLite.
 _SHAPES = {"in": "i", "values": "v", **dict.fromkeys(("select", "by", "returning"), "s"), **{c: c for c in "(?,)"}}
@@ -32,7 +36,7 @@ _NAMED_PARAMETER = re.compile(
 
 
 def _value(value: Any) -> Any:
-    if type(value) in _PLAIN:
+    if type(value) in _PLAIN and (type(value), sqlite3.PrepareProtocol) not in sqlite3.adapters:
         return value
     value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
     if isinstance(value, str):
@@ -58,12 +62,33 @@ def used_entries(sql: str, parameters: Mapping[Any, Any]) -> dict[str, Any]:
     """
     names = _parameter_names(str(sql))
     entries = ((str.__str__(name), value) for name, value in parameters.items() if isinstance(name, str))
-    return {name: value for name, value in entries if name in names}
+    used = {name: value for name, value in entries if name in names}
+    # A mapping may have values for names that it does not list, as a `defaultdict` or a case-insensitive one does.
+    for name in () if type(parameters) is dict else sorted(names - used.keys()):
+        with suppress(LookupError):
+            used[name] = parameters[name]
+    return used
+
+
+def listed(sql: str, parameters: Any) -> Any:
+    """Return the parameters of a statement as a list or a dict, without adapting their values."""
+    if type(parameters) in (tuple, list):
+        return list(parameters)
+    if isinstance(parameters, Mapping):
+        return used_entries(sql, parameters)
+    values = list(parameters or ())
+    # An object can act as a mapping without being a `Mapping`.  A row also has `keys`, but iterates over its values.
+    if hasattr(parameters, "keys") and not isinstance(parameters, Sequence) and values == list(parameters.keys()):
+        return used_entries(sql, {name: parameters[name] for name in values})
+    if isinstance(parameters, set | frozenset) and len(values) > 1:
+        warn_once("SQL parameters were given as a set, so they are bound in an arbitrary order: use a list")
+    return values
 
 
 def adapted(sql: str, parameters: Any) -> Any:
     """Return the parameters of a statement as plain data."""
-    if type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters)):
+    is_plain = type(parameters) in (tuple, list) and _PLAIN.issuperset(map(type, parameters))
+    if is_plain and sqlite3.adapters.keys().isdisjoint(_PLAIN_ADAPTERS):
         return list(parameters)
     if isinstance(parameters, Mapping):
         return {name: _value(value) for name, value in used_entries(sql, parameters).items()}
@@ -121,6 +146,13 @@ def detected(name: str, declared: str | None, detect_types: int) -> tuple[str, C
     if converter is None and detect_types & sqlite3.PARSE_DECLTYPES and declared:
         converter = sqlite3.converters.get(re.split(r"[ (]", declared)[0].upper())
     return name, converter
+
+
+def with_text_factory(row: Sequence[Any], converters: Sequence[Converter], text_factory: Converter) -> list[Converter]:
+    """Return a converter for each value of `row`: that of its column, or else `text_factory` if the value is text."""
+    return [
+        convert or (text_factory if type(value) is str else None) for value, convert in zip_longest(row, converters)
+    ]
 
 
 def converted(row: Sequence[Any], converters: Sequence[Converter]) -> tuple[Any, ...]:
