@@ -11,6 +11,7 @@ import logging
 import os
 import sys
 from inspect import getattr_static
+from types import ModuleType
 from typing import Final
 
 from raftplug._util.sources import Namespace, loaded
@@ -62,9 +63,14 @@ def _is_plugin(package: str) -> bool:
 
 def _named_packages(kind: type) -> list[str]:
     """Return the packages listed in a class's `own_packages`.  Ignore an unrelated attribute with that name."""
+    return [name.partition(".")[0] for name in _listed(kind) if isinstance(name, str)]
+
+
+def modules_in_own_packages(kind: type) -> list[str]:
+    """Return the names of the module objects in a class's `own_packages`.  They have no effect: only strings count."""
+    return [module.__name__ for module in _listed(kind) if type(module) is ModuleType]
+
+
+def _listed(kind: type) -> list[object]:
     named = getattr_static(kind, OWN_PACKAGES, ())
-    if isinstance(named, str):
-        named = [named]
-    if not isinstance(named, tuple | list | set | frozenset):
-        return []
-    return [name.partition(".")[0] for name in named if isinstance(name, str)]
+    return list(named) if isinstance(named, tuple | list | set | frozenset) else [named]

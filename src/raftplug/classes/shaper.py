@@ -28,7 +28,7 @@ from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
 
-from raftplug.classes.evolution import history, schemas, timer_edits, timer_matching, undeclared
+from raftplug.classes.evolution import history, schemas, stopped_timers, timer_edits, timer_matching, undeclared
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside, FieldsByClass
 from raftplug.classes.evolution.fills import Fills, Use
@@ -131,6 +131,7 @@ class Shaper:
         if not is_ahead:  # The timers of a later version start at its upgrade.
             self._withdraw_timers(schema, old, new)
             new_timers = timer_edits.ids_to_start(self.code.kind, schema, old, state.timers, is_upgrade=False)
+            stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
             self._start_timers(loader, schema, old, new_timers, time_us)
         self._record_held_timers(schema, old, is_newer=is_ahead)
 
@@ -183,6 +184,7 @@ class Shaper:
         if additions.has_incomplete():
             state.atomically(additions.complete_after_migrate)
         state.interface = schemas.interface_at(old, schema, keeps_ahead=False)
+        stopped_timers.warn_of_stopped(self.code.kind, self._types, schema, old, state.timers)
         self._start_timers(loader, schema, old, new_timers, time_us)
         self._record_held_timers(schema, old, is_newer=True)
         if state.aside.names or state.interface["fields"] != old["fields"]:

@@ -13,10 +13,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from raftplug._util.libraries import modules_in_own_packages
 from raftplug.classes.scan.hazards import IN_INIT
+from raftplug.classes.scan.model_dicts import untracked_writes
 from raftplug.classes.scan.scan import Finding, Scan
 from raftplug.errors import UnsafeCode
 from raftplug.typed.machine import DECLARED
@@ -36,6 +39,8 @@ def check(kind: type, names: Iterable[str]) -> None:
     Raises:
         UnsafeCode: the methods have hazards.
     """
+    for module in modules_in_own_packages(kind):
+        _logger.warning("own_packages of %s ignores the module %s: list its name instead", kind.__name__, module)
     declared = getattr(kind, DECLARED, None)
     require_safe(kind, Scan(kind, names, declared.given() if declared else ()))
 
@@ -50,6 +55,7 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
     """
     declared = list(declared)
     distant: list[Finding] = []
+    thorough = scan
     try:
         thorough = scan.thorough(declared, joins_all_branches=True)
         findings = list(thorough.findings)
@@ -64,7 +70,11 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
         is_refused = bool(findings)
     if is_refused:
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
-    new = [finding for finding in (*findings, *distant) if finding not in _warned.get(kind, ())]
+    writes: list[Finding] = []
+    with suppress(Exception):  # This search only warns, so its failure must not affect the class either.
+        reported = {(finding.file, finding.line) for finding in findings}
+        writes = [write for write in untracked_writes(thorough, declared) if (write.file, write.line) not in reported]
+    new = [finding for finding in (*findings, *writes, *distant) if finding not in _warned.get(kind, ())]
     if new:
         _warned.setdefault(kind, set()).update(new)
         _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))

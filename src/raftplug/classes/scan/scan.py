@@ -85,6 +85,7 @@ class Scan:
             annotations reference.
         storable: the referenced classes that count as declared in this release.  Release 0.3.0 declared only `classes`.
         named: all referenced classes, except the state machine class and its bases.
+        functions: the functions in the class's own packages that the scan has reached.
         containers: maps `id` to (name, value) for each container outside the state that the code uses.
         assigned: the names of the attributes that the code assigns.
         is_partial: whether the scan skipped code in another package.
@@ -121,6 +122,7 @@ class Scan:
         self.classes: dict[type, None] = {}
         self.storable: dict[type, None] = {}
         self.named: dict[type, None] = {}
+        self.functions: dict[FunctionType, None] = {}
         self.containers: dict[int, tuple[str, Any]] = {}
         self.assigned: set[str] = set()
         self.is_partial = False
@@ -378,6 +380,7 @@ class Scan:
         """
         if self._is_own(function):
             if self._may_read(function):
+                self.functions[function] = None
                 self._unread.append(Code.of(self, function))
             for kind in annotated(function):
                 self._note_class(kind)

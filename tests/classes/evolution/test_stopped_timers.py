@@ -1,0 +1,123 @@
+"""A redeployment warns about a periodic `__init__` timer that a rollback has stopped, and about no other timer."""
+
+import sys
+import types
+
+import pytest
+
+from raftplug.classes.evolution import stopped_timers
+from raftplug.classes.tracking import current
+from support.carts import Driven
+
+SOURCE = """
+from raftplug import Replicated, logged, replicated
+from raftplug.logged import call_later as later
+
+def again(method):
+    logged.call_later(10, method)
+
+class Shop(Replicated):
+    def __init__(self):
+        self.runs = self.calls = 0
+        {init}
+    @replicated
+    def count(self):
+        self.calls += 1  # A keyed object is stored only once it has changed.
+        return self.runs
+    def _next(self):
+        self.runs += 1
+        {next}
+"""
+SWEEP = """
+    def _sweep(self, *names):
+        self.runs += 1
+        {}
+"""
+TIMER = "logged.call_later(10, self._sweep)"
+WARNING = "the timer Shop._sweep of __init__ is not started again"
+
+
+def edition(init="", sweep=None, next=""):
+    """Return the source of a class.  `sweep` ends the method `_sweep`; with None, the class lacks that method."""
+    return SOURCE.format(init=init, next=next) + ("" if sweep is None else SWEEP.format(sweep))
+
+
+@pytest.fixture(params=["single", "keyed"])
+def redeploy(request, tmp_path, monkeypatch, caplog):
+    """Deploy `new`, roll back for `seconds`, and deploy it again.  Return whether a timer runs and whether it warns."""
+    current._warn_once.cache_clear()
+
+    def load(source):
+        module = types.ModuleType("timed_shop")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        exec(source, vars(module))  # noqa: S102
+        return module.Shop
+
+    def redeploy(old, new, seconds=35, is_upgrade=False):
+        shop = Driven(load(old), tmp_path / "objects" if request.param == "keyed" else None)
+        shop.call("a", "count")
+        last = f"{new}\n    version = 2\n    def migrate(self, from_version): ..." if is_upgrade else new
+        for source, duration in [(new, 35), (old, seconds), (last, 35)]:
+            assert WARNING not in caplog.text
+            shop.restart(load(source))
+            if source is not new and source is last:
+                shop.upgrade()
+            before = shop.call("a", "count")
+            shop.sleep(duration)
+        runs = shop.call("a", "count") > before
+        shop.machine.store.close()
+        return runs, WARNING in caplog.text
+
+    return redeploy
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (edition(sweep=""), edition(TIMER, TIMER)),
+        (edition(), edition(f"{TIMER}; {TIMER}", TIMER)),
+        (edition(sweep=""), edition(TIMER, "again(self._sweep)")),
+        (edition(sweep=""), edition(TIMER, "later(10, self._sweep)")),
+        (edition(sweep=""), edition(TIMER, "self._next()", next="later(10, self._next)")),
+        (edition(sweep=""), edition(TIMER, "again(getattr(self, '_swe' + str('ep')))")),
+    ],
+    ids=["old method", "two timers", "helper", "alias", "another method", "computed name"],
+)
+def test_a_periodic_timer_that_stays_off_causes_a_warning(old, new, redeploy):
+    assert redeploy(old, new) == (False, True)
+
+
+@pytest.mark.slow_cases
+def test_a_periodic_timer_that_stays_off_after_a_migration_causes_a_warning(redeploy):
+    assert redeploy(edition(sweep=""), edition(TIMER, TIMER), is_upgrade=True) == (False, True)
+
+
+@pytest.mark.slow_cases
+def test_a_stopped_timer_causes_a_warning_while_another_timer_of_its_method_runs(redeploy):
+    first, second = (f"logged.call_later(10, self._sweep, {name!r})" for name in "ab")
+    repeat = "logged.call_later(10, self._sweep, *names)"
+    old, new = edition(first, f"'a' in names and {repeat}"), edition(f"{first}; {second}", repeat)
+    assert redeploy(old, new) == (True, True)
+
+
+@pytest.mark.slow_cases
+@pytest.mark.parametrize(
+    ("old", "new", "seconds", "runs"),
+    [
+        (edition(sweep=""), edition(TIMER, "self._next()"), 35, False),
+        (edition(), edition(TIMER, TIMER), 35, True),
+        (edition(sweep=""), edition(TIMER, TIMER), 1, True),
+        (edition(sweep=TIMER), edition(TIMER, TIMER), 35, True),
+        (edition(TIMER, ""), edition(TIMER, f"self.runs < 0 and {TIMER}"), 35, False),
+    ],
+    ids=["runs once", "is started again", "is still pending", "old code repeats it", "never left __init__"],
+)
+def test_any_other_timer_causes_no_warning(old, new, seconds, runs, redeploy):
+    assert redeploy(old, new, seconds) == (runs, False)
+
+
+@pytest.mark.slow_cases
+def test_a_failure_of_the_check_does_not_affect_the_deployment(redeploy, monkeypatch):
+    monkeypatch.setattr(stopped_timers, "_may_repeat", lambda *_: 1 / 0)
+    assert redeploy(edition(sweep=""), edition(TIMER, TIMER)) == (False, False)
