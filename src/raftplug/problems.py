@@ -342,6 +342,8 @@ class Problem(str):
 
 def coded(code: str, texts: Iterable[str]) -> list[Problem]:
     """Wrap each plain string in a `Problem` with `code`.  Items that are already a `Problem` stay unchanged."""
+    if isinstance(texts, str):
+        texts = [texts] if texts else []
     return [text if isinstance(text, Problem) else Problem(code, text) for text in texts]
 
 

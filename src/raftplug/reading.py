@@ -168,7 +168,7 @@ def base64(text: str | bytes) -> bytes:
 
 def suggestion(name: str, known: Iterable[str]) -> str:
     """Return a hint for an error about an unknown name: the closest known name, or else all of them."""
-    names = list(known)
+    names = known.split() if isinstance(known, str) else list(known)
     near = get_close_matches(name.lower(), names, 1)
     return f"did you mean {near[0]!r}?" if near else f"valid names: {', '.join(names) or 'none'}"
 

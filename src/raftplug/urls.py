@@ -164,7 +164,9 @@ def parse(
         raise InvalidArgument(f"invalid {what}: {scheme}:// takes one host")
     pairs = tuple(parse_qsl(query, keep_blank_values=True, errors="surrogateescape"))
     if options is not None:
-        _check_options([name for name, _ in pairs], options, what)
+        # In a string of names, `in` would also find any part of a name.
+        known = re.findall(r"[\w.-]+", options) if isinstance(options, str) else list(options)
+        _check_options([name for name, _ in pairs], known, what)
     return URL(scheme.lower(), hosts, _unquote(path), _unquote(username), _unquote(password), pairs)
 
 

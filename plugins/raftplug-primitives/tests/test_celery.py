@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import UserDict
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -202,14 +203,14 @@ def test_the_group_must_be_configured() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_brokers", [True, False])
-def test_broker_use_ssl_applies_only_to_the_brokers_redis(is_brokers, tmp_path):
+@pytest.mark.parametrize(("is_brokers", "kind"), [(True, dict), (True, UserDict), (False, dict)])
+def test_broker_use_ssl_applies_only_to_the_brokers_redis(is_brokers, kind, tmp_path):
     with shapes.Single(tmp_path, "tls" if is_brokers else "plain") as shape:
         bare = shape.url.partition("?")[0]
         app = Celery(
             "shop", broker=bare if is_brokers else f"rediss://127.0.0.1:{shape.free_port()}", set_as_current=False
         )
-        app.conf.update(raftplug_redis=bare, broker_use_ssl={**shape.tls, "ssl_cert_reqs": "CERT_REQUIRED"})
+        app.conf.update(raftplug_redis=bare, broker_use_ssl=kind(shape.tls, ssl_cert_reqs="CERT_REQUIRED"))
         with Node(
             "n1", peers=["n1"], url=shape.url, data_dir=tmp_path / "n1", state_machine=Primitives(), bootstrap=True
         ):

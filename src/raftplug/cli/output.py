@@ -15,7 +15,7 @@ import math
 import re
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, BinaryIO, Final, cast
 
@@ -166,7 +166,9 @@ def table(header: Sequence[str], rows: Sequence[Sequence[Any]], optional: Sequen
     _print_table(columns, [name.upper() for name in optional])
 
 
-def emit_table(header: Sequence[str], rows: Sequence[Sequence[Any]], *, missing: str = MISSING) -> None:
+def emit_table(
+    header: Sequence[str], rows: Sequence[Sequence[Any] | Mapping[str, Any]], *, missing: str = MISSING
+) -> None:
     """Print user data as a table on stdout.
 
     In a terminal, cells are neither cut nor wrapped, and control characters are shown as escapes.  If the table is too
@@ -174,7 +176,8 @@ def emit_table(header: Sequence[str], rows: Sequence[Sequence[Any]], *, missing:
 
     Args:
         header: the names of the columns.
-        rows: the cells of each row.  A list is shown as its items, and numbers are right-aligned.
+        rows: the cells of each row, in order or by column name.  A list is shown as its items, and numbers are
+            right-aligned.
         missing: the text for None.
     """
 
@@ -183,7 +186,8 @@ def emit_table(header: Sequence[str], rows: Sequence[Sequence[Any]], *, missing:
             return missing
         return _exact_cell(value) if is_terminal() else _cell(value)
 
-    _print_table(_columns(header, rows, shown, may_wrap=False))
+    cells = [[row[name] for name in header] if isinstance(row, Mapping) else row for row in rows]
+    _print_table(_columns(header, cells, shown, may_wrap=False))
 
 
 @contextmanager

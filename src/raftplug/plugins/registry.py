@@ -259,7 +259,7 @@ class Plugins:
             taken: the names of the built-in commands.  A plugin's command is omitted if it has one of these names, or
                 the same name as another plugin's command.
         """
-        taken = frozenset(taken)
+        taken = frozenset([taken] if isinstance(taken, str) else taken)
         commands = {}
         given = self._gather_all(COMMANDS)
         with self._lock:

@@ -20,7 +20,7 @@ page/           the status page at /
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
 from raftplug import hookimpl
@@ -45,6 +45,10 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None, l
     """
     from raftplug_http.endpoints import routes_of
 
+    if isinstance(tokens, str):
+        tokens = [tokens] if tokens else []
+    elif isinstance(tokens, Iterator):  # The first request would use it up.
+        tokens = list(tokens)
     return routes_of(node, group, tokens, listener)
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
-from functools import wraps
+from functools import lru_cache, wraps
 from typing import Any, TypeVar, cast
 
 from raftplug import Client
@@ -25,6 +26,18 @@ def check_place(client: Any, name: Any) -> None:
         raise InvalidArgument(f"client must be a raftplug.Client, not {type(client).__name__}")
     if type(name) is not str:
         raise InvalidArgument(f"name must be text, not {type(name).__name__}")
+
+
+def warn_if_one_value(values: object, method: str) -> None:
+    """Warn if `method`, which takes several values, got a string, bytes or a mapping, and so will store its parts."""
+    if isinstance(values, str | bytes | bytearray | Mapping):
+        _warn_of_parts(method, type(values).__name__)
+
+
+@lru_cache(100)  # A program repeats its mistake with each call.
+def _warn_of_parts(method: str, kind: str) -> None:
+    text = "%s iterates over the %s object that it was given, and stores each part: put a single value in a list"
+    logging.getLogger("raftplug.primitives").warning(text, method, kind)
 
 
 def holder_of(holder: Any) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -262,7 +263,7 @@ def _server(conf: Any) -> Any:
         return conf.raftplug_redis
     url = conf.raftplug_redis.removeprefix("raftplug+")
     tls = conf.broker_use_ssl
-    if not (tls and isinstance(tls, dict) and urls.scheme_of(url) in ("redis", "rediss")):
+    if not (tls and isinstance(tls, Mapping) and urls.scheme_of(url) in ("redis", "rediss")):
         return url
     try:
         own, brokers = urls.parse(url), urls.parse(conf.broker_write_url)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -116,6 +117,9 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
             leases.
     """
     if faults is not None:
+        faults = [faults] if isinstance(faults, str) else list(faults)
+        if unknown := [name for name in faults if name not in FAULTS]:
+            logging.getLogger("raftplug").warning("the simulation ignores the unknown faults %r", unknown)
         faults = [*faults, *(PARKED[name] for name in faults if name in PARKED)]
     # The share of fault kinds to enable.  Long chains of events can unfold only if there are few kinds.
     density = chance.choice((0.15, 0.3, 0.5))

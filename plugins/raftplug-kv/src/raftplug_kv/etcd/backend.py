@@ -230,7 +230,8 @@ class Backend:
         """Answer etcd's Authenticate: accept a password that is one of `tokens`, and return it as the auth token."""
         if not tokens:
             raise AuthenticationOff("etcdserver: authentication is not enabled")
-        if type(password) is not str or password not in tokens:
+        # If `tokens` is one string, `in` would accept any part of it.
+        if type(password) is not str or password not in ([tokens] if isinstance(tokens, str) else tokens):
             raise InvalidRequest("etcdserver: authentication failed, invalid user ID or password")
         return {"header": await self.header(), "token": password}
 

@@ -1,0 +1,103 @@
+"""An argument that takes several values is not silently misread when it gets a string, a mapping or an iterator."""
+
+import json
+from collections import UserDict
+from fractions import Fraction
+
+import click
+import pytest
+
+import raftplug
+from raftplug import arguments, cli, problems, reading, urls
+from raftplug.errors import InvalidArgument
+from raftplug.plugins import Plugins
+from raftplug.testing import NodeProcesses, VirtualCluster
+from raftplug.testing.simulation import Simulation
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    arguments._warn_of_parts.cache_clear()
+
+
+class Echo(raftplug.StateMachine):
+    def apply_transition(self, transition):
+        return transition
+
+
+@pytest.mark.parametrize("through_node", [False, True])
+def test_propose_many_warns_once_about_one_transition_and_proposes_its_parts(through_node, caplog):
+    with VirtualCluster(Echo) as cluster:
+        target = cluster.nodes["n1"] if through_node else cluster.client
+        assert target.propose_many(iter(["ab"])) == ["ab"]
+        assert "propose_many" not in caplog.text
+        for given, part in [("ab", "character"), (b"ab", "byte"), (UserDict(a=1), "key")]:
+            assert target.propose_many(given) == target.propose_many(given) == list(given)
+            assert caplog.text.count(f"propose_many is a {type(given).__name__} object, so each {part} counts") == 1
+
+
+def test_stored_as_warns_about_a_string_of_examples(caplog):
+    class Ratio(Fraction):
+        pass
+
+    raftplug.StoredAs(Ratio, str, Ratio, examples="1/2")
+    assert "examples= of StoredAs is a str object" in caplog.text
+
+
+def test_node_processes_warns_about_a_string_of_ids(caplog):
+    NodeProcesses("kv", "n1")
+    assert "ids= of NodeProcesses is a str object" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_node_processes_starts_every_id_of_an_iterator():
+    with NodeProcesses("kv", iter(["a", "b"])) as cluster:
+        assert list(cluster.nodes) == ["a", "b"]
+
+
+def test_simulation_takes_one_fault_by_name_and_warns_about_unknown_ones(caplog):
+    assert Simulation(1, faults="crash").report.chosen == ("crash",)
+    assert "unknown faults" not in caplog.text
+    assert Simulation(1, faults=["drop", "crsh"]).report.chosen == ("drop",)
+    assert "unknown faults ['crsh']" in caplog.text
+
+
+@pytest.mark.parametrize("options", [lambda: "listen, key", lambda: iter(["key", "listen"])])
+def test_urls_parse_matches_whole_option_names_in_any_order(options):
+    assert urls.parse("tcp://h?listen=a&key=b", options=options()).options == {"listen": "a", "key": "b"}
+    with pytest.raises(InvalidArgument, match="unknown option 'list'; did you mean 'listen'"):
+        urls.parse("tcp://h?list=a", options=options())
+
+
+def test_suggestion_takes_a_string_of_names():
+    assert reading.suggestion("lisen", "listen") == "did you mean 'listen'?"
+
+
+def test_one_text_is_one_problem():
+    assert problems.coded("transport", "no route") == ["no route"]
+    assert problems.columns("")["problems"] == []
+
+
+def test_plugin_commands_omit_one_taken_name():
+    class Plugin:
+        @raftplug.hookimpl
+        def raftplug_commands(self):
+            return [click.Command("status"), click.Command("s")]
+
+    plugins = Plugins()
+    plugins.register(Plugin())
+    assert list(plugins.commands("status")) == ["s"]
+
+
+def test_emit_table_prints_the_values_of_a_mapping(capsys):
+    cli.emit_table(["name", "city"], [{"city": "Oslo", "name": "Ann"}])
+    assert capsys.readouterr().out.split() == ["name", "city", "Ann", "Oslo"]
+
+
+@pytest.mark.parametrize(("listed", "warns"), [(json, True), (["enum", json], True), (["json"], False)])
+def test_a_module_object_in_own_packages_causes_a_warning(listed, warns, caplog):
+    class Shop(raftplug.Replicated):
+        own_packages = listed
+
+    assert ("own_packages of Shop ignores the module json" in caplog.text) == warns
