@@ -53,12 +53,14 @@ def redeploy(request, tmp_path, monkeypatch, caplog):
         exec(source, vars(module))  # noqa: S102
         return module.Shop
 
-    def redeploy(old, new, seconds=35, is_upgrade=False):
+    def redeploy(old, new, seconds=35, is_upgrade=False, only_keys=False):
         shop = Driven(load(old), tmp_path / "objects" if request.param == "keyed" else None)
         shop.call("a", "count")
         last = f"{new}\n    version = 2\n    def migrate(self, from_version): ..." if is_upgrade else new
         for source, duration in [(new, 35), (old, seconds), (last, 35)]:
             assert WARNING not in caplog.text
+            if only_keys:  # As in a state from before timers were recorded with their arguments.
+                shop.machine.state.interface.pop("calls", None)
             shop.restart(load(source))
             if source is not new and source is last:
                 shop.upgrade()
@@ -91,6 +93,11 @@ def test_a_periodic_timer_that_stays_off_causes_a_warning(old, new, redeploy):
 @pytest.mark.slow_cases
 def test_a_periodic_timer_that_stays_off_after_a_migration_causes_a_warning(redeploy):
     assert redeploy(edition(sweep=""), edition(TIMER, TIMER), is_upgrade=True) == (False, True)
+
+
+@pytest.mark.parametrize("redeploy", ["single"], indirect=True)
+def test_a_periodic_timer_that_stays_off_in_a_state_with_only_timer_keys_causes_a_warning(redeploy):
+    assert redeploy(edition(sweep=""), edition(TIMER, TIMER), only_keys=True) == (False, True)
 
 
 @pytest.mark.slow_cases

@@ -87,6 +87,7 @@ def test_a_models_write_to_its_dict_causes_a_warning(edit, check):
     [
         "vars(self.profile).update(email=email)  # here",
         "d = self.profile.__dict__\nd['email'] = email  # here",
+        "vars(self.profile if email else Profile()).update(email=email)  # here",
         "for each in [self.profile]:\n    vars(each)['email'] = email  # here",
     ],
 )

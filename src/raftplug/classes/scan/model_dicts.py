@@ -168,9 +168,8 @@ def _changed_by(step: Step, function: FunctionType) -> Step | None:
     if is_mutator or step.opname == "DELETE_SUBSCR" or (step.opname == "BINARY_OP" and step.argrepr == "|="):
         return operands[0]
     if step.opname == "CALL" and len(operands) > 1:
-        owner, _, name = operands[0].text.partition(".")
         value = _global_value(operands[0], function)
-        if (owner == "dict" and name in MUTATORS) or any(value is changer for changer in _CHANGERS):
+        if any(value is changer for changer in _CHANGERS):
             return operands[1]
     return None
 

@@ -72,8 +72,7 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
         raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
     writes: list[Finding] = []
     with suppress(Exception):  # This search only warns, so its failure must not affect the class either.
-        reported = {(finding.file, finding.line) for finding in findings}
-        writes = [write for write in untracked_writes(thorough, declared) if (write.file, write.line) not in reported]
+        writes = untracked_writes(thorough, declared)
     new = [finding for finding in (*findings, *writes, *distant) if finding not in _warned.get(kind, ())]
     if new:
         _warned.setdefault(kind, set()).update(new)
