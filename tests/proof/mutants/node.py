@@ -356,9 +356,9 @@ MUTANTS = (
         "the SIGTERM warning searches from a truncated index",
         "node/start/sigterm.py",
         "_has_write_after",
-        "indexes.start + bisect_right(indexes, searched, key=lambda index: (log.term_at(index), index))",
+        "indexes.start + bisect_right(indexes, searched, key=lambda index: _Position(log.term_at(index), index))",
         "max(searched.index, log.base_index) + 1",
-        faults=("crash", "isolate"),
+        faults=("stale_tail",),
     ),
     Mutant(
         "the status measures the log from a compacted index",

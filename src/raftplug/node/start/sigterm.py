@@ -102,7 +102,7 @@ def _after_catch_up(log: Log, stored_end: _Position) -> _Position:
 def _has_write_after(log: Log, searched: _Position) -> bool:
     """Return whether the log has a write after the position `searched`, which it may have truncated or compacted."""
     indexes = range(log.base_index + 1, log.last_index + 1)
-    first = indexes.start + bisect_right(indexes, searched, key=lambda index: (log.term_at(index), index))
+    first = indexes.start + bisect_right(indexes, searched, key=lambda index: _Position(log.term_at(index), index))
     return any(log.find(kind, first) for kind in (TRANSITION, SESSION_TRANSITION))
 
 

@@ -55,6 +55,7 @@ _WITH_ALARMS: dict[type[Register], type[Register]] = {
 _ALARMS_SHARE = 0.25
 _REST_SHARE = 0.75
 _LOST_TERM_SHARE = 0.03
+_STALE_TAIL_SHARE = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +131,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     alone = (leases or (theme, limits) in LONG) and chance.random() < 0.7
     if alone:
         density, theme = 0.05, () if leases else theme
-    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING, ["lost_term"])
+    elsewhere = THEMED.union(LEASED, TIMED, PARKED, RESTING, ["lost_term", "stale_tail"])
     # Each fault has its own generator, so that a new kind of fault changes only the seeds that have it.
     drawn = [name for name in FAULTS if random.Random(f"{seed} {name}").random() < density]
     chosen = [name for name in FAULTS if (name in drawn and name not in elsewhere) or name in theme]
@@ -144,6 +145,8 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
         chosen += [name for name in TIMED if own.random() < 0.5 and not (leases and name in CLOCKS)]
     if random.Random(f"{seed} lost_term").random() < _LOST_TERM_SHARE:
         chosen.append("lost_term")
+    if random.Random(f"{seed} stale_tail").random() < _STALE_TAIL_SHARE:
+        chosen.append("stale_tail")
     may = frozenset(chosen if faults is None else faults)
     needs_repair = "rotten_follower" in may or "lost_term" in may
     # `strict_outcomes` requires protocol 3 on all nodes.

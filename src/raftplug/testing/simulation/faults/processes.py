@@ -22,6 +22,22 @@ class ProcessFaults(Kind):
             node.set_rate(0.1)
             self.world.network.cut_off(node.id, 3_000 * MS)
 
+    def do_stale_tail(self) -> None:
+        """Make a restarted node's log shrink, after the node has had time to remember indexes from its end."""
+        leader = self.world.leading()
+        if leader is None or self.world.now < self.world.silent_until:
+            return
+        self.world.fault("stale_tail", leader.id)
+        timeout_us = self.plan.settings.election_timeout_ms * MS
+        self.world.network.cut_off(leader.id, 4 * timeout_us)  # A node without a leader replays after three timeouts.
+        self.world.callers.burst(leader)
+        self.world.silent_until = self.world.now + 5 * timeout_us  # So the next leader's log stays shorter.
+        self.world.after(50 * MS, self._restart_now, leader)
+
+    def _restart_now(self, process: NodeProcess) -> None:
+        if process.node is not None and not self.world.quiet:
+            process.kill(MS)
+
     def do_crash(self) -> None:
         node = self.world.some_node()
         if node is not None:

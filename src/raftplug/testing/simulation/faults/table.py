@@ -98,6 +98,7 @@ FAULTS: dict[str, str] = {
     "little_room": "a leader may hold a few uncommitted transitions only, and refuses more",
     "client_burst": "a client begins many operations at once",
     "lost_term": "a follower loses all entries of the latest term, and meets a deposed leader with a longer log",
+    "stale_tail": "a leader that is cut off logs writes, restarts and replays alone; then its log is truncated",
 }
 
 
