@@ -53,6 +53,13 @@ def test_truncation_causes_the_sigterm_warning_only_if_a_write_follows(core, cap
     restart_unhandled(world, former)
     if has_job_first:
         world.until(lambda: world.driver(former).applied)  # It replays its log after a few timeouts without a leader.
+    else:
+        # The next leader must search for the end of the common log, so the first append that matches has entries.
+        second = world.leader()
+        (third,) = set(IDS) - {former, second}
+        world.nodes[second].call(world.driver(second), world.raft(second).transfer, third)
+        world.until(lambda: world.leader() == third)
+        assert not world.driver(former).applied
     assert warnings(caplog) == 0
 
     rejoin(world, former)
@@ -116,6 +123,17 @@ def test_write_to_any_group_causes_one_sigterm_warning(core, caplog):
         world.result(world.propose("n1", ADD, group="c"))
     assert warnings(caplog) == 1
     assert "group c may be unable to start" in caplog.text
+
+
+def test_handler_installed_before_the_first_write_prevents_the_sigterm_warning(core, caplog):
+    world, handlers = World(core), []
+    world.restart("n1", is_sigterm_handled=lambda: bool(handlers))
+    leader = world.elect()
+    world.run(300)
+    handlers.append(print)
+    world.result(world.propose(leader, ADD))
+    assert world.result(world.read("n1")) == 1
+    assert warnings(caplog) == 0
 
 
 def test_error_in_the_sigterm_check_is_logged_and_stops_no_node(core, caplog, monkeypatch):
