@@ -5,12 +5,16 @@ An exception in a transition is that transition's result, and goes to its caller
 the replica stops with `MachineFailed`.
 """
 
+import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from decimal import Decimal
+from numbers import Real
 from typing import Any, Final, NoReturn
 
+from raftplug._base.constants import NEVER
 from raftplug._base.ids import Name
-from raftplug._util.foreign import described, is_interrupt, type_name
+from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.errors import MachineFailed, RaftplugError
 
 SNAPSHOT_ADVICE: Final = (
@@ -28,6 +32,23 @@ class MachineGuard:
     def error(self, text: str) -> MachineFailed:
         """Return a MachineFailed error with this message, prefixed with the group's name."""
         return MachineFailed(f"group {self._group}: {text}")
+
+    def whole_deadline(self, due: Any) -> int:
+        """Round up what the state machine's `due` returned, so that `tick` finds the deadline passed.
+
+        A fractional TTL, for example, makes a deadline a float.
+
+        Raises:
+            MachineFailed: `due` is not a real number.
+        """
+        if isinstance(due, Real | Decimal) and not isinstance(due, bool):
+            with suppress(ValueError):  # NaN.
+                if due in (math.inf, -math.inf):
+                    return NEVER if due == math.inf else 0
+                return int(math.ceil(due))  # noqa: RUF046  # Some libraries return their own integer type.
+        raise self.error(
+            f"due of {type_name(self._machine)} returned {short(due)}: it must return microseconds or None"
+        )
 
     @contextmanager
     def calling(self, method: str, snapshot: str | None = None) -> Iterator[None]:

@@ -20,7 +20,7 @@ from raftplug._base.protocol import SUPPORTED, Protocol, StateLimits
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext, Tick, shape_in
 from raftplug._machine.state_machine import Abilities
-from raftplug._util.foreign import log_raised, short, text_of, type_name
+from raftplug._util.foreign import log_raised, text_of, type_name
 from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed
 
@@ -278,7 +278,4 @@ class TickApplier:
         self.alarm = NEVER if alarm is None else alarm
         if due is None:
             return NEVER
-        if type(due) is not int:
-            text = f"due of {type_name(self._machine)} returned {short(due)}: it must return microseconds or None"
-            raise self._guard.error(text)
-        return due
+        return due if type(due) is int else self._guard.whole_deadline(due)
