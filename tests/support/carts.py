@@ -7,7 +7,7 @@ import raftplug
 from raftplug import logged
 from raftplug._machine.adapters import attached
 from raftplug._machine.apply_context import ApplyContext, Tick
-from raftplug._machine.failures import stops
+from raftplug._machine.failures import stops_call
 
 
 class Size(enum.Enum):
@@ -129,7 +129,7 @@ class Driven:
         try:
             return getattr(self, method)(*arguments)
         except Exception as raised:
-            if stops(raised):
+            if stops_call(raised):
                 raise
             return type(raised).__name__, str(raised)
 

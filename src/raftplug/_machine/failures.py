@@ -3,6 +3,8 @@
 * Most exceptions are the transition's *result*: every replica raises the same exception, and continues.
 * An exception that depends on the host, such as running out of memory, *stops* the replica.  The other replicas have
   executed the transition, so a replica that continued would diverge from them.
+* A *bad time* is an unknown time zone or a timestamp out of range.  Python raises an OSError for it, but in a call it
+  only reports a bad argument, and so is a result.
 * A result that the state machine did not raise deliberately is a *bug*.  It is logged, and the caller is told its
   *place*: the file, line and function.
 
@@ -41,6 +43,7 @@ _VALIDATORS: Final = ("raftplug.kit.", "raftplug.leases", "raftplug.reading", "r
 _TRACEBACK: Final = BaseException.__dict__["__traceback__"].__get__
 _ATTRIBUTES: Final = BaseException.__dict__["__dict__"].__get__
 _ERRNO: Final = OSError.__dict__["errno"]
+_FILENAME: Final = OSError.__dict__["filename"]
 _CAUSE: Final = BaseException.__dict__["__cause__"]
 _CONTEXT: Final = BaseException.__dict__["__context__"]
 
@@ -87,20 +90,51 @@ def _is_of_sqlite_storage(raised: BaseException, codes: Collection[int] = _SQLIT
 
 
 def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
-    """Return whether an exception from a state machine stops the replica, instead of being the transition's result.
+    """Return whether an exception from a state machine may depend on the host, and so stops the replica.
 
-    Chained exceptions count too: a state machine that wraps a disk-full error in another still has a full disk.
+    Chained exceptions count too: a state machine that wraps a disk-full error in another still has a full disk.  So
+    does a bad time: a zone that the code or the stored state names, and that is missing, is the host's fault.  Where
+    the name may come from a caller, use `stops_call` instead.
 
     Args:
         raised: the exception.
         outside: the exception that the calling code was handling, if any.  It is ignored: Python chains it to `raised`,
             but it did not come from the state machine.
     """
-    for error in _chain(raised, outside):
-        # Interrupts, exits and stack depth are not the same on all replicas.
-        if not is_a(error, Exception) or is_a(error, RecursionError) or is_exhausted(error):
-            return True
-    return False
+    return any(map(_may_depend_on_host, _chain(raised, outside)))
+
+
+def stops_call(raised: BaseException, outside: BaseException | None = None) -> bool:
+    """Like `stops`, for an exception from a transition, timer or migration, where a bad time is an ordinary result."""
+    errors = list(_chain(raised, outside))
+    exempt = {id(_oserror_of_bad_time(error)) for error in errors}
+    return any(_may_depend_on_host(error) and id(error) not in exempt for error in errors)
+
+
+def _may_depend_on_host(error: BaseException) -> bool:
+    # Interrupts, exits and stack depth are not the same on all replicas.
+    return not is_a(error, Exception) or is_a(error, RecursionError) or is_exhausted(error)
+
+
+def bad_time_in(raised: BaseException) -> BaseException | None:
+    """Return the error in the chain of `raised` that reports a bad time by means of an OSError, or None."""
+    return next((error for error in _chain(raised) if _oserror_of_bad_time(error) is not None), None)
+
+
+def _oserror_of_bad_time(error: BaseException) -> BaseException | None:
+    """If `error` reports a timestamp out of range or an unknown time zone, return the OSError that is part of it.
+
+    A zone's OSError comes from the package tzdata.  It counts only inside a ZoneInfoNotFoundError, which a replica
+    without tzdata raises too.  Some Pythons raise a bare OSError for a folder such as "Canada".  As a result, that
+    would differ between replicas.
+    """
+    if is_a(error, OSError):
+        return error if _ERRNO.__get__(error) == errno.EOVERFLOW and _FILENAME.__get__(error) is None else None
+    not_found = getattr(sys.modules.get("zoneinfo"), "ZoneInfoNotFoundError", None)
+    context: BaseException | None = _CONTEXT.__get__(error)
+    if type(error) is not not_found or type(context) not in (FileNotFoundError, IsADirectoryError):
+        return None
+    return context if "tzdata" in str(_FILENAME.__get__(context)) else None
 
 
 def damage_in(raised: BaseException) -> StateDamaged | None:

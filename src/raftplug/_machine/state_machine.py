@@ -222,7 +222,8 @@ class StateMachine:
         An exception becomes the transition's result, and must be the same on every replica.  So raise it before you
         change the state, and base it only on the transition and the state.  Some exceptions stop the replica instead:
         MemoryError, RecursionError, an OSError with an errno, SQLite's storage errors, `LocalFailure`, and any that do
-        not derive from `Exception`.
+        not derive from `Exception`.  A `ZoneInfoNotFoundError`, and the OSError for a timestamp out of range, are
+        ordinary results.
         """
         raise NotOverridden(f"{type_name(self)} applies nothing: write apply_transition or apply_at")
 
@@ -263,7 +264,7 @@ class StateMachine:
         """Return the logged time of the next deadline, in µs, or None if there is none.
 
         Called frequently in the state machine's thread, so keep deadlines in a heap or cache the value.  The result
-        must depend only on the state.
+        must depend only on the state.  Any real number, such as a float, is accepted and rounded up.
         """
         raise NotOverridden(f"{type_name(self)} has no deadlines: implement due and tick")
 

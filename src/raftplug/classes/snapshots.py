@@ -29,6 +29,8 @@ from typing import Any, Final, Protocol
 import msgpack
 
 from raftplug import codec, core
+from raftplug._machine.failures import bad_time_in
+from raftplug._util.foreign import described
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
 from raftplug.classes.tracking.carried import CarriedValue, carried_class, reached
@@ -38,7 +40,7 @@ from raftplug.classes.tracking.current import Tracked
 from raftplug.classes.tracking.records import Record, new_record
 from raftplug.classes.tracking.sharing import counterparts
 from raftplug.core import _cy as cython
-from raftplug.errors import InvalidTransition, MalformedMessage
+from raftplug.errors import InvalidTransition, LocalFailure, MalformedMessage
 from raftplug.typed.kinds import is_frozen_attrs
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed
 from raftplug.typed.sets import SortedFrozenSet
@@ -63,6 +65,15 @@ def packed_header(header: dict[str, Any]) -> bytes:
     """Return the encoded header with which a snapshot begins."""
     packed: bytes = msgpack.packb(codec.encode({"format": FORMAT, **header}))
     return packed
+
+
+def _blame_host_for_bad_time(raised: BaseException) -> None:
+    """Raise LocalFailure if a stored value cannot be loaded because this host lacks its time zone.
+
+    A call may load stored values, and the error would otherwise become its result on this replica only.
+    """
+    if bad_time_in(raised) is not None:
+        raise LocalFailure(f"this host cannot load a stored time: {described(raised)}") from raised
 
 
 class Completer(Protocol):
@@ -420,7 +431,11 @@ class Loader:
         if marker == SEEN:
             return self.shared[body] if body in self.shared else self._table[body]
         if marker in READERS:
-            return READERS[marker](body)
+            try:
+                return READERS[marker](body)
+            except Exception as raised:
+                _blame_host_for_bad_time(raised)
+                raise
         if marker == "~tuple":
             return tuple(body)
         if marker == "~frozenset":
@@ -467,6 +482,9 @@ class Loader:
             # The placeholder may be used as a key, so it must be hashable.
             parts = tuple([tuple(part) if type(part) is list else part for part in body[:3]])
             return self._carry(CarriedValue(marker, parts), str(error))
+        except InvalidTransition as raised:
+            _blame_host_for_bad_time(raised)
+            raise
         if not is_object:
             return self._member(kind, body)
         fields = dict(zip(body[1], body[2], strict=True))

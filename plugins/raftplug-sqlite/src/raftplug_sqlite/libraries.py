@@ -130,6 +130,14 @@ def _with_whole_stack(call: Callable[..., Any], *arguments: Any) -> Any:
     return future.result()
 
 
+def _is_system_failure(error: Exception) -> bool:
+    # An OSError without an errno is not a system failure: decoders such as gzip raise one for bad data.
+    if not (isinstance(error, OSError) and error.errno):
+        return False
+    is_bad_timestamp = error.errno == errno.EOVERFLOW and error.filename is None  # As from `datetime.fromtimestamp`.
+    return not is_bad_timestamp
+
+
 def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: Any) -> Any:
     """Return `call(*arguments)`, the result of the Python SQL function `name`, after validating it.
 
@@ -146,8 +154,7 @@ def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: An
     except Warning as error:
         raise OSError(f"{name}(): {error!r}: remove this node's warning filter 'error', and restart it") from error
     except Exception as error:
-        # An OSError without an errno is not a system failure: decoders such as gzip raise one for bad data.
-        if isinstance(error, OSError) and error.errno:
+        if _is_system_failure(error):
             raise
         # Omit the exception's message: it may differ between Python versions, and a replicated result must not.
         raise apsw.SQLError(f"invalid arguments to function {name}()") from None

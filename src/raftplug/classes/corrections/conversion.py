@@ -22,7 +22,7 @@ from itertools import cycle
 from types import NoneType
 from typing import Any, Final, Literal, is_typeddict
 
-from raftplug._machine.failures import stops
+from raftplug._machine.failures import stops_call
 from raftplug._util.foreign import SECRET, short
 from raftplug.classes.corrections import validation
 from raftplug.classes.corrections.alignment import aligned
@@ -516,7 +516,7 @@ def _blaming(place: Place) -> Iterator[None]:
     try:
         yield
     except (InvalidTransition, TypeError, ValueError) as error:
-        if stops(error):
+        if stops_call(error):
             raise
         raise InvalidArgument(f"{place.path}: {error}") from None
 

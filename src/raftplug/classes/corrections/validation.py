@@ -11,7 +11,7 @@ from copy import deepcopy
 from importlib import import_module
 from typing import Any
 
-from raftplug._machine.failures import stops
+from raftplug._machine.failures import stops_call
 from raftplug._util.foreign import described
 from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError
@@ -38,7 +38,7 @@ def validated(kind: Any, fields: dict[str, Any], path: str, stored: dict[str, An
         # read-only query.  That does not make the values invalid.
         pass
     except Exception as raised:
-        if stops(raised):
+        if stops_call(raised):
             raise
         raise InvalidArgument(f"{path} is no valid {kind.__name__}: {described(raised)}") from None
     return record

@@ -1,0 +1,180 @@
+"""An unknown time zone or a timestamp out of range fails one call, although Python raises an OSError for it.
+
+An unknown zone causes an OSError only where the package tzdata is installed.  The SQLite plugin requires it.
+"""
+
+import errno
+import re
+import sys
+import zoneinfo
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import pytest
+
+import raftplug
+from raftplug._machine.adapters import MigrationFailed
+from raftplug.errors import LocalFailure, TransitionFailed
+from raftplug.replica.apply import results
+from raftplug.testing import VirtualCluster
+from support.carts import Driven
+from support.pages import DOCS
+from support.profiles import NANOSECONDS, UNKNOWN_ZONE, Profile
+
+BAD_CALLS = {
+    "zone": ["move_to", UNKNOWN_ZONE],
+    "wrapped zone": ["move_checked", UNKNOWN_ZONE],
+    "nanoseconds": ["report", NANOSECONDS],
+    "zone of a datetime": ["keep", {"~datetime": ["2030-01-01T00:00:00+08:00", 0, UNKNOWN_ZONE, None]}],
+    "StoredAs": ["keep", {"~object": ["ZoneInfo", {"~value": UNKNOWN_ZONE}]}],
+}
+RETIRED_ZONE = "Asia/Retired"
+
+
+@pytest.fixture(params=["single", "keyed"])
+def directory(request, tmp_path):
+    return tmp_path / "objects" if request.param == "keyed" else None
+
+
+@contextmanager
+def without_tzdata():
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ["tzdata", *(each for each in sys.modules if each.startswith("tzdata."))]:
+            patch.setitem(sys.modules, name, None)
+        yield
+
+
+@contextmanager
+def host_with_retired_zone(path):
+    """Give the host one more time zone, as an older operating system has."""
+    (path / "Asia").mkdir()
+    with zoneinfo._common.load_tzdata("UTC") as file:
+        (path / RETIRED_ZONE).write_bytes(file.read())
+    zoneinfo.reset_tzpath([str(path)])
+    try:
+        yield
+    finally:
+        zoneinfo.reset_tzpath()
+        ZoneInfo.clear_cache(only_keys=[RETIRED_ZONE])
+
+
+def failure_of(function, *arguments):
+    """Return the kind and message that a replica makes of the function's exception, or raise if it would stop."""
+    with pytest.raises(Exception) as raised:  # noqa: PT011
+        function(*arguments)
+    failed = results.failure(raised.value)
+    return failed.kind, failed.message
+
+
+@pytest.mark.parametrize("call", BAD_CALLS.values(), ids=BAD_CALLS)
+def test_a_bad_time_fails_only_its_call_and_changes_nothing(call):
+    with VirtualCluster(Profile) as cluster:
+        with pytest.raises(TransitionFailed, match=r"time zone|OSError"):
+            cluster.client.propose(call)
+        assert cluster.client.propose(["keep", 1]) == 1
+        assert [node.failure for node in cluster.nodes.values()] == [None] * 3
+
+
+@pytest.mark.parametrize("call", BAD_CALLS.values(), ids=BAD_CALLS)
+def test_the_result_of_a_bad_time_is_the_same_with_and_without_tzdata(call, directory):
+    profile = Driven(Profile, directory)
+    with without_tzdata():
+        expected = failure_of(profile.call, "ann", *call)
+    assert failure_of(profile.call, "ann", *call) == expected
+
+
+@pytest.mark.parametrize("call", [BAD_CALLS["zone"], BAD_CALLS["nanoseconds"]])
+def test_a_bad_time_in_a_timer_fails_only_that_timer(call, directory):
+    profile = Driven(Profile, directory)
+    profile.call("ann", "later", *call)
+    profile.call("ann", "later", "keep", 1)
+    profile.sleep(2)
+    assert profile.read("ann", "count") == 1
+
+
+@pytest.mark.parametrize("call", [BAD_CALLS["zone"], BAD_CALLS["nanoseconds"]])
+def test_a_bad_time_in_migrate_fails_only_the_migration(call, directory):
+    method, argument = call
+
+    class Migrating(Profile):
+        version = Profile.version + 1
+
+        def migrate(self, old_version):
+            if self.value:
+                getattr(self, method)(self.value)
+
+    profile = Driven(Profile, directory)
+    profile.call("ann", "keep", argument)
+    profile.restart(Migrating)
+    with pytest.raises(MigrationFailed, match=r"changed nothing: (ZoneInfoNotFoundError|OSError)"):
+        profile.upgrade()
+
+
+def test_a_retry_with_an_idempotency_key_gets_the_first_failure_of_a_bad_time():
+    with VirtualCluster(Profile) as cluster:
+        profile = raftplug.proxy(Profile, cluster.client)
+        with pytest.raises(TransitionFailed, match="no such time zone"):
+            raftplug.idempotent(profile, "request-1").move_checked(UNKNOWN_ZONE)
+        with pytest.raises(TransitionFailed, match="IdempotencyConflict"):
+            raftplug.idempotent(profile, "request-1").move_checked("UTC")
+
+
+@pytest.mark.parametrize("make", [ZoneInfo, lambda name: datetime(2030, 1, 1, tzinfo=ZoneInfo(name))])
+def test_a_zone_that_is_missing_for_a_stored_object_stops_the_replica(make, tmp_path):
+    profile = Driven(Profile, tmp_path / "objects")
+    with host_with_retired_zone(tmp_path):
+        profile.call("ann", "keep", profile.machine.types.encode(make(RETIRED_ZONE)))
+        profile.restart()
+    with pytest.raises(LocalFailure, match=f"cannot be loaded.*{RETIRED_ZONE}"):
+        failure_of(profile.call, "ann", "keep", 1)
+
+
+@pytest.mark.parametrize("make", [ZoneInfo, lambda name: datetime(2030, 1, 1, tzinfo=ZoneInfo(name))])
+def test_a_zone_that_is_missing_for_any_stored_value_never_becomes_a_result(make, tmp_path):
+    profile = Driven(Profile)
+    with host_with_retired_zone(tmp_path):
+        profile.call("ann", "keep", profile.machine.types.encode(make(RETIRED_ZONE)))
+        snapshot = profile.snapshot()
+    with pytest.raises(LocalFailure, match=RETIRED_ZONE):
+        failure_of(profile.restart, None, snapshot)
+
+
+def raise_during(error, context):
+    error.__context__ = context
+    raise error
+
+
+def while_disk_is_full(function, *arguments):
+    try:
+        raise OSError(errno.ENOSPC, "No space left on device")
+    except OSError:
+        function(*arguments)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        (raise_during, IsADirectoryError(errno.EISDIR, "Is a directory", "/lib/tzdata/zoneinfo/Canada"), None),
+        (raise_during, FileNotFoundError(errno.ENOENT, "No such file", "/lib/tzdata/zoneinfo/Asia/Beijing"), None),
+        (raise_during, OSError(errno.EOVERFLOW, "Value too large", "/data/large-file"), None),
+        (raise_during, ZoneInfoNotFoundError(), OSError(errno.EIO, "I/O error", "/lib/tzdata/zoneinfo/UTC")),
+        (raise_during, ZoneInfoNotFoundError(), FileNotFoundError(errno.ENOENT, "No such file", "/etc/shop/zones")),
+        (while_disk_is_full, ZoneInfo, UNKNOWN_ZONE),
+        (while_disk_is_full, datetime.fromtimestamp, NANOSECONDS, UTC),
+    ],
+)
+def test_any_other_oserror_still_stops_the_replica(call):
+    with pytest.raises((OSError, ZoneInfoNotFoundError)):
+        failure_of(*call)
+
+
+@pytest.mark.parametrize("name", [UNKNOWN_ZONE, "Canada", "x" * 300, "x/" * 3000 + "y", "zone.tab", "", ["UTC"]])
+def test_the_manuals_validation_rejects_any_unknown_zone(name, tmp_path, monkeypatch):
+    (source,) = re.findall(r"(?s)```python\n([^`]*available_timezones.*?)```", (DOCS / "replicated.md").read_text())
+    (tmp_path / "validating_profile.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "validating_profile", raising=False)
+    profile = Driven(__import__("validating_profile").Profile)
+    assert failure_of(profile.call, "ann", "move_to", name)[0] == "ValueError"
+    assert profile.call("ann", "move_to", "Asia/Shanghai") is None
