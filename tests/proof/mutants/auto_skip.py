@@ -1,0 +1,73 @@
+"""Bugs with which `auto_skip` would discard an acknowledged write, or discard writes forever."""
+
+from mutants.mutant import Mutant
+
+_AUTO_SKIP = "replica/auto_skip.py"
+_TESTS = "tests/replica/test_auto_skip.py::test_"
+
+MUTANTS = (
+    Mutant(
+        "auto_skip marks an entry with an incomplete record",
+        _AUTO_SKIP,
+        "Marker._obstacle",
+        "if not record.is_complete:",
+        "if False:",
+        deployments="auto-skip",
+    ),
+    Mutant(
+        "auto_skip ignores a member that was replaced after the entry",
+        _AUTO_SKIP,
+        "SkipGuard.doubt",
+        "self._removed_after(index)",
+        "[]",
+        deployments="auto-skip",
+    ),
+    Mutant(
+        "auto_skip ignores a removal that was still uncommitted",
+        _AUTO_SKIP,
+        "SkipGuard.doubt",
+        "self._proof > index",
+        "False",
+        deployments="auto-skip",
+    ),
+    Mutant(
+        "auto_skip skips a sealed entry",
+        _AUTO_SKIP,
+        "SkipGuard.is_sealed",
+        "seal.sums.index >= index",
+        "False",
+        tests=(_TESTS + "a_sealed_write_is_kept_even_if_every_member_holds",),
+    ),
+    Mutant(
+        "auto_skip counts the hold of an earlier process",
+        _AUTO_SKIP,
+        "SkipGuard.stamp",
+        "self._raft.term, self._context.node.nonce_of(id)",
+        "0, 0",
+        tests=(_TESTS + "a_hold_does_not_count_once_its_member_has_restarted_without_the_mark",),
+    ),
+    Mutant(
+        "auto_skip holds without a durable mark",
+        _AUTO_SKIP,
+        "Marker._prepare_reload",
+        "if not record.rewrite():",
+        "if False:",
+        tests=(_TESTS + "a_replica_that_cannot_write_its_mark_stops_instead_of_holding",),
+    ),
+    Mutant(
+        "auto_skip reports a doubtful hold to a leader without the setting",
+        "replica/skips.py",
+        "Skips.turn",
+        "doubt and now <",
+        "False and now <",
+        tests=(_TESTS + "only_restarting_every_member_without_auto_skip_overrides_the_guard",),
+    ),
+    Mutant(
+        "auto_skip has no rate limit",
+        _AUTO_SKIP,
+        "Marker._obstacle",
+        ">= _MAX_SKIPS",
+        "< 0",
+        tests=(_TESTS + "the_replicas_stop_once_ten_recent_entries_were_skipped_even_after_a_restart",),
+    ),
+)
