@@ -110,6 +110,8 @@ class Poison:
     def _recover(self) -> None:
         """Leave the group alone for a while.  Then remove the cause of the failure, and have one voter execute it."""
         stage = self._stage
+        stage.wait(300)
+        self._load.is_on = False  # More calls would only make a pause costly to simulate.
         stage.poll(_UNAIDED_MS, self._is_healthy)
         self._is_skipped()
         self._failures = {}
@@ -123,6 +125,7 @@ class Poison:
         self._operator.expect("the group to get past the poison write", self._is_healthy)
         self._is_skipped()
         self._operator.audit()
+        self._load.is_on = True
 
     # -- the faults ----------------------------------------------------------------------------------------------------
 
