@@ -5,6 +5,7 @@ The tests run on virtual time.  The default election timeout is 0.5 s, so the wa
 
 import logging
 import re
+from unittest.mock import Mock
 
 import pytest
 
@@ -119,6 +120,31 @@ def test_a_learner_logs_an_outage_although_it_still_reaches_the_former_leader(co
     assert lines(learner) == [
         ("WARNING", f"{learner}: group counters has had no leader for 3.0 s; unreachable voters: {voter}")
     ]
+
+
+def test_a_failed_replica_does_not_report_an_outage_of_its_working_group(core, lines):
+    world = World(core, groups=["a", "b"])
+    leader = world.elect()
+    failing = others(leader)[0]
+    world.machines[failing].apply_transition = Mock(side_effect=MemoryError)
+    world.result(world.propose(leader, {"add": 1}))
+    world.run(5000)
+    assert world.driver(failing).leader is None
+    assert lines() == []
+
+
+def test_warnings_about_groups_that_fail_one_after_another_are_three_seconds_apart(core, lines):
+    groups = [f"g{number}" for number in range(8)]
+    world = World(core, groups=groups)
+    world.elect()
+    stalled = set()
+    outages = world.nodes["n1"].outages
+    outages._has_leader = lambda driver, now: driver.group not in stalled
+    for step in range(120):  # Another group loses its leader every second.
+        stalled.update(groups[: step // 10 + 1])
+        outages.tick(world.now + step * 100_000, leaderless=len(stalled))
+    named = [re.findall(r"g\d", text) for _, text in lines()]
+    assert named == [groups[:2], groups[2:5], groups[5:]]
 
 
 def test_the_warning_waits_longer_with_a_longer_election_timeout(core, lines):
