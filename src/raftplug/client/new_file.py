@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from raftplug.storage import owner
 from raftplug.storage.filesystem import create, sync
+from raftplug.storage.modes import warn_if_readable
 from raftplug.system import sync_all
 
 
@@ -43,8 +44,9 @@ class NewFile:
         self._file: BinaryIO | None = None
 
     def open(self) -> BinaryIO:
-        """Create and open the temporary file, readable only by its owner."""
+        """Create and open the temporary file, readable only by its owner.  Warn if the file system prevents that."""
         self._file = open(create(self.temporary_path), "wb")  # noqa: SIM115
+        warn_if_readable(self._file.fileno(), self._path)
         return self._file
 
     def complete(self) -> None:

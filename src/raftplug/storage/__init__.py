@@ -16,6 +16,7 @@ Other modules:
     archive/                             copies of committed entries, kept outside the data directory.
     place, residence, bookmark           optional hint files for the next startup.
     filesystem, owner                    helpers for paths and errors, and for running as root in a user's directory.
+    modes                                file modes on file systems that refuse or ignore chmod.
 """
 
 from raftplug._compat.aliases import moved

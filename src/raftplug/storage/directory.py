@@ -21,6 +21,7 @@ from raftplug._util.forks import follow
 from raftplug.errors import DirectoryInUse
 from raftplug.storage import owner
 from raftplug.storage.filesystem import create, exists, missing, read_hint, remove_empty, sync
+from raftplug.storage.modes import try_chmod, warn_if_readable
 
 _logger = logging.getLogger("raftplug")
 PID_NAME: Final = "pid"
@@ -205,22 +206,29 @@ class Directory:
     def _make_private(self) -> None:
         """Remove other users' permissions from the node's files, and from the directory if it holds no other files.
 
-        A directory that holds other files or belongs to another user keeps its mode, and a warning is logged.
+        A directory that holds other files or belongs to another user keeps its mode, and a warning is logged.  The
+        same goes for files whose mode cannot be changed.
         """
         for name in self.parts():
             with contextlib.suppress(FileNotFoundError):
                 found = os.lstat(name, dir_fd=self.descriptor)
                 if stat.S_ISREG(found.st_mode) and found.st_mode & _OTHERS:
-                    with owner.opened(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, self.descriptor) as descriptor:
-                        os.fchmod(descriptor, 0o600)
-                    _logger.warning("%s: other users could read it; its mode is 600 now", os.path.join(self.path, name))
+                    self._make_file_private(name)
         mode = stat.S_IMODE(os.fstat(self.descriptor).st_mode)
         if not mode & _OTHERS:
             return
         own = {"machines", OUTCOMES_NAME, PLACE_NAME, RESIDENCE_NAME, SCRUBBED_NAME}
         if set(os.listdir(self.descriptor)) - own == self.parts():
-            with contextlib.suppress(PermissionError):
-                os.fchmod(self.descriptor, 0o700)
+            try_chmod(self.descriptor, 0o700)
+            if not os.fstat(self.descriptor).st_mode & _OTHERS:
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)
                 return
         _logger.warning("%s: other users can open it (mode %o): give the node a directory of its own", self.path, mode)
+
+    def _make_file_private(self, name: str) -> None:
+        with owner.opened(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, self.descriptor) as descriptor:
+            try_chmod(descriptor, 0o600)
+            if os.fstat(descriptor).st_mode & _OTHERS:
+                warn_if_readable(descriptor, f"the files in {self.path}")
+            else:
+                _logger.warning("%s: other users could read it; its mode is 600 now", os.path.join(self.path, name))

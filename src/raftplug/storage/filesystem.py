@@ -17,6 +17,7 @@ from raftplug._util.foreign import is_interrupt
 from raftplug.errors import DiskFull, InvalidArgument, StorageError, StorageFailed
 from raftplug.storage import owner
 from raftplug.storage.inodes import NONE_LEFT, Inodes
+from raftplug.storage.modes import try_chmod
 
 DISK_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 """The error numbers of a full disk, and of an exhausted quota."""
@@ -94,6 +95,8 @@ def sync(path: str) -> None:
 def create(path: str, directory: int | None = None) -> int:
     """Create a file with mode 600, independent of the umask; return a descriptor open for writing.
 
+    If the file system refuses chmod, the file keeps the mode that the file system gave it: see `modes`.
+
     Args:
         path: the path of the file.
         directory: a directory descriptor that `path` is relative to.  If given, a file created by root gets that
@@ -103,10 +106,16 @@ def create(path: str, directory: int | None = None) -> int:
         OSError: the file exists, or cannot be created.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
-    if system.IS_POSIX:
-        os.fchmod(descriptor, 0o600)
-    if directory is not None:
-        owner.inherit(descriptor, directory)
+    try:
+        if system.IS_POSIX:
+            try_chmod(descriptor, 0o600)
+        if directory is not None:
+            owner.inherit(descriptor, directory)
+    except BaseException:
+        os.close(descriptor)
+        with contextlib.suppress(OSError):
+            os.unlink(path, dir_fd=directory)
+        raise
     return descriptor
 
 

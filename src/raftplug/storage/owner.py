@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from raftplug.errors import StorageFailed
+from raftplug.storage.modes import try_chmod
 from raftplug.system import IS_POSIX, is_root
 
 _DATABASES: Final = ("raftplug.journal", "raftplug.sqlite3")  # The database files of directory formats 3 and 2.
@@ -86,7 +87,7 @@ def _warn(user: int, reason: str | None) -> None:
 
 
 def make_directory(path: str, model: os.stat_result | None = None) -> None:
-    """Create a directory with mode 700, independent of the umask.
+    """Create a directory with mode 700, independent of the umask, unless the file system refuses chmod.
 
     When running as root, give it the owner of `model`, or else the owner that `inherit` would choose.
 
@@ -95,13 +96,13 @@ def make_directory(path: str, model: os.stat_result | None = None) -> None:
     """
     if not is_root():
         os.mkdir(path, 0o700)
-        os.chmod(path, 0o700)
+        try_chmod(path, 0o700)
         return
     above, name = os.path.split(path)
     with opened(above) as parent:
         os.mkdir(name, 0o700, dir_fd=parent)
         with opened(name, _ENTRY | os.O_DIRECTORY, parent) as made:
-            os.fchmod(made, 0o700)
+            try_chmod(made, 0o700)
             give(made, model or _owner(parent))
 
 

@@ -135,7 +135,7 @@ MUTANTS = (
         "the umask decides who reads a file",
         "storage/filesystem.py",
         "create",
-        "    if system.IS_POSIX:\n        os.fchmod(descriptor, 0o600)\n",
+        "        if system.IS_POSIX:\n            try_chmod(descriptor, 0o600)\n",
         "",
         tests=(_TESTS + "no_other_user_reads_a_data_directory_whatever_the_umask",),
     ),

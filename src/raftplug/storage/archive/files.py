@@ -24,7 +24,7 @@ from zlib import crc32
 from raftplug import core, system
 from raftplug._base.constants import HIGHEST
 from raftplug.errors import MalformedMessage
-from raftplug.storage import filesystem, owner
+from raftplug.storage import filesystem, modes, owner
 
 CLUSTER_NAME: Final = re.compile("[0-9a-f]{32}")
 _MAGIC: Final = b"raftplug archive"
@@ -157,6 +157,7 @@ def write_file(
     try:
         with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
             owner.give(file.fileno(), model or os.stat(folder))
+            modes.warn_if_readable(file.fileno(), f"the files in {directory}")
             file.writelines([head, block, _CHECKSUM.pack(crc32(block, crc32(head)))])
             file.flush()
             system.sync_all(file.fileno())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import os
 import shutil
+import stat
 import sys
 from collections.abc import Collection
 from contextlib import ExitStack, nullcontext
@@ -73,4 +74,8 @@ def dump(
             file.flush()
             os.fsync(file.fileno())
         part.replace(path)
-    return {"file": name, "format": kind, "bytes": path.stat().st_size}
+    written = path.stat()
+    if os.name == "posix" and written.st_mode & (stat.S_IRGRP | stat.S_IROTH):  # As on an SMB share.
+        mode = stat.S_IMODE(written.st_mode)
+        click.echo(f"other users can read {name}: the file system sets mode {mode:o} instead of 600", err=True)
+    return {"file": name, "format": kind, "bytes": written.st_size}
