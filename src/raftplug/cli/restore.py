@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
+from collections.abc import Mapping
 from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from raftplug._base.ids import Id, listed
+from raftplug._base.settings import CONFIG_VARIABLE, Settings
 from raftplug._util.points import microseconds, parse_point, shown_time
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument
@@ -122,7 +126,6 @@ def command(
     To restore the state from just before 14:05 today, as a single-node cluster:
       raftplug restore all.backup --archive archive --before 14:05 --id past --peers past --data-dir past
     """
-    from raftplug._base.settings import Settings
     from raftplug.client.restore import checked_directory, restore
 
     sources = [sys.stdin.buffer if file == "-" else file for file in files]
@@ -162,7 +165,8 @@ def command(
             f"if that is not intended, remove {data_dir} and restore with the same --peers on every host"
         )
     groups = [each | reached.get(each["group"], {}) for each in restored.groups]
-    if lacking := _configured_groups().difference(each["group"] for each in groups):
+    machines = {each["group"]: only.get(each["group"]) or machine for each in groups}
+    if lacking := _configured_groups().keys() - machines.keys():
         output.note(
             f"warning: these configured groups were not restored, and would start empty: {listed(lacking)}; "
             f"if that is not intended, remove {data_dir} and restore with backups of all groups"
@@ -184,16 +188,38 @@ def command(
             )
             click.echo(f"on the other hosts, {others}")
         click.echo("once the cluster runs, run `raftplug backup`: earlier backups belong to the old cluster")
-        names = " ".join(f"--group {each['group']}" for each in groups)
-        click.echo(f"start it: raftplug node --id {id} {names} --data-dir {shlex.quote(str(data_dir))} …")
+        click.echo(f"start it: {_start_command(id, data_dir, machines)}")
 
 
-def _configured_groups() -> set[str]:
-    """Return the groups in the node's configuration, or an empty set if that setting is invalid.
+def _start_command(id: Id, data_dir: Path, restored: Mapping[str, str | None]) -> str:
+    """Return the command that starts the restored node.  It ends with "…" if the operator has to add options.
 
-    The restore has already succeeded, so it is left to the node to report an invalid setting.
+    `restored` maps each restored group to the state machine that the command line named for it, if any.
     """
+    words = ["raftplug", "node", "--id", str(id)]
+    if click.get_current_context().get_parameter_source("raftplug_config") is ParameterSource.COMMANDLINE:
+        words += ["--config", os.environ[CONFIG_VARIABLE]]
+    configured = _configured_groups()
+    machines = configured | {group: machine for group, machine in restored.items() if group not in configured}
+    # --group replaces all configured groups and their state machines.  So omit it, or else repeat those too.
+    if machines != configured:
+        for group, machine in machines.items():
+            words += ["--group", f"{group}={machine}" if machine else group]
+    words += ["--data-dir", str(data_dir)]
+    config = options.configuration()
+    is_complete = config.has("redis") and (config.has("machine") or all(machines.values()))
+    return shlex.join(words) if is_complete else f"{shlex.join(words)} …"
+
+
+def _configured_groups() -> dict[str, str]:
+    """Return the groups in the node's configuration, each with its state machine or "".
+
+    The result is empty if that setting is invalid.  The restore has already succeeded, so it is left to the node to
+    report an invalid setting.
+    """
+    config = options.configuration()
     try:
-        return set(options.configuration().group_names())
+        entries = config.get("groups") if config.has("groups") else []
     except InvalidArgument:
-        return set()
+        return {}
+    return {group: machine for group, _, machine in (each.partition("=") for each in entries)}
