@@ -14,9 +14,10 @@ from raftplug_kv import KV
 
 from raftplug import Client
 from raftplug.testing import Process
-from raftplug.transport.embedded_server import EmbeddedServer
+from support.keys import CLUSTER_KEY
 from support.manual import section
 from support.processes import PATIENCE_S, PEERS, invoke, path_with, succeeded
+from support.production import restricted_redis
 from support.shells import typed
 from support.waiting import wait_until
 
@@ -24,7 +25,6 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.every_commit]
 
 PAGE = "after-a-mistake.md"
 GROUPS = ("default", "shop", "wallets")
-KEY = "ab" * 32
 CONFIGURATION = """
 [raftplug]
 cluster = "prod"
@@ -74,7 +74,7 @@ class Production(ExitStack):
         self.nodes = []
         (root / "raftplug.toml").write_text(f"{CONFIGURATION}archive_dir = '{self.archive}'")
         (root / "redis.url").write_text(url)
-        (root / "cluster.key").write_text(KEY)
+        (root / "cluster.key").write_text(CLUSTER_KEY)
         (past,) = re.findall(r"(?s)```toml\n(.*?)```", section(PAGE, "A dropped table"))
         (root / "past.toml").write_text(past.replace("/etc/raftplug", str(root)))
 
@@ -88,7 +88,7 @@ class Production(ExitStack):
             node.wait_for_line(": node of ")
 
     def client(self, group):
-        return self.enter_context(Client(self.url, group, key=KEY))
+        return self.enter_context(Client(self.url, group, key=CLUSTER_KEY))
 
     def run(self, *words):
         return succeeded(invoke(*words, **self.config)).stdout
@@ -108,10 +108,7 @@ class Production(ExitStack):
         """Run a section's commands, with `actual` in place of the page's words, and compare their output."""
         blocks = re.findall(r"(?s)```(console|sh)\n(.*?)```", section(PAGE, title).replace("\\\n", ""))
         transcript = "".join(text for language, text in blocks if language == "console")
-        actual = {**actual, "/var/lib/raftplug/archive": shlex.quote(self.archive)}
-        actual["raftplug "] = f"{shlex.quote(sys.executable)} -m raftplug "
-        script = "".join(typed(*block) for block in blocks)
-        printed = self._shell(re.sub("|".join(actual), lambda word: actual[word[0]], script))
+        printed = self.paste("".join(typed(*block) for block in blocks), actual)
         for line in re.findall(r"(?m)^[^$].*", transcript):
             without_place = re.sub(r"^ *\d+  2026\S+", "…", line)
             assert re.search(re.escape(without_place).replace("…", ".*"), printed), printed
@@ -119,7 +116,11 @@ class Production(ExitStack):
         assert len(os.listdir(self.archive)) == 1, "the copy has written to production's archive"
         assert not (self.root / "past").exists()
 
-    def _shell(self, script):
+    def paste(self, script, actual=()):
+        """Run lines of the page, with `actual` in place of its words.  Returns their output."""
+        actual = {**dict(actual), "/var/lib/raftplug/archive": shlex.quote(self.archive)}
+        actual["raftplug "] = f"{shlex.quote(sys.executable)} -m raftplug "
+        script = re.sub("|".join(actual), lambda word: actual[word[0]], script)
         environment = {**os.environ, **self.config, "PYTHONPATH": self.good}
         with open(self.root / "shell.out", "w+") as out:
             command = ["bash", "-e", "-o", "pipefail", "-c", script]
@@ -136,7 +137,8 @@ class Production(ExitStack):
 @pytest.fixture(scope="module")
 def production(tmp_path_factory):
     pytest.importorskip("raftplug_sqlite")
-    with EmbeddedServer() as server, Production(tmp_path_factory.mktemp("production"), server.url) as production:
+    root = tmp_path_factory.mktemp("production")
+    with restricted_redis(root) as server, Production(root, server.url) as production:
         production.deploy(production.good)
         for group in GROUPS:
             production.client(group).members(PATIENCE_S)
@@ -181,11 +183,8 @@ def test_a_dropped_table_comes_back_and_later_rows_of_others_stay(production):
 
     sql("DELETE FROM orders WHERE item = 'axe'")
     copy, insert = re.findall(r"`((?:CREATE|INSERT) .*?)`", section(PAGE, "A dropped table"))
-    again = f"{shlex.quote(sys.executable)} -m raftplug sql dump lost.sql --table lost"
-    changes = {
-        "dump orders.sql --table orders": f"'{copy}' --config past.toml --group shop; {again}",
-        "load orders.sql": "load lost.sql",
-    }
+    again = f"{shlex.quote(sys.executable)} -m raftplug sql dump orders.sql --table lost"
+    changes = {"dump orders.sql --table orders": f"'{copy}' --config past.toml --group shop; {again}"}
     production.follow("A dropped table", {"14:00": since, "1207": production.archived("shop", "DELETE"), **changes})
     sql(insert.replace("…", "item = 'axe'"))
     assert sql("SELECT group_concat(item) FROM (SELECT item FROM orders ORDER BY 1)")[-1] == "axe,saw"
@@ -208,6 +207,14 @@ def test_a_doubled_debit_is_found_and_corrected(production):
     call("bob", "credit", 7)
     production.follow("A bad deployment", {})
     assert re.findall(r"\d+", production.run("objects", "export", "--group", "wallets")) == ["95", "57"]
+
+    (replay,) = re.findall(r"(?s)```sh\n(.*?)```", section(PAGE, "A bad deployment"))
+    call("bob", "credit", 1)
+    production.paste(replay)  # The second run must replace the first one's result.
+    replayed = production.run(
+        "objects", "export", "--backup", str(production.root / "right.backup"), "--group", "wallets"
+    )
+    assert re.findall(r"\d+", replayed) == ["95", "58"]
 
 
 def test_an_erasure_says_that_it_has_left_the_archive(production):

@@ -11,9 +11,10 @@ import pytest
 
 import raftplug
 from raftplug.testing import NodeProcesses
-from raftplug.transport.embedded_server import EmbeddedServer
+from support.keys import CLUSTER_KEY
 from support.manual import section
 from support.processes import PATIENCE_S, PEERS, installed, invoke
+from support.production import restricted_redis, write_connection
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
@@ -74,24 +75,25 @@ class Shop:
 
     def __init__(self, cluster):
         self.cluster = cluster
+        self.config = write_connection(cluster.directory, cluster.url)
         self.path = installed(cluster.directory, "shop", SOURCE)
         self.kind = runpy.run_path(str(cluster.directory / "site" / "shop_machine.py"))["Customer"]
 
     def start(self, *ids, how=BOOTSTRAP):
         groups = ["--group", "customers=customers", "--group", "owner=owner", "--group", "names=kv"]
         for id in ids:
-            place = ["--redis", self.cluster.url, "--id", id, "--data-dir", str(self.cluster.directory / id)]
-            self.cluster.launch(id, "node", *place, *groups, *how, PYTHONPATH=self.path)
+            place = ["--id", id, "--data-dir", str(self.cluster.directory / id)]
+            self.cluster.launch(id, "node", *place, *groups, *how, PYTHONPATH=self.path, **self.config)
         self.cluster.wait_for(*ids)
 
     def client(self, group, **options):
-        return self.cluster.enter_context(raftplug.Client(self.cluster.url, group, **options))
+        return self.cluster.enter_context(raftplug.Client(self.cluster.url, group, key=CLUSTER_KEY, **options))
 
     def customers(self):
         return raftplug.objects(self.kind, self.client("customers"), PATIENCE_S)
 
     def run(self, *words):
-        return invoke(*words, "--redis", self.cluster.url)
+        return invoke(*words, **self.config)
 
     def erase(self, group, text):
         done = self.run("snapshot", "--group", group, "--erase", text, "--json")
@@ -111,7 +113,7 @@ class Shop:
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
     directory = tmp_path_factory.mktemp("shop")
-    with EmbeddedServer(real=True) as server, NodeProcesses("kv", (), url=server.url, directory=directory) as cluster:
+    with restricted_redis(directory) as server, NodeProcesses("kv", (), url=server.url, directory=directory) as cluster:
         shop = Shop(cluster)
         shop.start(*PEERS)
         yield shop

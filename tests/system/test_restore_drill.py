@@ -6,22 +6,17 @@ import os
 import re
 import subprocess
 import threading
-from types import SimpleNamespace
 
 import pytest
 from raftplug_kv import KV
 
-from raftplug import Client
-from raftplug.testing import Process
-from raftplug.transport.embedded_server import EmbeddedServer
 from support.manual import section
-from support.processes import PEERS
+from support.production import Production
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 RECIPE = section("backup.md", "Restore drill").split("```sh\n")[1].split("```")[0]
 OPTIONS = re.findall(r"(RAFTPLUG_\w+)=", RECIPE)
-KEY = "ab" * 32
 # Otherwise a command that fails at once would stop the node before that has met production.
 UNTIL_JUDGED = "    while kill -0 $! && ! grep -qs ': node of ' drill.log; do sleep 0.1; done\n"
 
@@ -29,23 +24,13 @@ UNTIL_JUDGED = "    while kill -0 $! && ! grep -qs ': node of ' drill.log; do sl
 @pytest.fixture(scope="module")
 def production(request, tmp_path_factory):
     """Three nodes on the manual's configuration file, with its cluster's name or with none."""
-    root = tmp_path_factory.mktemp("production")
-    with EmbeddedServer() as server, contextlib.ExitStack() as stack:
-        text = section("operations.md", "First start").split("```toml\n")[1].split("```")[0]
-        text = re.sub(r'redis = ".*"', f'redis = "{server.url}"', text).replace("/var/lib/raftplug", str(root))
-        (root / "raftplug.toml").write_text(text if request.param else text.replace('cluster = "prod"', ""))
-        (root / "cluster.key").write_text(KEY)
-        config = {"RAFTPLUG_CONFIG": str(root / "raftplug.toml")}
-        nodes = [Process(root / "logs", "node", "--id", id, **config) for id in PEERS]
-        for node in nodes:
-            stack.callback(node.end)
-
-        def connect():
-            return Client(server.url, key=KEY)
-
-        kv = KV(stack.enter_context(connect()), timeout=60)
-        kv.put(b"color", b"blue")
-        yield SimpleNamespace(config=config, nodes=nodes, connect=connect, kv=kv)
+    with Production(tmp_path_factory.mktemp("production")) as production:
+        if not request.param:
+            production.file.write_text(production.file.read_text().replace('cluster = "prod"', ""))
+        production.start()
+        production.kv = KV(production.enter_context(production.connect()), timeout=60)
+        production.kv.put(b"color", b"blue")
+        yield production
 
 
 @contextlib.contextmanager
@@ -88,16 +73,17 @@ def test_the_drill_does_production_no_harm(production, tmp_path, forgotten):
     script, found = re.subn(r"(?m)^ *trap .*\n", lambda line: line[0] + UNTIL_JUDGED, script)
     assert found == 1
     if forgotten == "nothing":
-        script = RECIPE  # As readers run it, without the added wait.
+        script = f"{RECIPE.rstrip()}\n[ $? = 0 ] || exit\n{RECIPE}"  # Twice in a row, and without the added wait.
     with load(production) as faults:
         done = subprocess.run(
             ["sh", "-c", script], cwd=tmp_path, env={**os.environ, **production.config}, capture_output=True, text=True
         )
     assert not faults and production.kv.get(b"drilled") is None
-    assert [node.process.poll() for node in production.nodes] == [None] * 3
+    assert [node.process.poll() for node in production.nodes.values()] == [None] * 3
     assert not (tmp_path / "drill").exists()
     if forgotten in ("nothing", "RAFTPLUG_CLUSTER", "RAFTPLUG_ARCHIVE_DIR"):
-        assert done.returncode == 0 and "d1 leads\nblue\n" in done.stdout, done.stderr
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.count("d1 leads\nblue\n") == script.count("raftplug restore")
     else:
         assert done.returncode != 0 and done.stderr
         assert "blue" not in done.stdout or forgotten == "RAFTPLUG_DATA_DIR", "it has checked production's data"

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from contextlib import ExitStack
 from decimal import Decimal
 
 import pytest
@@ -19,9 +20,11 @@ from raftplug.client import corrections
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing import ThreeNodes
 from support import processes
+from support.keys import CLUSTER_KEY
 from support.manual import section
 from support.ports import REFUSED_URL
 from support.processes import installed, invoke, refused, succeeded
+from support.production import restricted_redis, write_connection
 from support.waiting import wait_until
 
 server = processes.server
@@ -187,15 +190,18 @@ def test_the_log_hides_the_secrets_of_a_correction():
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(server, tmp_path):
+def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(tmp_path, monkeypatch):
     page = section("inspecting.md", "A balance looks wrong") + section("inspecting.md", "Timers")
     (source,) = re.findall(r"(?ms)^```python\n(.*?)^```$", page)
     plugin = f"{source}\n@raftplug.hookimpl\ndef raftplug_state_machines(): return {{'w': raftplug.keyed(Wallet)}}"
     names = {}
     exec(source, names)  # noqa: S102
-    cluster = processes.Cluster(server, tmp_path, machine="w")
-    try:
-        cluster.start("n1", "n2", "n3", bootstrap=True, PYTHONPATH=installed(tmp_path, "w", plugin))
+    with restricted_redis(tmp_path) as server, ExitStack() as stack:
+        config = write_connection(tmp_path, server.url)
+        cluster = processes.Cluster(server, tmp_path, machine="w")
+        stack.callback(cluster.end)
+        cluster.start("n1", "n2", "n3", bootstrap=True, PYTHONPATH=installed(tmp_path, "w", plugin), **config)
+        monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", CLUSTER_KEY)  # For the clients, which have a URL.
         with cluster.client() as client:
             wallets = raftplug.objects(names["Wallet"], client, 60)
             bookings = [("alice", 30, "top-up"), ("bob", 10, "top-up"), *[("alice", -5, "order 7")] * 2]
@@ -210,7 +216,7 @@ def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(server, t
             if words[0] == "log":
                 words[1] = str(tmp_path / (leader := cluster.leader()))
                 cluster.kill(leader)
-            printed = succeeded(invoke(*words, RAFTPLUG_REDIS=server.url)).stdout
+            printed = succeeded(invoke(*words, **config)).stdout
             varying = re.search(r"\b1-\w{10}|(?<=entry )\d+", expected)
             pattern = re.escape(expected).replace("…", ".*")
             if varying:
@@ -219,5 +225,3 @@ def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(server, t
             assert found, f"{line}\n{printed}"
             if varying:
                 actual[varying[0]] = found[1]
-    finally:
-        cluster.end()
