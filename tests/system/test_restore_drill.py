@@ -69,7 +69,7 @@ def load(production):
     scope="module",
 )
 def test_the_drill_does_production_no_harm(production, tmp_path, forgotten):
-    script = re.sub(rf"\b{forgotten}=\w+", "FORGOTTEN=1", RECIPE)
+    script = re.sub(rf"\b{forgotten}=\S+", "FORGOTTEN=1", RECIPE)
     script, found = re.subn(r"(?m)^ *trap .*\n", lambda line: line[0] + UNTIL_JUDGED, script)
     assert found == 1
     if forgotten == "nothing":
