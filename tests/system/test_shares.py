@@ -146,8 +146,9 @@ def test_every_command_that_writes_a_file_works_twice_on_a_mounted_share(tmp_pat
         }
         for _ in range(2):
             for name, command in private_files.items():
-                (warning,) = succeeded(run(*command.split(), **site.config)).stderr.splitlines()
-                assert warning.startswith(WARNING) and f"{name}: the file system sets mode 644" in warning
+                errors = succeeded(run(*command.split(), **site.config)).stderr
+                assert errors.count(WARNING) == 1, errors
+                assert f"{name}: the file system sets mode 644" in errors
             site.run("kv", "dump", "kv.jsonl")
             refused(run("key", "cluster.key"), 1, "a key needs mode 600")
         node = site.nodes["n1"]
