@@ -165,7 +165,7 @@ def command(
             f"if that is not intended, remove {data_dir} and restore with the same --peers on every host"
         )
     groups = [each | reached.get(each["group"], {}) for each in restored.groups]
-    machines = {each["group"]: only.get(each["group"]) or machine for each in groups}
+    machines = {each["group"]: only.get(each["group"]) or machine for each in restored.groups}
     if lacking := _configured_groups().keys() - machines.keys():
         output.note(
             f"warning: these configured groups were not restored, and would start empty: {listed(lacking)}; "
