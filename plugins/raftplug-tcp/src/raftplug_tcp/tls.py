@@ -25,6 +25,7 @@ class Certificates(Listener):
         """Reload the TLS files.  Thread-safe.  If this raises InvalidArgument, the previous contexts stay in use."""
         super().reload()
         dialing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        dialing.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Trust an intermediate CA, as the listener does.
         try:
             dialing.load_cert_chain(self.options["certificate"], self.options["key"] or None, password="")
             dialing.load_verify_locations(self.options["clients"])

@@ -47,6 +47,7 @@ _CLOSE_S: Final = 0.2
 _REPORTED_S: Final = 8.0  # How long a problem is reported after an incoming connection was refused.
 # Ticks before a one-way connection is reported.  A restarted node connects to its peers before they connect to it.
 _ONE_WAY_TICKS: Final = 3
+_TLS_LOG_TICKS: Final = 60  # Ticks before the same failure of an incoming TLS handshake is logged again.
 _IF_REJECTED: Final = "Give both ends the same cluster key, prefix and TLS options, and valid certificates."
 _IF_ALONE: Final = "Check that the nodes run, the addresses in the URL, and the firewalls."
 
@@ -89,6 +90,7 @@ class Tcp(Sockets):
         self._has_searched = self._has_news = False
         self._is_accept_paused = False
         self._refusal = "", 0.0  # Why an incoming connection was last refused, and until when to report that.
+        self._tls_failures: dict[str, int] = {}  # The tick at which each of OpenSSL's reasons was last logged.
         # Members that have connected to this node, but do not accept connections themselves.  Maps each member's id to
         # the timer tick at which that was first seen, and the problem text.
         self._one_way: dict[str, tuple[int, str]] = {}
@@ -454,9 +456,17 @@ class Tcp(Sockets):
             _logger.info(
                 "%s: closed the connection from %s: %s", self._own.id, link.handshake.peer.id, reason_of(error)
             )
+        elif not link.is_connected and _is_tls_failure(error):
+            self._log_tls_failure(reason_of(error))
+
+    def _log_tls_failure(self, reason: str) -> None:
+        """Log why the TLS handshake of an incoming connection failed.  The peer receives only a vague alert."""
+        if self._ticks - self._tls_failures.get(reason, -_TLS_LOG_TICKS) >= _TLS_LOG_TICKS:
+            self._tls_failures[reason] = self._ticks
+            _logger.warning("%s: the TLS handshake of an incoming connection failed: %s", self._own.id, reason)
 
     def _on_failed(self, dial: Dial, error: Exception) -> None:
-        is_tls = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
+        is_tls = _is_tls_failure(error)
         reason = f"TLS failed: {reason_of(error)}" if is_tls else reason_of(error)
         if reason != dial.failure and not self._own.is_client:
             _logger.info("%s: no connection to %s: %s", self._own.id, dial.address, reason)
@@ -467,6 +477,11 @@ class Tcp(Sockets):
             has_moved = any(link.handshake.peer != peer for link in self._routes.get(peer.id, ()))
             if peer.cluster == self._own.cluster and peer.id in self._members and not has_moved:
                 self._report(self._members[peer.id])
+
+
+def _is_tls_failure(error: Exception) -> bool:
+    """Return whether TLS itself failed, as opposed to the peer closing the connection."""
+    return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
 def _files() -> int:

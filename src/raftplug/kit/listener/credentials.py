@@ -120,6 +120,8 @@ def reporting_handshakes(report: Callable[[str], None]) -> type[ssl.SSLObject]:
                 if error.errno == ssl.SSL_ERROR_SSL:
                     reason = str(error.reason).lower().replace("_", " ")
                     is_plain = reason in ("wrong version number", "http request")
+                    if isinstance(error, ssl.SSLCertVerificationError):
+                        reason += f": {error.verify_message}"
                     report("a client does not use TLS" if is_plain else f"a TLS handshake has failed: {reason}")
                 raise
 
@@ -129,6 +131,10 @@ def reporting_handshakes(report: Callable[[str], None]) -> type[ssl.SSLObject]:
 def load_context(certificate: str, key: str, clients: str) -> ssl.SSLContext:
     """Load a server context from PEM files.  `key` and `clients` may be empty.  Raises InvalidArgument."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    # Accept what any supported Python accepts by default.  Only 3.13 and later refuse a CA without the keyUsage
+    # extension (STRICT), and only they trust an intermediate CA whose root is not in the file (PARTIAL_CHAIN).
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     files = f"certificate {certificate} with key {key}" if key else f"certificate {certificate} without key=FILE"
     try:
         context.load_cert_chain(certificate, key or None, password="")  # With a password given, OpenSSL never prompts.
