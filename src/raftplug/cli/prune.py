@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
@@ -82,7 +81,7 @@ def _groups_in(file: str, reader: ArchiveReader) -> Iterator[_Kept]:
     source, name = (sys.stdin.buffer, "<stdin>") if file == "-" else (file, file)
     with ExitStack() as stack, output.progress(f"verify {name}") as progress:
         # Spool a pipe to the temporary directory, not to the archive's disk, which may be full.
-        stream = seekable(source, name, os.path.join(tempfile.gettempdir(), "backup"), stack)
+        stream = seekable(source, name, None, stack)
         clusters = clusters_of(verified(stream, name, progress), reader)
     for backup, cluster in clusters.items():
         yield _Kept(name, cluster, backup.group, backup.snapshot)

@@ -7,7 +7,6 @@ raised before the first object is returned.
 
 from __future__ import annotations
 
-import os
 import tempfile
 import time
 import weakref
@@ -254,7 +253,7 @@ def _objects_in(backup: Backup, as_stored: bool, only_key: str | None = None) ->
 def _open(file: File, group: str | None, files: ExitStack, progress: Progress) -> Backup:
     """Verify a backup, and return one of its groups.  A stream is copied to a temporary file."""
     name = name_of(file, "read")
-    backups = verified(seekable(file, name, os.path.join(tempfile.gettempdir(), "raftplug"), files), name, progress)
+    backups = verified(seekable(file, name, None, files), name, progress)
     if group is not None:
         return chosen_groups(backups, [group])[0]
     if len(backups) > 1:

@@ -158,16 +158,18 @@ def open_all(files: Sequence[File], directory: str, stack: contextlib.ExitStack,
     return found
 
 
-def seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:
+def seekable(file: File, name: str, directory: str | None, stack: contextlib.ExitStack) -> BinaryIO:
     """Open a backup as a seekable file.
 
-    A stream is copied to an unnamed file on the same disk as `directory`, because /tmp may be held in memory.
+    A stream is copied to an unnamed file on the same disk as `directory`, because /tmp may be held in memory.  If
+    `directory` is None, the copy is in the temporary directory, which a regular file does not need.
     """
     if isinstance(file, str | os.PathLike):
         with os_errors(name, "read"):
             file = stack.enter_context(open(file, "rb"))  # noqa: SIM115
         if file.seekable():
             return file
+    directory = directory or os.path.join(tempfile.gettempdir(), "raftplug")
     # Close an unfinished copy inside `os_errors`, because closing retries the write that failed.
     with os_errors(f"the copy of {name} next to {directory}", "made"), contextlib.ExitStack() as unfinished:
         above = os.path.dirname([*missing(directory), directory][0])

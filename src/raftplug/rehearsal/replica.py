@@ -45,7 +45,7 @@ def groups_in(file: File) -> Iterator[list[Backup]]:
     """Open and verify a backup.  A stream is copied to a temporary file."""
     with ExitStack() as stack:
         name = name_of(file, "read")
-        yield verified(seekable(file, name, os.path.join(tempfile.gettempdir(), "raftplug"), stack), name)
+        yield verified(seekable(file, name, None, stack), name)
 
 
 def recorded(backup: Backup) -> MachineName | None:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import IO, Any, Final
 
 from aetcd.rpc import rpc_pb2
 from raftplug_kv.etcd import VERSION, Backend, Json
 
 from raftplug import Client, Node
 from raftplug.client.backup import Archive
-from raftplug.errors import RaftplugError
+from raftplug.errors import RaftplugError, StorageFailed
 from raftplug_grpc.messages import TYPES
 from raftplug_grpc.rpc import Call
 
@@ -56,7 +56,7 @@ class Maintenance:
 
         The backup is first written to a temporary file, so that a slow client ties up nothing but that file.
         """
-        with tempfile.TemporaryFile(prefix="raftplug-") as file:
+        with _temporary_file() as file:
             index = await self._with_client(lambda client: _save(client, file))
             left, more = file.tell(), TYPES["MoreSnapshot"](version=VERSION).SerializeToString()
             file.seek(0)
@@ -70,7 +70,22 @@ class Maintenance:
             await self._with_client(lambda client: client.record_backup(_RECORD_S, index=index))
 
 
+@contextmanager
+def _temporary_file() -> Iterator[IO[bytes]]:
+    """Create an unnamed temporary file.  Raise StorageFailed if no temporary directory is writable."""
+    try:
+        file = tempfile.TemporaryFile(prefix="raftplug-")  # noqa: SIM115
+    except OSError as error:
+        raise StorageFailed(f"the node cannot create a temporary file for the backup: {error}") from None
+    try:
+        yield file
+    finally:
+        with suppress(OSError):  # On a full disk, closing retries the write that failed, and would hide its error.
+            file.close()
+
+
 def _save(client: Client, file: Any) -> int:
     """Write a backup to `file`, and return the index of its last log entry."""
     with Archive(file, size_modulo=_SIZE) as archive:
+        archive.name = f"the node's temporary file in {tempfile.gettempdir()}"
         return int(client.backup(archive)["index"])

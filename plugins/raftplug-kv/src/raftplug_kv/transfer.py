@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryFile, gettempdir
 from typing import IO, Any, Final
 
 import click
@@ -24,6 +24,7 @@ from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import sync
 from raftplug.kit.batching import batches
 from raftplug.kit.files import is_special_file
+from raftplug.space import NO_SPACE
 from raftplug_kv import dumps, imports
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV
@@ -72,7 +73,7 @@ def dump(file: str, name: str, revision: int | None, target: Target, timeout: fl
         if is_special_file(path):
             raise InvalidArgument(f"{path} is not a regular file: give another name, or - and redirect standard output")
     prefix, omitted = name.encode(errors="surrogateescape"), Counter[str]()
-    with target.connect() as client, TemporaryFile() as body:
+    with target.connect() as client, ExitStack() as stack:
         store, kinds = KV(client, timeout), set[str]()
         others = _other_items(store, prefix)
         if revision:
@@ -84,8 +85,8 @@ def dump(file: str, name: str, revision: int | None, target: Target, timeout: fl
         total = store.count(prefix or ALL, prefix_end(prefix), revision)
         with _progress("dump", total) as advance:
             items = chain(_byte_keys(store, prefix, revision, omitted, advance), others)
-            body.writelines(line.encode() for line in dumps.write(_noting(items, kinds)))
-        body.seek(0)
+            encoded_lines = map(str.encode, dumps.write(_noting(items, kinds)))
+            body = stack.enter_context(_temporary_file(lambda body: body.writelines(encoded_lines)))
         lines = chain([dumps.header(revision, 1 if kinds <= {"bytes"} else 2).encode()], body)
         _warn(omitted)
         if file == "-":
@@ -193,8 +194,7 @@ def load(file: IO[bytes], first: int, target: Target, timeout: float, as_json: b
     limit, omitted = Settings.load().max_transition_bytes, Counter[str]()
     with ExitStack() as stack:
         if not file.seekable():
-            source, file = file, stack.enter_context(TemporaryFile())
-            _spool(source, file)
+            file = stack.enter_context(_temporary_file(partial(_spool, file)))
         total = sum(_validated(item, limit).kind != "dict" for item in _read(file, omitted) if item.line >= first)
         client, advance = stack.enter_context(target.connect()), stack.enter_context(_progress("load", total))
         items = (item for item in _read(file, Counter()) if item.line >= first)
@@ -225,6 +225,22 @@ def _check_export(size: int) -> None:
             f"an export may have at most {_DOCUMENT_BYTES >> 20} MiB, and this one is larger: "
             "export one prefix at a time"
         )
+
+
+def _temporary_file(fill: Callable[[IO[bytes]], None]) -> IO[bytes]:
+    """Return a rewound temporary file that `fill` has written.  If space runs out, the error names the directory."""
+    try:
+        # Close an unfinished file inside the `try`, because closing retries the write that failed.
+        with ExitStack() as unfinished:
+            file = unfinished.enter_context(TemporaryFile())
+            fill(file)
+            file.seek(0)
+            unfinished.pop_all()
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        raise OSError(error.errno, f"{error.strerror} in the temporary directory", gettempdir()) from None
+    return file
 
 
 def _spool(source: IO[bytes], file: IO[bytes]) -> None:

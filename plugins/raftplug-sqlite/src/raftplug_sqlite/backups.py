@@ -14,6 +14,7 @@ import apsw
 
 from raftplug.errors import StateDamaged
 from raftplug.kit.state import read_stream
+from raftplug_sqlite import temporary
 from raftplug_sqlite.engine import REVISION
 
 
@@ -27,7 +28,7 @@ def check_snapshot(pieces: Iterable[bytes]) -> None:
             pass
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "backup.db")
-        with path.open("wb") as file:
+        with temporary.writing(path) as file:
             file.writelines(records)
         verdict = _verdict_on(path)
     if verdict != "ok":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import re
 import shutil
@@ -17,7 +18,7 @@ import apsw
 
 from raftplug import Consistency
 from raftplug.errors import InvalidArgument
-from raftplug_sqlite import stacks
+from raftplug_sqlite import stacks, temporary
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.texts import quoted, tagged, untagged
 
@@ -34,7 +35,7 @@ def local_copy(
     """Export the committed state to a temporary SQLite file, and yield its path."""
     with TemporaryDirectory(prefix="raftplug-sql-") as directory:
         path = Path(directory, "copy.db")
-        with path.open("wb") as file:
+        with temporary.writing(path) as file:
             database.export(file, copied, consistency=consistency)
         yield path
 
@@ -96,7 +97,10 @@ def _vacuum(copy: apsw.Connection) -> None:
     words = {word.decode() for word in re.findall(rb"\w{1,255}", schema.lower())}
     for name in words - {name for name, *_ in copy.execute("PRAGMA function_list")}:
         copy.create_scalar_function(name, absent, deterministic=True)
-    copy.execute("PRAGMA writable_schema=RESET; VACUUM").fetchall()  # RESET makes SQLite reload the schema.
+    try:
+        copy.execute("PRAGMA writable_schema=RESET; VACUUM").fetchall()  # RESET makes SQLite reload the schema.
+    except apsw.FullError:
+        raise temporary.full_error(errno.ENOSPC) from None
 
 
 def terminated(statement: str) -> str:

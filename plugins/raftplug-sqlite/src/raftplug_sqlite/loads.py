@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import math
 import re
@@ -18,7 +19,7 @@ import apsw
 from raftplug.errors import InvalidArgument, TooLarge
 from raftplug.kit.batching import batches
 from raftplug.outcomes import set_executed
-from raftplug_sqlite import scripts
+from raftplug_sqlite import scripts, temporary
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.errors import checked
 
@@ -88,7 +89,7 @@ def _begins(path: Path, magic: bytes) -> bool:
 
 def _unpack(path: Path, target: Path, max_bytes: int) -> Path:
     try:
-        with gzip.open(path) as source, target.open("wb") as file:
+        with gzip.open(path) as source, temporary.writing(target) as file:
             while piece := source.read(1 << 20):
                 if file.tell() + len(piece) > max_bytes:
                     raise TooLarge(f"the decompressed file exceeds {max_bytes} bytes")
@@ -110,6 +111,8 @@ def _copy(path: Path, target: Path) -> Path:
                 raise InvalidArgument("the SQLite file is truncated")
             with copy.backup("main", source, "main") as backup:
                 backup.step()
+    except apsw.FullError:
+        raise temporary.full_error(errno.ENOSPC) from None
     except apsw.Error as error:
         raise InvalidArgument(f"cannot read the SQLite file: {error}") from None
     return target

@@ -7,8 +7,12 @@ that fails there stops nothing, whereas one that filled the data disk would stal
 
 import os
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
+
+from raftplug.space import NO_SPACE
 
 _SYSTEM_DIRECTORIES: Final = ("/var/tmp", "/usr/tmp", "/tmp", ".")  # In the order in which SQLite tries them.
 
@@ -36,3 +40,20 @@ def directory_for_queries() -> Path:
         if _is_usable(candidate):
             return Path(candidate).absolute()
     raise OSError(f"none of these directories is writable: {', '.join(candidates)}; set TMPDIR to one that is")
+
+
+def full_error(number: int) -> OSError:
+    """Return the error for a write in the `tempfile` module's directory that failed with the errno `number`."""
+    return OSError(number, f"{os.strerror(number)} in the temporary directory", tempfile.gettempdir())
+
+
+@contextmanager
+def writing(path: Path) -> Iterator[BinaryIO]:
+    """Create the file `path`, which is in a `TemporaryDirectory`.  If space runs out, the error names the directory."""
+    try:
+        with path.open("wb") as file:
+            yield file
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        raise full_error(error.errno) from None

@@ -6,17 +6,22 @@ would slow down every write, and would not erase existing remains.  So the file 
 
 from __future__ import annotations
 
+import os
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftplug._util.disks import free_bytes
 from raftplug.classes.store.row_checks import is_damage
+from raftplug.system import IS_POSIX
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
 _READERS_MS: Final = 100  # Long enough to wait for a single-row read, but not for a snapshot reader (minutes).
 _SPARE_BYTES: Final = 4 << 20  # Disk space that a rewrite leaves free for the node's log.
+_FILE_ERRORS: Final = (10, 13, 14)  # SQLITE_IOERR, SQLITE_FULL and SQLITE_CANTOPEN.
+_SYSTEM_DIRECTORIES: Final = ("/var/tmp", "/usr/tmp", "/tmp", ".")  # In the order in which SQLite tries them.
 
 
 class Vacuum:
@@ -72,8 +77,22 @@ class Vacuum:
         except (db.Error, OSError) as error:
             if is_damage(error):
                 raise
-            self.obstacle = str(error)
+            self.obstacle = described_failure(error)
         self._requested = 0
+
+
+def described_failure(error: Exception) -> str:
+    """Describe an error of VACUUM.  SQLite's own message never mentions the temporary copy that VACUUM makes."""
+    if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _FILE_ERRORS:
+        return str(error)
+    if IS_POSIX:
+        candidates = [*filter(None, map(os.environ.get, ("SQLITE_TMPDIR", "TMPDIR"))), *_SYSTEM_DIRECTORIES]
+    else:
+        candidates = [tempfile.gettempdir()]
+    for candidate in candidates:
+        if os.path.isdir(candidate) and os.access(candidate, os.W_OK | os.X_OK):
+            return f"{error}: SQLite needs space for a copy in the temporary directory {os.path.abspath(candidate)}"
+    return f"{error}: SQLite needs a temporary directory, and none of these is writable: {', '.join(candidates)}"
 
 
 def _require_room(db: Connection) -> None:

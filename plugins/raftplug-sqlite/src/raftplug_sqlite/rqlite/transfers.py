@@ -17,7 +17,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from raftplug import Node
 from raftplug.errors import InvalidArgument, Overloaded
-from raftplug_sqlite import dumps, loads
+from raftplug_sqlite import dumps, loads, temporary
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.rqlite.answers import answer
 from raftplug_sqlite.rqlite.requests import Options, pieces_of
@@ -76,7 +76,7 @@ class Transfers:
 
     def _dump(self, path: Path, as_text: bool, options: Options) -> None:
         with (
-            path.open("wb") as file,
+            temporary.writing(path) as file,
             gzip.open(file, "wb", 1) if "compress" in options else nullcontext(file) as target,
         ):
             dumps.dump(
@@ -92,7 +92,7 @@ class Transfers:
         """Load the request's body into the database, once all of it has arrived."""
         database = Database(self._node, self._group, timeout=options.timeout)
         with self._file() as path:
-            with path.open("wb") as file:
+            with temporary.writing(path) as file:
                 async for piece in pieces_of(request, self._max_bytes):
                     await asyncio.to_thread(file.write, piece)
             try:
