@@ -1,7 +1,10 @@
 """The command that `raftplug restore` prints to start the node.  test_procedures.py runs it on a real cluster."""
 
+from pathlib import Path
+
 import pytest
 
+from raftplug import Settings
 from support.deployment import Deployment
 from support.ports import REFUSED_URL
 from support.processes import invoke, succeeded
@@ -14,8 +17,10 @@ BOTH = 'groups = {a = "kv", b = "primitives"}\n'
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory):
     root = tmp_path_factory.mktemp("site")
-    with Deployment(root, {"a": "kv", "b": "primitives"}, peers=["n1"]) as site:
+    settings = Settings(archive_dir=root / "archive")
+    with Deployment(root, {"a": "kv", "b": "primitives"}, peers=["n1"], settings=settings) as site:
         back_up(site.start("n1"), root / "all.backup", "ab")
+        site.stop()
     return str(root / "all.backup")
 
 
@@ -49,3 +54,11 @@ def test_start_command_keeps_the_configured_groups_and_marks_missing_options(bac
 def test_start_command_repeats_a_configuration_file_from_the_command_line(backup, file):
     file.write_text(f"[raftplug]\n{URL}{BOTH}")
     assert start_command(backup, "--config", file.name) == f"--config {file.resolve()} --data-dir 'new dir'"
+
+
+@pytest.mark.parametrize("choice", [["--group", "a=kv"], ["--group", "a", "--machine", "kv"]])
+def test_start_command_names_the_state_machine_that_was_chosen_for_the_replay(backup, file, choice):
+    file.write_text(f"[raftplug]\n{URL}")
+    archive = str(Path(backup).with_name("archive"))
+    command = start_command(backup, "--archive", archive, *choice, RAFTPLUG_CONFIG=str(file))
+    assert command == "--group a=kv --data-dir 'new dir'"
