@@ -17,7 +17,7 @@ from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
 from sql_replica import NUMBERS
 
-from raftplug.errors import OutOfSpace, QueryFailed
+from raftplug.errors import LocalFailure, OutOfSpace, QueryFailed
 from raftplug.testing import NodeProcesses
 from support.mounts import confined, inside
 
@@ -100,6 +100,15 @@ def test_startup_removes_a_temporary_file_that_a_crash_left_before_it_was_unlink
     leftover.touch()
     Machine(tmp_path, "n", {}).close()
     assert not leftover.exists()
+
+
+def test_an_io_error_in_a_temporary_file_stops_the_replica_and_names_the_directory(newest, monkeypatch):
+    monkeypatch.delenv("SQLITE_TMPDIR", raising=False)
+    monkeypatch.setattr(files.TemporaryChecksums, "write_range", Mock(side_effect=apsw.IOError("broken")))
+    with pytest.raises(LocalFailure) as raised:
+        newest(SORTING_WRITE, steps=10**8)
+    assert type(raised.value) is LocalFailure
+    assert str(raised.value) == f"SQLite cannot write a temporary file in {newest.directory}: broken"
 
 
 @contextlib.contextmanager
