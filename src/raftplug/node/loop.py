@@ -585,7 +585,7 @@ class NodeLoop:
             self._run_after_heartbeat()
         self.joining.tick(now, self._commit.state == IDLE)
         self.registry.tick(now, self._peers.heard, self._peers.lost, self._rest.is_resting())
-        self.outages.tick(now, self._campaigns.leaderless)
+        self.diagnostics.run(self.outages.tick, now, self._campaigns.leaderless)
         return True
 
     def _is_pending(self, group: str) -> bool:

@@ -207,7 +207,7 @@ def test_a_log_handler_that_raises_does_not_stop_the_node(core, lines):
         logging.getLogger("raftplug").removeHandler(handler)
     world.cut.clear()
     assert world.result(world.propose(world.elect(), {"add": 1})) == 1
-    assert handler.calls == len(IDS)
+    assert handler.calls == 2 * len(IDS)  # The warning, and the report that it has failed.
 
 
 def test_the_warning_does_not_hide_an_earlier_cause_from_the_benchmark(core, monkeypatch):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -78,7 +77,7 @@ class Outages:
         self._is_silenced = True
 
     def tick(self, now: int, leaderless: int) -> None:
-        """Log the outages that have begun or ended.  Call it once per heartbeat.  It never raises an exception.
+        """Log the outages that have begun or ended.  Call it once per heartbeat.
 
         `leaderless` is the number of groups that know no leader.
         """
@@ -88,10 +87,9 @@ class Outages:
         beats = 1 + _SCAN_US_PER_GROUP * len(self._drivers) // self._heartbeat_us
         interval_us = beats * self._heartbeat_us
         self._next_scan_at = now + interval_us - self._heartbeat_us // 2  # Heartbeats are not exactly on time.
-        with suppress(Exception):  # A program's log handler may raise, and would do so on all nodes at once.
-            self._scan(now, interval_us)
-            self._log_recovery(now)
-            self._warn(now)
+        self._scan(now, interval_us)
+        self._log_recovery(now)
+        self._warn(now)
 
     def _scan(self, now: int, interval_us: int) -> None:
         """Update the outages.  Forget those of groups that this node has stopped running: they have not recovered."""
