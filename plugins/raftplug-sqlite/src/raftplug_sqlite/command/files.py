@@ -19,7 +19,7 @@ import click
 from raftplug import Consistency
 from raftplug.cli import binary_stdout
 from raftplug.errors import InvalidArgument
-from raftplug_sqlite import dumps, loads
+from raftplug_sqlite import dumps, loads, temporary
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.command.output import Progress
 
@@ -31,7 +31,7 @@ def load(database: Database, name: str, replace: bool) -> dict[str, int]:
         if name == "-" or not path.is_file():
             directory = stack.enter_context(TemporaryDirectory(prefix="raftplug-sql-"))
             path = Path(directory, "input")
-            with click.open_file(name, "rb") as source, path.open("wb") as file:
+            with click.open_file(name, "rb") as source, temporary.writing(path) as file:
                 shutil.copyfileobj(source, file)
         return loads.load(database, path, replace=replace, progress=Progress("loaded"))
 
