@@ -7,6 +7,7 @@ a failure always leaves a half-changed state.  `Site.failures` says how often ea
 import errno
 import logging
 import math
+import os
 import sqlite3
 from functools import partial
 from itertools import pairwise
@@ -16,6 +17,7 @@ import pytest
 
 import raftplug
 from raftplug import Settings, StateMachine
+from raftplug._base.constants import SESSION_TRANSITION
 from raftplug._machine.failures import may_be_poison
 from raftplug._util.foreign import described
 from raftplug.errors import LocalFailure, OutOfSpace, StateDamaged, TransitionFailed
@@ -220,6 +222,7 @@ def test_a_learner_must_fail_too_before_the_write_is_skipped(site):
     future = site.client().propose_async(BAD, timeout=TIMEOUT_S)
     site.sleep(5)
     assert "waits for n4" in site.held("n1")["text"]
+    assert "can discard an acknowledged write" in site.held("n1")["remedy"]
     site.start("n4", bootstrap=False)
     assert future.exception().kind == "EntrySkipped"
 
@@ -271,6 +274,55 @@ def test_a_replica_with_an_incomplete_record_marks_nothing(site):
     site.failures = dict.fromkeys(IDS, 0)
     site.restart(author)
     assert site.states() == [["first", BAD]] * 3
+
+
+class Meter(raftplug.Replicated):
+    total: int = 0
+
+    @raftplug.replicated
+    def add(self, amount, needed_file):
+        self.total += amount
+        self._require(needed_file)
+        return self.total
+
+    @raftplug.unchecked
+    def _require(self, file):
+        os.stat(file)
+
+
+def test_a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped(tmp_path):
+    """The leader's checkpoint outlives its record.  A reload after a second poison write discards that checkpoint."""
+    (file := tmp_path / "needed").touch()
+    with Deployment(tmp_path, {"a": partial(raftplug.keyed, Meter)}, settings=ON) as site:
+        meter = raftplug.objects(Meter, site.start().client())["gas"]
+        assert meter.add(1, str(tmp_path)) == 1
+        site.sleep(3)
+        author = site.client().status()["leader"]
+        raft = site.nodes[author]._runtime.loop.drivers["a"].raft
+        kinds, before = raft.log.kind_at, raft.commit
+
+        def hide_the_commit(source, target, message):
+            is_committed = any(kinds(index) == SESSION_TRANSITION for index in range(before + 1, raft.commit + 1))
+            return is_committed and author in (source, target) and {source, target} <= set(IDS)
+
+        drop, site.hub.drop = site.hub.drop, hide_the_commit
+        assert meter.add(100, str(file)) == 101
+        file.unlink()
+        site.sleep(1)
+        site.kill(author)
+        site.hub.drop = drop
+        (tmp_path / author / "outcomes").write_bytes(b"")
+        site.until(lambda: all("entry_held" in site.codes(id) for id in site.nodes))
+        site.client().propose_async({"key": "gas", "call": ["add", 1000, str(file)]}, timeout=TIMEOUT_S)
+        site.sleep(3)
+        with mock.patch.object(Skips, "receive", lambda *_: None):  # Or the author would ask for KEEP in time.
+            site.start(author)
+            site.sleep(1)
+        site.sleep(5)
+        assert "record of outcomes is incomplete" in described(site.nodes[author].failure or Exception())
+        file.touch()
+        site.restart(author)
+        assert meter.add(0, str(file)) == 1101
 
 
 def test_a_write_is_not_skipped_after_its_only_executor_was_replaced(site):

@@ -40,9 +40,13 @@ _DECISION: Final = Struct("<4sQ")  # SKIP or KEEP, and the index of the marked e
 _ANNOUNCE_HEARTBEATS: Final = 2  # A holding replica repeats its HOLD item after this many heartbeats.
 _SILENT_TIMEOUTS: Final = 20  # In election timeouts; long enough for a holding member to restart.
 _HOLD: Final = Struct("<Q?")  # The entry's index, and whether the sender has executed it instead of holding.
-_OVERRIDE: Final = (
+_KEEP_OR_OVERRIDE: Final = (
     "To keep the write, fix the cause and add or replace a member, which then executes it. To skip it anyway, restart "
     "every member with auto_skip off; that can discard an acknowledged write."
+)
+_START_MEMBERS: Final = (
+    "Start the named members, and see their status and logs; one that does not mark the entry needs `raftplug skip`. "
+    "Removing a member prevents the skip. Restarting one with auto_skip off can discard an acknowledged write."
 )
 
 
@@ -325,7 +329,7 @@ class Skips:
             return None
         text = f"holds at entry {self.held}, which is marked to be skipped"
         if doubt := self._doubt():
-            return Problem("entry_held", f"{text}, but auto_skip does not skip it, because {doubt}", _OVERRIDE)
+            return Problem("entry_held", f"{text}, but auto_skip does not skip it, because {doubt}", _KEEP_OR_OVERRIDE)
         missing = self._missing()
         waits_for = f"{listed(map(str, missing))} to hold there too" if missing else "a leader to decide"
-        return Problem("entry_held", f"{text}, and waits for {waits_for}")
+        return Problem("entry_held", f"{text}, and waits for {waits_for}", _START_MEMBERS if self._guard else None)

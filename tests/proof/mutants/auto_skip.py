@@ -31,6 +31,14 @@ MUTANTS = (
         deployments="auto-skip",
     ),
     Mutant(
+        "auto_skip trusts a record that is behind a checkpoint",
+        "replica/apply/replay.py",
+        "Replay.catch_up",
+        "self._auto_skip and",
+        "False and",
+        tests=(_TESTS + "a_write_that_only_a_checkpoint_shows_as_executed_is_not_skipped",),
+    ),
+    Mutant(
         "auto_skip skips a sealed entry",
         _AUTO_SKIP,
         "SkipGuard.is_sealed",
