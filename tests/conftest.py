@@ -11,13 +11,13 @@ import pytest
 from support.cores import load_core
 
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-    # A shell has what it runs in the background ignore it, and the processes that tests start would inherit that.
+    # A shell starts background jobs with SIGINT ignored, and the tests' subprocesses would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(params=["python", "cython"])
 def core(request: pytest.FixtureRequest) -> SimpleNamespace:
-    """Each core in turn; never "whatever got imported"."""
+    """Run the test once with each core, regardless of which core `raftplug.core` has selected."""
     return load_core(request.param)
 
 
@@ -29,13 +29,13 @@ def both_cores() -> tuple[SimpleNamespace, SimpleNamespace]:
 
 @pytest.fixture
 def protocol_2(monkeypatch):
-    """The nodes of this process report the protocol version of release 0.3.0, so their groups log no seals."""
+    """Make this process's nodes report release 0.3.0's protocol version, so that their groups log no SEAL entries."""
     monkeypatch.setattr("raftplug.wire.releases.SUPPORTED", 2)
 
 
 @pytest.fixture(params=["protocol 2", "seals"])
 def has_seals(request: pytest.FixtureRequest) -> bool:
-    """Groups without seals and with them, in turn."""
+    """Run the test without and with seals (log entries with agreed checksums), and return which case this is."""
     if request.param != "seals":
         request.getfixturevalue("protocol_2")
     return request.param == "seals"
@@ -43,6 +43,6 @@ def has_seals(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def offline(monkeypatch):
-    """Fail instead of resolving a name or connecting: for tests of URLs that must be refused."""
+    """Fail the test if it resolves a name or connects.  For tests of URLs that must be rejected."""
     for owner, name in (socket, "getaddrinfo"), (socket.socket, "connect"):
         monkeypatch.setattr(owner, name, lambda *_, **__: pytest.fail("the network was used"))
