@@ -1,4 +1,4 @@
-"""The files that `_core.pyx` compiles together, and its stub."""
+"""Static checks of the source files that are compiled into the Cython extensions, and of the manifest and stub."""
 
 import ast
 import os
@@ -25,24 +25,24 @@ def public(names):
     return {name for name in names if not name.startswith("_")}
 
 
-def test_the_generated_files_follow_the_manifest():
+def test_generated_files_are_up_to_date_with_the_manifest():
     found = {path: (PACKAGE / path).read_text() for path in manifest.generated()}
     assert found == manifest.generated(), "run: python src/raftplug/core/manifest.py"
 
 
-def test_the_manifest_names_only_included_files():
+def test_manifest_exports_and_counterparts_refer_only_to_included_files():
     assert manifest.COUNTERPARTS.keys() <= manifest.EXPORTS.keys() <= set(SOURCES)
 
 
 @pytest.mark.parametrize("extension", manifest.EXTENSIONS)
 def test_each_file_is_included_once_and_only_by_the_pyx(extension):
-    """The source hash would miss a file that an included one includes."""
+    """The source hash would miss a nested include."""
     _, *included = manifest.sources(PACKAGE, extension)
     assert included and len(included) == len(set(included))
     assert not [file for file in included if re.search(r'^ *include "', (PACKAGE / file).read_text(), re.MULTILINE)]
 
 
-def test_both_cores_have_each_attribute_of_the_manifest_with_the_same_members(both_cores):
+def test_both_cores_export_each_manifest_name_and_the_compiled_one_adds_no_public_member(both_cores):
     python, compiled = both_cores
     for name, module in manifest.PYTHON_MODULES.items():
         source, built = getattr(python, name), getattr(compiled, name)
@@ -51,7 +51,7 @@ def test_both_cores_have_each_attribute_of_the_manifest_with_the_same_members(bo
             assert public(dir(built)) <= {*dir(source), *source.__annotations__}, name
 
 
-def test_the_stub_declares_what_is_only_compiled(both_cores):
+def test_pyi_stub_declares_exactly_the_compiled_only_names_and_their_members(both_cores):
     python, compiled = both_cores
     declared = [node for node in parse("_core.pyi").body if isinstance(node, ast.FunctionDef | ast.ClassDef)]
     assert {node.name for node in declared} == set(manifest.COMPILED_ONLY)
@@ -76,8 +76,8 @@ def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("extension", manifest.EXTENSIONS)
-def test_a_name_means_the_same_in_all_included_files(extension):
-    """They share one namespace, in which the last definition would win without a warning."""
+def test_no_global_name_has_different_definitions_in_two_included_files(extension):
+    """Included files share one namespace, in which the last definition would silently win."""
     bodies = {name: parse(name).body for name in manifest.sources(PACKAGE, extension) if name.endswith(".py")}
     meanings = defaultdict(set)
     for file, body in bodies.items():
@@ -95,13 +95,13 @@ def test_a_name_means_the_same_in_all_included_files(extension):
 
 
 @pytest.mark.parametrize("file", ["node/turn.py", "node/group_commit.py"])
-def test_the_turn_assigns_no_field_of_another_class(file):
+def test_event_loop_turn_and_group_commit_assign_only_attributes_of_self(file):
     stored = [node for node in ast.walk(parse(file)) if isinstance(node, ast.Attribute) and type(node.ctx) is ast.Store]
     assert {ast.unparse(node.value) for node in stored} == {"self"}
 
 
-def test_the_extension_of_classes_loads_no_module_that_it_replaces():
-    """Such a module would give its interpreted classes to others before they are replaced."""
+def test_importing_the_classes_extension_does_not_load_the_modules_that_it_replaces():
+    """Other modules would import the interpreted classes from such a module before they are replaced."""
     pytest.importorskip("raftplug._classes")
     program = "import sys, raftplug._classes; print(*sys.modules)"
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -120,7 +120,7 @@ def own(node, kind):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("file", [each for each in (*SOURCES, *CLASS_SOURCES) if each.endswith(".py")])
-def test_no_operand_is_an_attribute_that_a_later_operand_assigns(file):
+def test_no_compiled_expression_reads_an_attribute_that_a_later_operand_assigns(file):
     """Compiled code reads `self.total` in `self.total - self.settle()` after the call, and Python before it."""
     for kind in (node for node in parse(file).body if isinstance(node, ast.ClassDef)):
         methods = {node.name: node for node in kind.body if isinstance(node, ast.FunctionDef)}

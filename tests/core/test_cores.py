@@ -1,4 +1,4 @@
-"""Both cores are one: the same operations, sense or garbage, give the same bytes, results and refusals."""
+"""Tests that the Python and Cython cores give the same bytes, results and errors, and tests of core selection."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CLASSES = ("Log", "Progress", "Message", "Configuration", "Raft", "Ready")
 
 
 def outcome(call: Any, *arguments: Any) -> tuple[str, Any]:
-    """What a call does, in a form that can be compared across cores."""
+    """Return a call's result or exception in a form that can be compared across cores."""
     try:
         return "result", call(*arguments)
     except Exception as error:
@@ -42,7 +42,7 @@ def outcome(call: Any, *arguments: Any) -> tuple[str, Any]:
 
 # -------------------------------------------------------------------- lockstep
 
-# Small numbers find the edges of a short log; the large ones are out of range for one type or another.
+# Small numbers hit the boundaries of a short log; each large one is out of range for some integer type.
 large = [255, 256, (1 << 32) - 1, 1 << 32, LIMIT - 2, LIMIT - 1, LIMIT, 1 << 64, 1 << 80]
 ints = st.one_of(st.integers(-1, 12), st.sampled_from([*large, -LIMIT, -LIMIT - 1, -(1 << 80)]))
 blocks = st.one_of(
@@ -62,7 +62,7 @@ operations = st.one_of(
 
 
 def cut(log: Any, choice: Any) -> Any:
-    """A block for an operation: garbage as it is, or a piece of another log of the same history, perhaps damaged."""
+    """Return a block for an operation: random bytes unchanged, or a slice of `log` that may have a corrupt byte."""
     if isinstance(choice, bytes):
         return choice
     lo, hi, position, mask = choice
@@ -75,9 +75,11 @@ def cut(log: Any, choice: Any) -> Any:
 
 @given(steps=st.lists(operations, max_size=40))
 @settings(parent=SHARED, max_examples=300)
-def test_the_logs_agree_on_every_operation(both_cores: tuple[Any, Any], steps: list[Any]) -> None:
+def test_log_gives_the_same_results_and_errors_on_both_cores_for_random_operations(
+    both_cores: tuple[Any, Any], steps: list[Any]
+) -> None:
     logs = [core.Log() for core in both_cores]
-    # Blocks come from a longer log that began the same way, so that some of them fit.
+    # Blocks come from a longer log with the same prefix, so that some of them are accepted.
     source = both_cores[0].Log()
     for i in range(12):
         source.append(i // 4, 1, b"%d" % i)
@@ -94,21 +96,25 @@ def test_the_logs_agree_on_every_operation(both_cores: tuple[Any, Any], steps: l
 
 @given(arguments=st.tuples(ints, ints, ints, ints, ints, ints, ints, st.booleans(), st.binary(max_size=9)))
 @SHARED
-def test_the_messages_agree_on_every_field(both_cores: tuple[Any, Any], arguments: Any) -> None:
+def test_message_encode_gives_the_same_bytes_or_error_on_both_cores(
+    both_cores: tuple[Any, Any], arguments: Any
+) -> None:
     results = [outcome(lambda c=core: c.Message(*arguments).encode()) for core in both_cores]
     assert results[0] == results[1]
 
 
 @given(data=st.one_of(st.binary(max_size=70), st.binary(min_size=50, max_size=70).map(lambda b: b"\x05\x01" + b[2:])))
 @SHARED
-def test_the_cores_decode_alike(both_cores: tuple[Any, Any], data: bytes) -> None:
+def test_message_decode_gives_the_same_result_or_error_on_both_cores(both_cores: tuple[Any, Any], data: bytes) -> None:
     results = [outcome(lambda c=core: repr(c.Message.decode(data))) for core in both_cores]
     assert results[0] == results[1]
 
 
 @given(data=st.binary(max_size=60), times=st.integers(0, 300), at=st.one_of(ints, st.integers(0, 10_000)))
 @SHARED
-def test_the_blocks_of_a_file_agree(both_cores: tuple[Any, Any], data: bytes, times: int, at: int) -> None:
+def test_block_sums_block_parity_and_bulk_crc32_agree_on_both_cores(
+    both_cores: tuple[Any, Any], data: bytes, times: int, at: int
+) -> None:
     for name in ("block_sums", "block_parity", "bulk_crc32"):
         results = [outcome(getattr(core, name), data * times, at) for core in both_cores]
         assert results[0] == results[1]
@@ -137,7 +143,7 @@ plain = st.recursive(
     depth=st.integers(98, 102),
 )
 @settings(parent=SHARED, max_examples=500)
-def test_plain_data_are_the_same_bytes_and_damaged_bytes_the_same_refusal(
+def test_codec_gives_the_same_bytes_and_errors_on_both_cores_even_for_corrupt_input(
     both_cores: tuple[Any, Any], value: Any, places: list[tuple[int, int]], depth: int
 ) -> None:
     python, compiled = both_cores
@@ -165,7 +171,9 @@ entries = st.tuples(st.one_of(encoded, st.binary(max_size=3)), st.integers(0, 30
 @pytest.mark.slow
 @given(run=st.lists(entries, min_size=1, max_size=8))
 @settings(parent=SHARED, max_examples=300)
-def test_to_decode_a_run_of_transitions_is_to_decode_each(both_cores: tuple[Any, Any], run: list[Any]) -> None:
+def test_decode_run_equals_decoding_each_transition_or_returns_none(
+    both_cores: tuple[Any, Any], run: list[Any]
+) -> None:
     _, compiled = both_cores
     log, term = compiled.Log(), 1
     for payload, new_term, other_kind in run:
@@ -191,7 +199,7 @@ names = st.text("abc~é", max_size=5)
     st.integers(0, 9000),
     st.lists(numbers, min_size=6, max_size=6),
 )
-def test_the_records_of_a_journal_agree(
+def test_journal_changes_and_records_encode_identically_on_both_cores(
     both_cores: tuple[Any, Any], changes: Any, times: int, seed: int, start: int, stamp: Any
 ) -> None:
     python, compiled = both_cores
@@ -208,7 +216,9 @@ def test_the_records_of_a_journal_agree(
     st.lists(st.tuples(st.integers(0, LIMIT - 1), st.integers(0, 255), st.binary(max_size=20)), max_size=3),
     st.lists(st.tuples(st.integers(36, 200), st.integers(0, 255)), max_size=3),
 )
-def test_the_frames_agree(both_cores: tuple[Any, Any], head: Any, counts: Any, items: Any, damage: Any) -> None:
+def test_join_frame_and_split_frame_agree_on_both_cores_even_for_corrupt_frames(
+    both_cores: tuple[Any, Any], head: Any, counts: Any, items: Any, damage: Any
+) -> None:
     python, compiled = both_cores
     frame = python.join_frame(*head, *counts, b"\x02n1\x02n2", items)
     assert compiled.join_frame(*head, *counts, b"\x02n1\x02n2", items) == frame
@@ -224,7 +234,9 @@ def test_the_frames_agree(both_cores: tuple[Any, Any], head: Any, counts: Any, i
 
 @SHARED
 @given(st.binary(max_size=9), st.binary(max_size=200))
-def test_the_commands_agree(both_cores: tuple[Any, Any], head: bytes, last: bytes) -> None:
+def test_pack_command_appends_the_header_and_a_resp_bulk_string_on_both_cores(
+    both_cores: tuple[Any, Any], head: bytes, last: bytes
+) -> None:
     for core in both_cores:
         out = bytearray(b"before")
         core.pack_command(out, head, last)
@@ -232,13 +244,13 @@ def test_the_commands_agree(both_cores: tuple[Any, Any], head: bytes, last: byte
 
 
 @pytest.mark.parametrize("alignment", [0, 1, 7, 8, 15])
-def test_the_sum_of_a_block_is_zlibs_crc32_at_every_length(core: Any, alignment: int) -> None:
+def test_block_sums_equals_zlib_crc32_at_every_length_and_alignment(core: Any, alignment: int) -> None:
     data = memoryview(random.Random(alignment).randbytes(4096 + alignment))[alignment:]
     for length in range(1, 4097):
         assert core.block_sums(data[:length], 0) == zlib.crc32(data[:length]).to_bytes(4, "little"), length
 
 
-def test_the_bulk_checksum_continues_any_other_as_zlibs_does(core: Any) -> None:
+def test_bulk_crc32_equals_zlib_crc32_with_any_initial_value(core: Any) -> None:
     draw = random.Random(1)
     data = memoryview(draw.randbytes(1 << 20))
     for length in (*range(600), 4096, 65_537, len(data)):
@@ -250,7 +262,9 @@ def test_the_bulk_checksum_continues_any_other_as_zlibs_does(core: Any) -> None:
 
 @given(arguments=st.tuples(ints, ints, ints))
 @SHARED
-def test_the_progresses_agree(both_cores: tuple[Any, Any], arguments: Any) -> None:
+def test_progress_constructor_gives_the_same_result_or_error_on_both_cores(
+    both_cores: tuple[Any, Any], arguments: Any
+) -> None:
     results = [outcome(lambda c=core: repr(c.Progress(*arguments))) for core in both_cores]
     assert results[0] == results[1]
 
@@ -278,19 +292,19 @@ def test_the_progresses_agree(both_cores: tuple[Any, Any], arguments: Any) -> No
         lambda c: c.Progress(2, "1", 1),
     ],
 )
-def test_a_wrong_type_is_refused_in_the_same_words(both_cores: tuple[Any, Any], misuse: Any) -> None:
+def test_wrong_argument_type_raises_the_same_type_error_on_both_cores(both_cores: tuple[Any, Any], misuse: Any) -> None:
     results = [outcome(misuse, core) for core in both_cores]
     assert results[0] == results[1]
     assert results[0][0] == "TypeError"
 
 
-def test_an_int_subclass_counts_as_its_number(core: SimpleNamespace) -> None:
+def test_log_accepts_bools_as_integers(core: SimpleNamespace) -> None:
     log = core.Log(True, True)
     assert log.append(True, True, b"") == 2
     assert (log.base_index, log.last_term, log.kind_at(2)) == (1, 1, 1)
 
 
-# ----------------------------------------------------------------- appearances
+# ------------------------------------------------------------ public interface
 
 
 def public(thing: Any) -> set[str]:
@@ -298,16 +312,18 @@ def public(thing: Any) -> set[str]:
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_the_cores_show_the_same_attributes(both_cores: tuple[Any, Any], name: str) -> None:
+def test_class_has_the_same_public_attributes_on_both_cores(both_cores: tuple[Any, Any], name: str) -> None:
     python, compiled = (getattr(core, name) for core in both_cores)
     shown = set(public(python))
-    # Attributes of the rules are declared, not listed in __slots__: annotations tell them.
+    # The Raft classes declare their attributes as annotations, not in __slots__.
     shown |= {key for key in getattr(python, "__annotations__", {}) if not key.startswith("_")}
     assert shown == public(compiled)
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_the_cores_take_the_same_arguments(both_cores: tuple[Any, Any], name: str) -> None:
+def test_methods_have_the_same_parameter_names_and_defaults_on_both_cores(
+    both_cores: tuple[Any, Any], name: str
+) -> None:
     python, compiled = (getattr(core, name) for core in both_cores)
     methods = [key for key in public(python) if callable(getattr(python, key))]
     for key in methods:
@@ -319,7 +335,9 @@ def test_the_cores_take_the_same_arguments(both_cores: tuple[Any, Any], name: st
 @pytest.mark.parametrize(
     ("name", "arguments"), [("Log", (3, 2, 1)), ("Progress", (4, 3, 2)), ("Message", (5, 2, 3, 4))]
 )
-def test_the_constructors_take_the_same_names(both_cores: tuple[Any, Any], name: str, arguments: Any) -> None:
+def test_constructors_accept_the_same_keyword_arguments_on_both_cores(
+    both_cores: tuple[Any, Any], name: str, arguments: Any
+) -> None:
     python, compiled = (getattr(core, name) for core in both_cores)
     names = list(inspect.signature(python).parameters)
     by_name = dict(zip(names, arguments, strict=False))
@@ -332,14 +350,14 @@ def test_the_constructors_take_the_same_names(both_cores: tuple[Any, Any], name:
 
 
 @pytest.mark.parametrize("name", ["Log", "Progress", "Message"])
-def test_the_structures_take_no_other_attributes(core: SimpleNamespace, name: str) -> None:
+def test_log_progress_and_message_reject_unknown_attributes(core: SimpleNamespace, name: str) -> None:
     thing = {"Log": core.Log, "Progress": lambda: core.Progress(2, 1, 1), "Message": lambda: core.Message(5, 1)}[name]()
     with pytest.raises(AttributeError):
         thing.surplus = 1
 
 
 @pytest.mark.parametrize("name", ["Log", "Progress", "Message"])
-def test_the_docstrings_begin_alike(both_cores: tuple[Any, Any], name: str) -> None:
+def test_docstrings_have_the_same_first_line_on_both_cores(both_cores: tuple[Any, Any], name: str) -> None:
     python, compiled = (getattr(core, name) for core in both_cores)
     for key in ["", *public(python)]:
         texts = [inspect.getdoc(getattr(c, key) if key else c) for c in (python, compiled)]
@@ -350,7 +368,7 @@ def test_the_docstrings_begin_alike(both_cores: tuple[Any, Any], name: str) -> N
         assert texts[0].splitlines()[0] == texts[1].splitlines()[0], key
 
 
-# -------------------------------------------------------------------- choosing
+# -------------------------------------------------------------- core selection
 
 
 def run(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -382,13 +400,13 @@ SAY = "import sys; from raftplug import core; print(core.name, 'raftplug.core.lo
 
 
 @pytest.mark.slow_cases
-def test_nothing_needs_cython_at_run_time(core: SimpleNamespace) -> None:
+def test_each_core_loads_without_cython_installed(core: SimpleNamespace) -> None:
     result = run(NO_CYTHON + SAY, RAFTPLUG_CORE=core.name)
     assert result.stdout.startswith(core.name), result.stderr
 
 
 @pytest.mark.slow
-def test_a_compiled_process_never_loads_the_python_core(both_cores: tuple[Any, Any]) -> None:
+def test_importing_every_module_with_the_compiled_core_never_loads_the_python_core(both_cores: tuple[Any, Any]) -> None:
     everything = """
 import importlib, pkgutil, raftplug
 interpreted = ['raftplug.core.' + name for name in
@@ -405,38 +423,38 @@ for module in pkgutil.walk_packages(raftplug.__path__, 'raftplug.'):
     assert result.stdout == "cython,False\n", result.stderr
 
 
-def test_without_the_extension_python_is_used_with_one_warning() -> None:
+def test_missing_extension_falls_back_to_python_with_one_warning() -> None:
     result = run(NO_EXTENSION + SAY + "print(core.why)")
     assert result.stdout.startswith("python,True\nthe compiled core is not installed")
     assert result.stderr.count("RuntimeWarning") == 1
 
 
-def test_insisting_on_a_missing_extension_is_an_error() -> None:
+def test_requesting_the_compiled_core_raises_if_the_extension_is_missing() -> None:
     result = run(NO_EXTENSION + SAY, RAFTPLUG_CORE="cython")
     assert result.returncode == 1
     assert "InvalidArgument: core 'cython' cannot be used: the compiled core is not installed" in result.stderr
 
 
-def test_a_core_that_does_not_exist_is_refused() -> None:
+def test_unknown_core_name_raises_invalid_argument() -> None:
     result = run(SAY, RAFTPLUG_CORE="rust")
     assert "InvalidArgument: invalid RAFTPLUG_CORE=rust: use auto, cython or python" in result.stderr
     with pytest.raises(InvalidArgument, match="'rust'"):
         cores.load("rust")
 
 
-def test_asking_for_python_gives_python_without_a_warning() -> None:
+def test_raftplug_core_variable_selects_python_without_a_warning() -> None:
     result = run(SAY + "print(core.why)", RAFTPLUG_CORE="python")
     assert result.stdout == "python,True\nRAFTPLUG_CORE=python asks for it\n"
     assert "Warning" not in result.stderr
 
 
-def test_the_module_has_the_classes_of_the_chosen_core() -> None:
+def test_core_module_exports_the_classes_of_the_selected_core() -> None:
     chosen = cores.load(cores.name)
     for name in CLASSES:
         assert getattr(cores, name) is getattr(chosen, name)
 
 
-def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
+def test_extension_is_not_used_if_its_source_hash_is_stale(
     both_cores: tuple[Any, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = Path(raftplug.__file__).parent
@@ -467,7 +485,7 @@ def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_optimised_bytecode_changes_no_refusal(core: SimpleNamespace) -> None:
+def test_invariant_checks_still_raise_with_optimized_bytecode(core: SimpleNamespace) -> None:
     code = """
 from raftplug import core, errors
 log = core.Log()
@@ -488,7 +506,7 @@ def test_a_constant_has_the_value_of_its_enum_member(kinds: type[IntEnum]) -> No
     assert {each.name: getattr(constants, each.name) for each in kinds} == {each.name: int(each) for each in kinds}
 
 
-def test_the_rules_call_each_log_method_by_one_name() -> None:
-    """The methods with an underscore take C integers; the others check objects, which the rules need not do."""
+def test_raft_calls_the_unchecked_variant_of_each_log_method_that_has_one() -> None:
+    """Methods with an underscore take C integers.  The others validate their arguments, which `Raft` does not need."""
     called = set(re.findall(r"\blog\.(\w+)\(", Path(raft.__file__).read_text()))
     assert not [name for name in called if callable(getattr(Log, f"_{name}", None))]

@@ -1,4 +1,4 @@
-"""What a future promises, and that it promises it to threads and to asyncio alike."""
+"""Tests for each core's `Future`, used from threads and from asyncio."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def of_each_core(core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def waiting(future: Any) -> list[Any]:
-    """Each list that it holds: that of those who wait, if there ever was one."""
+    """Return the lists that `future` refers to: only its waiter list, if that was ever allocated."""
     return [each for each in gc.get_referents(future) if type(each) is list]
 
 
-def test_a_result_is_returned_as_often_as_it_is_asked_for() -> None:
+def test_result_can_be_retrieved_repeatedly_and_cancel_has_no_effect() -> None:
     future = Future()
     assert not future.done() and future.running() and not future.cancel() and not future.cancelled()
     future.set_result([1])
@@ -33,13 +33,13 @@ def test_a_result_is_returned_as_often_as_it_is_asked_for() -> None:
     assert future.result() == [1] and future.result(0) == [1] and future.exception() is None
 
 
-def test_none_is_a_result() -> None:
+def test_set_result_none_completes_the_future() -> None:
     future = Future()
     future.set_result(None)
     assert future.done() and future.result(0) is None
 
 
-def test_an_error_is_raised_as_often_as_it_is_asked_for() -> None:
+def test_result_raises_the_stored_exception_on_every_call() -> None:
     future = Future()
     error = OutcomeUnknown("lost")
     future.set_exception(error)
@@ -49,7 +49,7 @@ def test_an_error_is_raised_as_often_as_it_is_asked_for() -> None:
     assert future.exception(0) is error
 
 
-def test_waiting_in_vain_raises_the_builtin_timeout_and_leaves_nothing_behind() -> None:
+def test_timed_out_wait_raises_builtin_timeout_error_and_leaves_no_waiter() -> None:
     future = Future()
     for timeout in (0, 0.001, -1):
         with pytest.raises(TimeoutError):
@@ -61,13 +61,13 @@ def test_waiting_in_vain_raises_the_builtin_timeout_and_leaves_nothing_behind() 
     assert future.result() == 7
 
 
-def test_nothing_is_made_for_a_future_that_nobody_waits_for() -> None:
+def test_future_without_waiters_allocates_no_waiter_list_or_dict() -> None:
     future = Future()
     future.set_result(1)
     assert not waiting(future) and not hasattr(future, "__dict__")
 
 
-def test_a_second_outcome_is_refused_and_changes_nothing() -> None:
+def test_completing_a_future_twice_raises_and_keeps_the_first_result() -> None:
     future = Future()
     future.set_result(1)
     with pytest.raises(InvariantViolated):
@@ -77,7 +77,7 @@ def test_a_second_outcome_is_refused_and_changes_nothing() -> None:
     assert future.result() == 1
 
 
-def test_callbacks_run_in_order_once_each_also_when_added_late() -> None:
+def test_done_callbacks_run_once_in_order_even_if_added_after_completion() -> None:
     future, seen = Future(), []
     for number in range(5):
         future.add_done_callback(lambda f, number=number: seen.append((number, f.result())))
@@ -87,7 +87,7 @@ def test_callbacks_run_in_order_once_each_also_when_added_late() -> None:
     assert seen == [*((number, "x") for number in range(5)), ("late", "x")]
 
 
-def test_a_raising_callback_is_logged_and_stops_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_exception_in_a_done_callback_is_logged_and_later_callbacks_still_run(caplog: pytest.LogCaptureFixture) -> None:
     future, seen = Future(), []
     future.add_done_callback(lambda f: 1 // 0)
     future.add_done_callback(seen.append)
@@ -97,14 +97,14 @@ def test_a_raising_callback_is_logged_and_stops_nobody(caplog: pytest.LogCapture
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ZeroDivisionError] * 2
 
 
-def test_a_callback_may_add_a_callback_and_ask_for_the_result() -> None:
+def test_done_callback_can_add_another_callback_that_reads_the_result() -> None:
     future, seen = Future(), []
     future.add_done_callback(lambda f: f.add_done_callback(lambda g: seen.append(g.result(0))))
     future.set_result(3)
     assert seen == [3]
 
 
-def test_many_threads_wait_for_one_future() -> None:
+def test_set_result_wakes_all_waiting_threads() -> None:
     future, seen = Future(), []
     threads = [threading.Thread(target=lambda: seen.append(future.result())) for _ in range(20)]
     for thread in threads:
@@ -115,7 +115,7 @@ def test_many_threads_wait_for_one_future() -> None:
     assert seen == [9] * 20
 
 
-def test_whoever_comes_first_waiter_or_setter_each_callback_runs_exactly_once() -> None:
+def test_each_callback_runs_exactly_once_when_registration_races_with_set_result() -> None:
     rounds = 3_000
     futures = [Future() for _ in range(rounds)]
     runs = [[0] * 3 for _ in range(rounds)]
@@ -156,7 +156,7 @@ def test_whoever_comes_first_waiter_or_setter_each_callback_runs_exactly_once() 
     assert not any(each for future in futures for each in waiting(future))
 
 
-def test_many_tasks_await_one_future_that_another_thread_sets() -> None:
+def test_set_result_from_another_thread_wakes_all_awaiting_tasks() -> None:
     async def main() -> list[int]:
         future = Future()
 
@@ -175,7 +175,7 @@ def test_many_tasks_await_one_future_that_another_thread_sets() -> None:
     assert asyncio.run(main()) == [5] * 11
 
 
-def test_an_awaited_error_is_raised_in_the_task() -> None:
+def test_await_raises_the_stored_exception() -> None:
     async def main() -> None:
         future = Future()
         asyncio.get_running_loop().call_soon(future.set_exception, OutcomeUnknown("gone"))
@@ -185,7 +185,7 @@ def test_an_awaited_error_is_raised_in_the_task() -> None:
     asyncio.run(main())
 
 
-def test_a_cancelled_or_timed_out_task_leaves_the_future_and_its_list_alone() -> None:
+def test_asyncio_timeout_removes_its_waiter_and_leaves_the_future_usable() -> None:
     async def main() -> int:
         future = Future()
         with pytest.raises(TimeoutError):
@@ -197,7 +197,7 @@ def test_a_cancelled_or_timed_out_task_leaves_the_future_and_its_list_alone() ->
     assert asyncio.run(main()) == 1
 
 
-def test_a_loop_that_was_closed_does_not_trouble_the_setter(caplog: pytest.LogCaptureFixture) -> None:
+def test_set_result_logs_no_error_if_the_awaiting_event_loop_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     future = Future()
     loop = asyncio.new_event_loop()
 
@@ -213,7 +213,7 @@ def test_a_loop_that_was_closed_does_not_trouble_the_setter(caplog: pytest.LogCa
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # It is abandoned on purpose.
 
 
-def test_an_error_makes_no_reference_cycle() -> None:
+def test_raising_the_stored_exception_creates_no_reference_cycle() -> None:
     gc.disable()
     try:
         future = Future()

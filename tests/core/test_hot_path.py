@@ -1,4 +1,4 @@
-"""What is done once for each transition is done alike on both cores."""
+"""Tests for the code that runs once per transition, on each core: `Calls`, `execute`, `answer` and `now_us`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def calls_of(core: Any, said: list[str] | None = None) -> Any:
     return core.Calls(lambda: 5, lambda: words.append("woken"), lambda: words.append("late"))
 
 
-def test_proposals_to_one_driver_are_taken_together_and_all_calls_in_their_order(core: Any) -> None:
+def test_calls_take_keeps_the_queue_order_and_batches_only_proposals_for_one_driver(core: Any) -> None:
     calls, taken = calls_of(core), []
     given = [("a", 1), ("a", 2), ("b", 3), (None, 4), ("a", 5), (None, 6), (None, 7)]
     for call in given:
@@ -31,7 +31,7 @@ def test_proposals_to_one_driver_are_taken_together_and_all_calls_in_their_order
     assert taken == given
 
 
-def test_no_more_calls_are_taken_than_asked_for_and_what_is_put_back_comes_next(core: Any) -> None:
+def test_calls_take_respects_its_limit_and_put_back_restores_the_order(core: Any) -> None:
     calls, together = calls_of(core), deque[Any]()
     for number in range(5):
         calls.add(("a", number))
@@ -41,7 +41,7 @@ def test_no_more_calls_are_taken_than_asked_for_and_what_is_put_back_comes_next(
     assert calls.take(9, again) is None and [number for _, number in again] == list(range(5))
 
 
-def test_a_loop_is_woken_if_it_sleeps_and_is_told_of_what_comes_when_it_has_ended(core: Any) -> None:
+def test_adding_a_call_wakes_only_a_sleeping_loop_and_reports_calls_after_close(core: Any) -> None:
     said: list[str] = []
     calls = calls_of(core, said)
     calls.add((None, 1))
@@ -54,7 +54,7 @@ def test_a_loop_is_woken_if_it_sleeps_and_is_told_of_what_comes_when_it_has_ende
     assert said == ["woken", "late"] and len(calls) == 3
 
 
-def test_a_proposal_ends_when_its_caller_said(core: Any) -> None:
+def test_calls_propose_converts_the_timeout_to_a_deadline_and_rejects_invalid_timeouts(core: Any) -> None:
     calls, together = calls_of(core), deque[Any]()
     future = calls.propose("a", b"x", 1.5)
     calls.take(1, together)
@@ -69,7 +69,7 @@ def test_a_proposal_ends_when_its_caller_said(core: Any) -> None:
     assert [call[3] for call in together][1:] == [NEVER, NEVER]
 
 
-def test_many_threads_add_and_each_call_is_taken_once(core: Any) -> None:
+def test_each_call_is_taken_exactly_once_with_concurrent_producers_and_consumers(core: Any) -> None:
     calls, taken, ended = calls_of(core), deque[Any](), threading.Event()
 
     def take() -> None:
@@ -90,7 +90,7 @@ def test_many_threads_add_and_each_call_is_taken_once(core: Any) -> None:
     assert sorted(number for _, number in taken) == sorted(3 * list(range(3_000)))
 
 
-def test_a_machine_is_given_transitions_only_and_what_it_raises_is_an_outcome(core: Any) -> None:
+def test_execute_applies_only_transition_entries_and_records_exceptions_as_outcomes(core: Any) -> None:
     entries = [(TRANSITION, 1, b"1"), (SESSION_OPEN, 1, b"s"), (TRANSITION, 1, b"x"), (TRANSITION, 1, b"2")]
     entries.append((TRANSITION, 1, b"0"))
     outcomes: list[Any] = []
@@ -102,7 +102,7 @@ def test_a_machine_is_given_transitions_only_and_what_it_raises_is_an_outcome(co
     assert unwanted == [(OK, None), outcomes[1], outcomes[2], (OK, None), (OK, None)]
 
 
-def test_who_waits_gets_the_result_of_its_own_term_and_all_else_is_left_to_the_driver(core: Any) -> None:
+def test_answer_resolves_successful_proposals_of_the_same_term_and_delegates_other_entries(core: Any) -> None:
     mine, other, failed = core.Future(), core.Future(), core.Future()
     entries = [(TRANSITION, 2, b""), (TRANSITION, 2, b""), (TRANSITION, 2, b""), (CONFIGURATION, 2, b"")]
     outcomes = [(OK, "a"), (OK, "b"), (FAILED, "c"), (OK, None)]
@@ -121,6 +121,6 @@ def test_who_waits_gets_the_result_of_its_own_term_and_all_else_is_left_to_the_d
     assert [what[0] for what in left] == [7, 8, 9, 10]
 
 
-def test_the_clock_is_the_monotonic_one(core: Any) -> None:
+def test_now_us_is_the_monotonic_clock_in_microseconds(core: Any) -> None:
     before = time.monotonic_ns() // 1000
     assert before <= core.now_us() <= time.monotonic_ns() // 1000

@@ -1,4 +1,4 @@
-"""The log, the progress and the message, on each core: what is appended is there, what is damaged is refused."""
+"""Tests for each core's `Log`, `Progress` and `Message`.  A *block* is a sequence of encoded log entries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from raftplug._base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage
 
-# The fixture is the same for every example: a core holds no state.
+# Sharing the fixture between examples is safe, since a core has no state.
 SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 
 payloads = st.binary(max_size=40)
@@ -24,7 +24,7 @@ term_steps = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 255), payloads
 
 
 def encode(index: int, term: int, kind: int, payload: bytes, check: int) -> bytes:
-    """An entry in the documented format, written a second time and independently."""
+    """Encode an entry in the documented format, independently of the implementation."""
     head = struct.pack("<QQBI", index, term, kind, len(payload))
     return head + struct.pack("<I", zlib.crc32(head + payload, check)) + payload
 
@@ -46,7 +46,7 @@ def block_of(log: Any, lo: int | None = None, hi: int | None = None) -> bytes:
 # ------------------------------------------------------------------ entries
 
 
-def test_an_entry_has_the_documented_bytes(core: SimpleNamespace) -> None:
+def test_log_entry_is_encoded_in_the_documented_format(core: SimpleNamespace) -> None:
     log = core.Log(7, 3, 0x12345678)
     assert log.append(5, 1, b"payload") == 8
     assert log.append(5, 255, b"") == 9
@@ -59,7 +59,7 @@ def test_an_entry_has_the_documented_bytes(core: SimpleNamespace) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("length", [*range(40), 255, 256, 266, 267, 330, 4095, 65537])
-def test_the_check_is_zlibs_crc32_at_every_length(core: SimpleNamespace, length: int) -> None:
+def test_entry_checksum_equals_zlib_crc32_at_every_payload_length(core: SimpleNamespace, length: int) -> None:
     payload = bytes(i * 37 % 251 for i in range(length))
     log = core.Log(0, 0, 0xDEADBEEF)
     log.append(1, 2, payload)
@@ -69,7 +69,9 @@ def test_the_check_is_zlibs_crc32_at_every_length(core: SimpleNamespace, length:
 @pytest.mark.slow
 @given(steps=term_steps, base=st.integers(0, LIMIT - 100))
 @SHARED
-def test_what_was_appended_can_be_read(core: SimpleNamespace, steps: Any, base: int) -> None:
+def test_appended_entries_are_read_back_with_their_kind_term_payload_and_size(
+    core: SimpleNamespace, steps: Any, base: int
+) -> None:
     log = core.Log(base, 4, 9)
     model = fill(log, steps)
     assert len(log) == len(model) == log.last_index - log.base_index
@@ -83,7 +85,7 @@ def test_what_was_appended_can_be_read(core: SimpleNamespace, steps: Any, base: 
     assert log.bytes_between(base + 1, log.last_index + 1) == total == len(block_of(log))
 
 
-def test_outside_the_log_there_is_nothing(core: SimpleNamespace) -> None:
+def test_index_outside_the_log_raises_index_error_or_has_term_minus_one(core: SimpleNamespace) -> None:
     log = core.Log(5, 2, 77)
     log.append(3, 1, b"x")
     assert (log.term_at(5), log.checksum_at(5)) == (2, 77)
@@ -105,7 +107,7 @@ def test_outside_the_log_there_is_nothing(core: SimpleNamespace) -> None:
 @pytest.mark.slow
 @given(steps=term_steps.filter(bool), budget=st.integers(0, 300), data=st.data())
 @SHARED
-def test_a_run_fits_its_budget_and_has_at_least_one_entry(
+def test_fit_returns_the_longest_range_within_the_byte_budget_but_at_least_one_entry(
     core: SimpleNamespace, steps: Any, budget: int, data: st.DataObject
 ) -> None:
     log = core.Log()
@@ -125,7 +127,7 @@ def test_a_run_fits_its_budget_and_has_at_least_one_entry(
 @pytest.mark.slow
 @given(steps=term_steps.filter(bool), data=st.data())
 @SHARED
-def test_a_follower_that_takes_a_leaders_blocks_has_the_leaders_bytes(
+def test_extending_with_overlapping_blocks_reproduces_the_leaders_log_byte_for_byte(
     core: SimpleNamespace, steps: Any, data: st.DataObject
 ) -> None:
     leader, follower = core.Log(), core.Log()
@@ -145,7 +147,7 @@ def test_a_follower_that_takes_a_leaders_blocks_has_the_leaders_bytes(
     assert block_of(follower) == block_of(leader)
 
 
-def test_a_conflict_is_found_at_the_first_entry_of_another_term(core: SimpleNamespace) -> None:
+def test_check_block_reports_a_conflict_at_the_first_entry_with_a_different_term(core: SimpleNamespace) -> None:
     ours, theirs = core.Log(), core.Log()
     for log in (ours, theirs):
         log.append(1, 1, b"same")
@@ -159,7 +161,7 @@ def test_a_conflict_is_found_at_the_first_entry_of_another_term(core: SimpleName
     assert block_of(ours) == block
 
 
-def test_two_entries_of_one_term_and_index_are_refused(core: SimpleNamespace) -> None:
+def test_check_block_rejects_a_different_entry_with_the_same_index_and_term(core: SimpleNamespace) -> None:
     ours, theirs = core.Log(), core.Log()
     ours.append(1, 1, b"one")
     theirs.append(1, 1, b"two")
@@ -190,7 +192,9 @@ def state(log: Any) -> tuple[Any, ...]:
         (lambda b: b[:28] + b[:28], "entry 4: the block says index 3"),
     ],
 )
-def test_a_damaged_block_is_refused_and_changes_nothing(core: SimpleNamespace, damage: Any, words: str) -> None:
+def test_check_block_rejects_a_corrupt_block_and_leaves_the_log_unchanged(
+    core: SimpleNamespace, damage: Any, words: str
+) -> None:
     leader, follower = core.Log(), core.Log()
     for log in (leader, follower):
         log.append(1, 1, b"one")
@@ -207,7 +211,9 @@ def test_a_damaged_block_is_refused_and_changes_nothing(core: SimpleNamespace, d
 @pytest.mark.slow
 @given(garbage=st.binary(max_size=200), flips=st.lists(st.tuples(st.integers(0, 149), st.integers(1, 255))))
 @SHARED
-def test_garbage_raises_malformed_block_and_nothing_else(core: SimpleNamespace, garbage: bytes, flips: Any) -> None:
+def test_random_bytes_as_a_block_raise_only_expected_errors_and_keep_existing_entries(
+    core: SimpleNamespace, garbage: bytes, flips: Any
+) -> None:
     log = core.Log()
     for _ in range(5):
         log.append(1, 1, b"entry")
@@ -226,11 +232,11 @@ def test_garbage_raises_malformed_block_and_nothing_else(core: SimpleNamespace, 
             except (MalformedBlock, InvariantViolated):
                 assert state(log) == before
             else:
-                log.truncate(6)  # what it took was well formed and came after
+                log.truncate(6)  # The accepted block was well formed, and only added entries.
                 assert state(log) == before
 
 
-def test_extend_refuses_what_does_not_follow(core: SimpleNamespace) -> None:
+def test_extend_rejects_a_block_that_does_not_continue_the_log(core: SimpleNamespace) -> None:
     log, leader = core.Log(), core.Log()
     for _ in range(3):
         leader.append(1, 1, b"x")
@@ -254,7 +260,9 @@ def test_extend_refuses_what_does_not_follow(core: SimpleNamespace) -> None:
 @pytest.mark.slow
 @given(steps=term_steps.filter(bool), data=st.data())
 @SHARED
-def test_a_log_restored_from_its_blocks_is_the_same_log(core: SimpleNamespace, steps: Any, data: st.DataObject) -> None:
+def test_restore_rebuilds_the_same_log_from_its_blocks_and_skips_duplicates(
+    core: SimpleNamespace, steps: Any, data: st.DataObject
+) -> None:
     log = core.Log()
     fill(log, steps)
     cuts = sorted({0, log.last_index, *data.draw(st.lists(st.integers(0, log.last_index), max_size=4))})
@@ -263,12 +271,12 @@ def test_a_log_restored_from_its_blocks_is_the_same_log(core: SimpleNamespace, s
     restored = core.Log(base, log.term_at(base), log.checksum_at(base))
     for block in blocks:
         restored.restore(block)
-        restored.restore(block)  # again: skipped
+        restored.restore(block)  # A duplicate is skipped.
     log.compact(base)
     assert state(restored) == state(log)
 
 
-def test_restore_refuses_a_gap_a_foreign_base_and_a_contradiction(core: SimpleNamespace) -> None:
+def test_restore_rejects_a_gap_a_snapshot_mismatch_and_a_conflicting_entry(core: SimpleNamespace) -> None:
     log = core.Log()
     for i in range(5):
         log.append(1, 1, b"%d" % i)
@@ -307,7 +315,7 @@ def test_restore_refuses_a_gap_a_foreign_base_and_a_contradiction(core: SimpleNa
     )
 )
 @SHARED
-def test_any_mix_of_operations_leaves_what_a_plain_list_would_hold(core: SimpleNamespace, steps: Any) -> None:
+def test_log_matches_a_list_model_under_random_append_compact_and_truncate(core: SimpleNamespace, steps: Any) -> None:
     log, base, model = core.Log(), 0, []
     for name, number, payload in steps:
         last = base + len(model)
@@ -336,7 +344,7 @@ def test_any_mix_of_operations_leaves_what_a_plain_list_would_hold(core: SimpleN
             assert twin.check_block(block_of(log), base, LIMIT - 1) == (base + 1, log.last_index)
 
 
-def test_a_long_log_survives_growth_and_compaction(core: SimpleNamespace) -> None:
+def test_payloads_stay_intact_through_many_appends_and_compactions(core: SimpleNamespace) -> None:
     log = core.Log()
     for i in range(1, 20_001):
         log.append(1, 1, i.to_bytes(8, "little") * (i % 7))
@@ -347,7 +355,7 @@ def test_a_long_log_survives_growth_and_compaction(core: SimpleNamespace) -> Non
         assert log.payload_at(i) == i.to_bytes(8, "little") * (i % 7)
 
 
-def test_reset_makes_an_empty_log_of_that_base(core: SimpleNamespace) -> None:
+def test_reset_empties_the_log_and_sets_its_base_index_term_and_checksum(core: SimpleNamespace) -> None:
     log = core.Log()
     log.append(1, 1, b"x")
     log.reset(10, 4, 99)
@@ -356,7 +364,7 @@ def test_reset_makes_an_empty_log_of_that_base(core: SimpleNamespace) -> None:
     assert log.slice(11, 12) == encode(11, 4, 1, b"y", 99)
 
 
-def test_the_last_possible_index_is_reached_and_not_passed(core: SimpleNamespace) -> None:
+def test_log_accepts_the_maximum_index_and_rejects_entries_beyond_it(core: SimpleNamespace) -> None:
     log = core.Log(LIMIT - 3, LIMIT - 1, 0)
     before = state(log)
     assert log.append(LIMIT - 1, 1, b"x") == LIMIT - 2
@@ -405,7 +413,7 @@ def test_the_last_possible_index_is_reached_and_not_passed(core: SimpleNamespace
         lambda c: c.Message(APPEND, 1, hint=LIMIT),
     ],
 )
-def test_our_own_misuse_is_an_invariant_violated(core: SimpleNamespace, misuse: Any) -> None:
+def test_out_of_range_arguments_raise_invariant_violated(core: SimpleNamespace, misuse: Any) -> None:
     with pytest.raises(InvariantViolated):
         misuse(core)
 
@@ -413,7 +421,7 @@ def test_our_own_misuse_is_an_invariant_violated(core: SimpleNamespace, misuse: 
 # ----------------------------------------------------- progress and messages
 
 
-def test_a_new_progress_probes_and_counts_as_heard(core: SimpleNamespace) -> None:
+def test_new_progress_starts_in_probe_state_with_the_given_contact_time(core: SimpleNamespace) -> None:
     progress = core.Progress(2, 7, 1_000)
     assert (progress.match, progress.next, progress.state, progress.contact) == (0, 7, PROBE, 1_000)
     assert (progress.commit, progress.asked, progress.round, progress.paused, progress.peer) == (0, 0, 0, False, 2)
@@ -422,8 +430,10 @@ def test_a_new_progress_probes_and_counts_as_heard(core: SimpleNamespace) -> Non
 @pytest.mark.slow_cases
 @given(st.lists(st.one_of(st.integers(1, 5), st.tuples(st.integers(0, 30)), st.none()), max_size=60))
 @SHARED
-def test_what_is_in_flight_was_sent_last_and_is_not_acknowledged(core: SimpleNamespace, deeds: Any) -> None:
-    """A number is an append of so many entries, a tuple an acknowledgement; None: all that is in flight was lost."""
+def test_progress_in_flight_counts_appends_that_are_neither_acknowledged_nor_lost(
+    core: SimpleNamespace, deeds: Any
+) -> None:
+    """An int sends that many entries, a tuple acknowledges an index, and None loses everything in flight."""
     progress = core.Progress(2, 1, 0)
     ends: list[int] = []
     for deed in deeds:
@@ -450,7 +460,7 @@ numbers = st.integers(0, LIMIT - 1)
     data=st.binary(max_size=50),
 )
 @SHARED
-def test_a_message_decodes_to_what_was_encoded(
+def test_message_round_trips_through_the_documented_encoding(
     core: SimpleNamespace, kind: int, fields: tuple[int, ...], flag: bool, data: bytes
 ) -> None:
     message = core.Message(kind, *fields, flag, data)
@@ -466,7 +476,9 @@ def test_a_message_decodes_to_what_was_encoded(
 @pytest.mark.slow_cases
 @given(garbage=st.binary(max_size=80), head=st.integers(1, LAST_MESSAGE_KIND), flag=st.integers(0, 2))
 @SHARED
-def test_garbage_is_a_message_or_malformed(core: SimpleNamespace, garbage: bytes, head: int, flag: int) -> None:
+def test_message_decode_of_random_bytes_round_trips_or_raises_malformed_message(
+    core: SimpleNamespace, garbage: bytes, head: int, flag: int
+) -> None:
     for data in (garbage, bytes([head, flag]) + garbage):
         try:
             message = core.Message.decode(data)
@@ -477,7 +489,7 @@ def test_garbage_is_a_message_or_malformed(core: SimpleNamespace, garbage: bytes
 
 
 @pytest.mark.parametrize("field", range(6))
-def test_a_decoded_number_of_64_bits_is_refused_by_name(core: SimpleNamespace, field: int) -> None:
+def test_message_decode_rejects_an_out_of_range_field_and_names_it(core: SimpleNamespace, field: int) -> None:
     name = ("term", "index", "log_term", "commit", "context", "hint")[field]
     values = [0] * 6
     values[field] = LIMIT
@@ -487,7 +499,7 @@ def test_a_decoded_number_of_64_bits_is_refused_by_name(core: SimpleNamespace, f
     assert getattr(core.Message.decode(struct.pack("<BBQQQQQQ", APPEND, 0, *values)), name) == LIMIT - 1
 
 
-def test_an_attribute_set_out_of_range_is_not_encoded(core: SimpleNamespace) -> None:
+def test_message_encode_rejects_an_attribute_that_was_set_out_of_range(core: SimpleNamespace) -> None:
     message = core.Message(APPEND, 1)
     message.term = -1
     with pytest.raises(InvariantViolated, match="term"):

@@ -1,4 +1,4 @@
-"""The table of sessions as a whole has one bound, the same on every replica, and tells who was pushed out."""
+"""Tests for the session table's limits: every replica enforces the same ones, and the table explains evictions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.world import GROUP, IDS, World
 
 
 class Sized:
-    """Returns as many bytes as it is told, or a few times as many."""
+    """Returns a result of 0 to 6 times `transition` bytes, depending on the running total."""
 
     def apply_transition(self, transition: Any) -> Any:
         total: int = super().apply_transition(transition)  # type: ignore[misc]
@@ -36,13 +36,13 @@ class TextsInBatches(Sized, Batcher):
 
 @pytest.mark.parametrize("name", [None, "", "a name", "é" * 128])
 @pytest.mark.parametrize("bounds", [None, (1, 1), (10_000, 256 << 20), (1 << 40, 1 << 40)])
-def test_bounds_travel_in_the_opening_of_a_session(name: str | None, bounds: Any) -> None:
+def test_session_open_entry_round_trips_its_name_and_table_limits(name: str | None, bounds: Any) -> None:
     payload = encode_open(5, name, bounds)
     assert decode_open(payload) == (5, name or "") and decode_bounds(payload) == bounds
 
 
 @pytest.mark.parametrize("bounds", [(0, 1), (1, 0), ((1 << 40) + 1, 1), (1, 1 << 63)])
-def test_bounds_that_no_table_can_have_are_refused(bounds: Any) -> None:
+def test_out_of_range_session_table_limits_are_rejected(bounds: Any) -> None:
     for decode in (decode_open, decode_bounds):
         with pytest.raises(MalformedMessage):
             decode(encode_open(5, "name", bounds))
@@ -53,7 +53,7 @@ def test_bounds_that_no_table_can_have_are_refused(bounds: Any) -> None:
 
 
 def history(seed: int) -> list[Entry]:
-    """Clients that retry, acknowledge, fall silent and come back, while the bounds change."""
+    """Return random entries of clients that retry, acknowledge, go idle and return, while the limits change."""
     chance = random.Random(seed)
     entries: list[Entry] = [(SESSION_OPEN, 1, encode_open(0)), (SESSION_OPEN, 1, encode_open(0, "named"))]
     below: dict[int, int] = {}
@@ -78,7 +78,7 @@ def history(seed: int) -> list[Entry]:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(60))
-def test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts(seed: int) -> None:
+def test_session_table_is_independent_of_batch_boundaries_and_snapshot_restores(seed: int) -> None:
     entries = history(seed)
     alone = apply_all(Texts(), entries)
     for cut in (None, random.Random(seed), random.Random(seed + 1_000)):
@@ -94,8 +94,10 @@ def test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restar
     assert again.sessions.snapshot() == alone[1] or applying.applied < half
 
 
-def test_what_a_later_request_frees_makes_no_room_for_an_earlier_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a batch the later one is admitted before the earlier one has its result; alone it is not."""
+def test_space_freed_by_a_later_request_in_a_batch_is_not_used_for_an_earlier_result(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only in a batch is the later request admitted before the earlier request has its result."""
     monkeypatch.setattr(sys.modules[Sessions.__module__], "MAX_RESULT_BYTES", 1)
     entries = [(SESSION_OPEN, 1, encode_open(0)), once(1, 1, 1), once(1, 2, 1, 1), once(1, 3, 1, 2), once(1, 2, 1, 2)]
     alone, together = apply_all(Adder(), entries), apply_all(Batcher(), entries)
@@ -112,7 +114,7 @@ def _filled(bounds: tuple[int, int], size: int) -> Sessions:
     return table
 
 
-def test_the_results_of_all_sessions_together_have_a_bound() -> None:
+def test_byte_limit_bounds_each_sessions_results_and_rejects_requests_when_reached() -> None:
     table = _filled((10, 400), 90)
     assert table.admit(1, 2, 0, 3) is None
     table.record(1, 2, OK, bytes(20))
@@ -121,9 +123,9 @@ def test_the_results_of_all_sessions_together_have_a_bound() -> None:
     assert table.admit(1, 3, 2, 3) is None, "and one that is finished makes room"
 
 
-def test_an_opening_drops_what_was_used_least_recently_until_three_quarters_are_enough() -> None:
+def test_open_evicts_least_recently_used_sessions_down_to_three_quarters_of_the_byte_limit() -> None:
     table = _filled((10, 400), 90)
-    assert table.admit(1, 1, 0, 4) == (OK, bytes(90))  # 2 is the oldest now.
+    assert table.admit(1, 1, 0, 4) == (OK, bytes(90))  # Session 2 is now the least recently used.
     table.open(4, 5)
     assert [session in table for session in (1, 2, 3, 4)] == [True, True, True, True], "270 of 400 bytes"
     assert table.admit(4, 1, 0, 6) is None
@@ -134,7 +136,7 @@ def test_an_opening_drops_what_was_used_least_recently_until_three_quarters_are_
     assert table.why_gone(2) == "the results of all sessions had more than 400 bytes, and others were used since"
 
 
-def test_who_was_pushed_out_and_who_was_idle_are_told_apart() -> None:
+def test_why_gone_distinguishes_evicted_from_idle_sessions_until_a_restore() -> None:
     table = Sessions()
     table.open(1, 0, "", (1, 1_000))
     table.open(2, 0)
@@ -146,8 +148,8 @@ def test_who_was_pushed_out_and_who_was_idle_are_told_apart() -> None:
     assert restored.snapshot() == table.snapshot()
 
 
-def test_replicas_whose_settings_differ_do_not_diverge_and_an_evicted_client_goes_on(core: Any) -> None:
-    """The leader's bounds count; whoever leads."""
+def test_evicted_client_continues_and_replicas_agree_despite_different_session_settings(core: Any) -> None:
+    """The leader's limits apply, whichever node leads."""
     world = World(core, settings=Settings(max_sessions=2))
     for number, id in enumerate(IDS):
         world.boot(id, settings=Settings(max_sessions=2, max_session_bytes=1_000 * (number + 1)))

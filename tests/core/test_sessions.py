@@ -1,4 +1,7 @@
-"""Each (session, sequence) is executed at most once, whatever comes twice, late or out of order."""
+"""Tests for `Sessions`: each (session, sequence) executes at most once, despite duplicates, delays and reordering.
+
+A session's *watermark* (`below`) is the sequence number below which its client never retries.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def of_each_core(core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(table: Sessions, session: int, sequence: int, below: int = 0, time_us: int = 0) -> tuple[int, bytes | None]:
-    """Apply one entry as a replica does; a result says how often its sequence was executed, so far and in all."""
+    """Apply one entry as a replica does.  The result is b"new" if it was executed now, or else the table's response."""
     answer = table.admit(session, sequence, below, time_us)
     if answer is not None:
         return answer
@@ -50,9 +53,7 @@ def run(table: Sessions, session: int, sequence: int, below: int = 0, time_us: i
 
 
 @given(NUMBER, NUMBER, NUMBER, NUMBER, st.binary())
-def test_a_transition_is_decoded_as_it_was_encoded(
-    time_us: int, session: int, sequence: int, below: int, data: bytes
-) -> None:
+def test_encode_transition_round_trips(time_us: int, session: int, sequence: int, below: int, data: bytes) -> None:
     sequence, below = max(sequence, below), min(sequence, below)
     payload = encode_transition(time_us, session, sequence, below, data)
     assert decode_transition(payload) == (time_us, session, sequence, below, data)
@@ -60,13 +61,13 @@ def test_a_transition_is_decoded_as_it_was_encoded(
 
 @pytest.mark.slow
 @given(NUMBER, st.text(max_size=50))
-def test_an_opening_is_decoded_as_it_was_encoded(time_us: int, name: str) -> None:
+def test_encode_open_round_trips_with_and_without_a_session_name(time_us: int, name: str) -> None:
     assert decode_open(encode_open(time_us, name)) == (time_us, name)
     assert decode_open(encode_open(time_us)) == (time_us, "")
 
 
 @given(st.binary(max_size=60))
-def test_bytes_from_outside_are_decoded_or_refused(data: bytes) -> None:
+def test_decoding_random_bytes_gives_numbers_in_range_or_raises_malformed_message(data: bytes) -> None:
     for decode in (decode_open, decode_transition):
         try:
             decoded = decode(data)
@@ -86,18 +87,18 @@ def test_bytes_from_outside_are_decoded_or_refused(data: bytes) -> None:
         b"",
     ],
 )
-def test_numbers_out_of_range_are_refused(payload: bytes) -> None:
+def test_decode_transition_rejects_out_of_range_numbers_and_an_empty_payload(payload: bytes) -> None:
     with pytest.raises(MalformedMessage):
         decode_transition(payload)
 
 
 @pytest.mark.parametrize("payload", [b"", struct.pack("<q", -1), bytes(8) + b"\xff", bytes(8) + b"x" * 257])
-def test_openings_that_cannot_be_are_refused(payload: bytes) -> None:
+def test_decode_open_rejects_an_invalid_time_or_session_name(payload: bytes) -> None:
     with pytest.raises(MalformedMessage):
         decode_open(payload)
 
 
-def test_what_cannot_be_encoded_is_refused() -> None:
+def test_encode_open_and_encode_transition_reject_invalid_arguments() -> None:
     for bad in (lambda: encode_open(-1), lambda: encode_open(0, "x" * 257), lambda: encode_open(0, "\ud800")):
         with pytest.raises(InvalidArgument):
             bad()
@@ -106,7 +107,7 @@ def test_what_cannot_be_encoded_is_refused() -> None:
             encode_transition(*numbers, b"")
 
 
-def test_sequences_out_of_order_are_each_executed_once_and_each_retry_gets_its_own_result() -> None:
+def test_out_of_order_sequences_execute_once_and_each_retry_gets_its_cached_result() -> None:
     table = Sessions()
     session = table.open(1, 0)
     order = list(range(500))
@@ -117,14 +118,14 @@ def test_sequences_out_of_order_are_each_executed_once_and_each_retry_gets_its_o
         assert run(table, session, sequence) == (OK, b"result %d" % sequence)
 
 
-def test_a_failure_is_a_result_too() -> None:
+def test_retry_of_a_failed_transition_gets_the_cached_failure() -> None:
     table = Sessions()
     assert table.admit(table.open(1, 0), 1, 0, 0) is None
     table.record(1, 1, FAILED, b"why")
     assert table.admit(1, 1, 0, 0) == (FAILED, b"why")
 
 
-def test_below_the_watermark_nothing_is_executed_and_nothing_is_kept() -> None:
+def test_sequences_below_the_watermark_are_not_executed_and_their_results_are_dropped() -> None:
     table = Sessions()
     table.open(1, 0)
     for sequence in (1, 2, 3, 5):
@@ -136,7 +137,7 @@ def test_below_the_watermark_nothing_is_executed_and_nothing_is_kept() -> None:
     assert [row[0] for row in table.snapshot()[1][0][4]] == [5, 9]
 
 
-def test_a_watermark_that_leaps_costs_the_table_and_not_the_leap() -> None:
+def test_watermark_can_jump_over_a_huge_range_of_sequences() -> None:
     table = Sessions()
     table.open(1, 0)
     run(table, 1, 1)
@@ -144,23 +145,23 @@ def test_a_watermark_that_leaps_costs_the_table_and_not_the_leap() -> None:
     assert run(table, 1, 1) == (ALREADY, None)
 
 
-def test_an_unknown_session_is_told_so() -> None:
+def test_admit_reports_an_unknown_session_as_expired() -> None:
     assert Sessions().admit(7, 1, 0, 0) == (SESSION_EXPIRED, None)
 
 
 @pytest.mark.parametrize(("name", "timeout_us"), [("", SESSION_TIMEOUT_US), ("load", NAMED_SESSION_TIMEOUT_US)])
-def test_an_idle_session_expires_by_logged_time_and_is_never_executed_again(name: str, timeout_us: int) -> None:
+def test_idle_session_expires_by_logged_time_and_its_id_stays_expired(name: str, timeout_us: int) -> None:
     table = Sessions()
     table.open(1, 0, name)
-    assert run(table, 1, 1, time_us=timeout_us) == (OK, b"new")  # Idle for exactly the limit: alive.
+    assert run(table, 1, 1, time_us=timeout_us) == (OK, b"new")  # Idle for exactly the timeout, so still alive.
     assert run(table, 1, 2, time_us=2 * timeout_us + 1) == (SESSION_EXPIRED, None)
     assert run(table, 1, 3, time_us=0) == (SESSION_EXPIRED, None)
     assert len(table) == 0
-    assert table.open(9, 0, name) == 9  # Its name is free again, its id is not.
+    assert table.open(9, 0, name) == 9  # The name can be reused, but the id cannot.
     assert run(table, 1, 1) == (SESSION_EXPIRED, None)
 
 
-def test_opening_a_session_drops_those_that_were_idle_too_long() -> None:
+def test_open_removes_sessions_that_exceeded_the_idle_timeout() -> None:
     table = Sessions()
     table.open(1, 0)
     table.open(2, SESSION_TIMEOUT_US)
@@ -171,7 +172,7 @@ def test_opening_a_session_drops_those_that_were_idle_too_long() -> None:
     assert 3 in table
 
 
-def test_logged_time_never_goes_back() -> None:
+def test_session_table_clock_ignores_an_earlier_logged_time() -> None:
     table = Sessions()
     table.open(1, 5_000)
     run(table, 1, 1, time_us=3)
@@ -179,7 +180,7 @@ def test_logged_time_never_goes_back() -> None:
     assert table.snapshot()[1][0][2] == 5_000
 
 
-def test_the_least_recently_used_session_makes_room_and_names_have_a_room_of_their_own() -> None:
+def test_max_sessions_evicts_the_least_recently_used_and_counts_named_sessions_separately() -> None:
     table = Sessions(max_sessions=2)
     table.open(1, 0, "job")
     table.open(2, 1)
@@ -189,7 +190,7 @@ def test_the_least_recently_used_session_makes_room_and_names_have_a_room_of_the
     assert [session in table for session in (1, 2, 3, 4)] == [True, True, False, True]
 
 
-def test_a_name_finds_its_session_again() -> None:
+def test_opening_an_existing_name_resumes_that_session_with_its_results() -> None:
     table = Sessions()
     session = table.open(1, 0, "nightly load")
     run(table, session, 1)
@@ -200,7 +201,7 @@ def test_a_name_finds_its_session_again() -> None:
     assert table.open(5, 1) == 5
 
 
-def test_a_replayed_opening_makes_no_old_command_run_again() -> None:
+def test_duplicate_open_entry_does_not_cause_earlier_sequences_to_execute_again() -> None:
     table = Sessions()
     table.open(1, 0)
     named = table.open(2, 0, "job")
@@ -212,7 +213,7 @@ def test_a_replayed_opening_makes_no_old_command_run_again() -> None:
     assert run(table, named, 1) == (OK, b"result 1")
 
 
-def test_a_session_that_keeps_too_much_is_refused_until_its_watermark_rises() -> None:
+def test_session_at_max_results_rejects_new_sequences_until_its_watermark_rises() -> None:
     table = Sessions(max_results=3)
     table.open(1, 0)
     for sequence in (1, 2, 3):
@@ -222,7 +223,7 @@ def test_a_session_that_keeps_too_much_is_refused_until_its_watermark_rises() ->
     assert run(table, 1, 4, below=2) == (OK, b"new")
 
 
-def test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again(
+def test_result_beyond_max_result_bytes_is_not_cached_and_its_retry_gets_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert MAX_RESULT_BYTES == 64 << 20
@@ -237,9 +238,9 @@ def test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_exec
     assert run(table, 1, 4) == (OK, b"result 4")
 
 
-def test_what_is_under_way_counts_as_if_it_had_its_result() -> None:
+def test_admit_decides_the_same_whether_results_are_recorded_immediately_or_later() -> None:
     def decisions(together: bool) -> tuple[list[object], object]:
-        """Entries decided one after the other, their results recorded at once, or all of them later."""
+        """Admit entries in order.  Record each result immediately, or all of them at the end if `together`."""
         table, found, waiting = Sessions(max_results=3), [], []
         table.open(1, 0)
         for sequence, below, time_us in [(1, 0, 0), (2, 0, 0), (3, 0, 0), (4, 0, 0), (5, 3, 0), (6, 6, 1), (7, 6, 1)]:
@@ -257,7 +258,7 @@ def test_what_is_under_way_counts_as_if_it_had_its_result() -> None:
     assert decisions(together=True) == decisions(together=False)
 
 
-def test_a_repetition_of_what_is_under_way_waits_for_its_result() -> None:
+def test_admit_reports_a_duplicate_as_under_way_until_its_result_is_recorded() -> None:
     table = Sessions()
     table.open(1, 0)
     assert table.admit(1, 1, 0, 0) is None
@@ -266,7 +267,7 @@ def test_a_repetition_of_what_is_under_way_waits_for_its_result() -> None:
     assert table.admit(1, 1, 0, 0) == (OK, b"result")
 
 
-def test_a_result_for_a_session_that_ended_meanwhile_is_dropped() -> None:
+def test_record_ignores_the_result_of_a_session_that_expired_after_admit() -> None:
     table = Sessions()
     table.open(1, 0)
     assert table.admit(1, 1, 0, 0) is None
@@ -275,7 +276,7 @@ def test_a_result_for_a_session_that_ended_meanwhile_is_dropped() -> None:
     assert len(table) == 0
 
 
-def test_only_what_was_admitted_is_recorded() -> None:
+def test_record_rejects_a_duplicate_an_unadmitted_sequence_and_an_invalid_code() -> None:
     table = Sessions()
     table.open(1, 0)
     run(table, 1, 1)
@@ -305,13 +306,13 @@ def test_only_what_was_admitted_is_recorded() -> None:
         [5, [[[], "", 5, 0, []]], []],
     ],
 )
-def test_a_snapshot_that_is_no_table_is_refused(data: object) -> None:
+def test_sessions_restore_rejects_a_malformed_snapshot(data: object) -> None:
     with pytest.raises(MalformedMessage):
         Sessions.restore(data)
 
 
 class TableAgainstModel(RuleBasedStateMachine):
-    """The model: what was ever executed, and by which rules a session lives."""
+    """Compares `Sessions` with a model of the executed sequences and of session expiry and eviction."""
 
     MAX_SESSIONS = 3
     MAX_RESULTS = 4
@@ -404,11 +405,11 @@ class TableAgainstModel(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_the_table_does_what_the_model_says() -> None:
+def test_session_table_matches_a_model_under_random_opens_transitions_and_restores() -> None:
     run_state_machine_as_test(TableAgainstModel, settings=settings(max_examples=150, stateful_step_count=40))
 
 
-def test_an_expired_session_is_a_typed_error_and_nothing_is_executed_twice(
+def test_retry_in_an_expired_session_raises_session_expired_and_does_not_execute_again(
     core: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules[Sessions.__module__], "NAMED_SESSION_TIMEOUT_US", 300_000)

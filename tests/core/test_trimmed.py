@@ -1,4 +1,4 @@
-"""A named session with gaps stays within its bounds, and its answers stay true."""
+"""Tests that trimming keeps a named session with skipped sequence numbers within its limits, and still correct."""
 
 import random
 
@@ -13,7 +13,7 @@ from raftplug.testing import VirtualCluster
 
 
 def run(table, session, sequence, result=b"x"):
-    """Return the code of the answer, or None if the transition is executed.  The watermark is stuck."""
+    """Return the response code, or None if the transition is executed.  The watermark stays at 1."""
     known = table.admit(session, sequence, 1, 0)
     if known is None:
         table.record(session, sequence, OK, result)
@@ -26,7 +26,7 @@ def make_room(table, session):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_sessions_with_gaps_are_never_refused_and_execute_nothing_twice(core, seed):
+def test_trimmed_sessions_with_sequence_gaps_are_never_overloaded_and_execute_nothing_twice(core, seed):
     chance = random.Random(seed)
     table = core.Sessions(max_results=20)
     bounds = 10, chance.choice([8_000, 1 << 20])
@@ -54,7 +54,7 @@ def test_sessions_with_gaps_are_never_refused_and_execute_nothing_twice(core, se
     assert table.size() == 0
 
 
-def test_a_full_session_goes_on_after_a_trim_and_its_gaps_can_be_filled(core):
+def test_full_session_accepts_new_and_skipped_sequences_after_a_trim(core):
     table = core.Sessions(max_results=6)
     table.open(1, 0, "job")
     assert [run(table, 1, sequence) for sequence in (2, 4, 5, 6, 7, 8, 9)] == [None] * 6 + [REFUSED_OVERLOADED]
@@ -71,7 +71,7 @@ def test_the_highest_sequence_survives_a_trim_and_a_snapshot(core):
 
 
 @pytest.mark.parametrize("ranges", [None, [], [0, 1], [0, 2, 1], [-1], [0, 1, "2"]])
-def test_a_snapshot_with_invalid_ranges_is_refused(core, ranges):
+def test_sessions_restore_rejects_invalid_trimmed_ranges(core, ranges):
     with pytest.raises(MalformedMessage):
         core.Sessions.restore([0, [], [[1, "job", 0, 0, [], ranges]]])
 
@@ -87,7 +87,7 @@ class Counter(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_a_client_that_restarts_and_skips_numbers_writes_on():
+def test_named_client_that_skips_sequences_keeps_writing_across_client_and_node_restarts():
     with VirtualCluster(Counter, settings=raftplug.Settings(max_session_bytes=4_000)) as cluster:
         for first in (1, 41, 81):
             with raftplug.Client(cluster.url, session="feed") as client:
@@ -103,7 +103,7 @@ def test_a_client_that_restarts_and_skips_numbers_writes_on():
             assert client.propose(["add"], sequence=239) == 121
 
 
-def test_names_stay_while_the_budget_has_room_and_an_eviction_is_logged(caplog):
+def test_named_sessions_exceed_max_sessions_within_the_byte_limit_and_eviction_is_logged(caplog):
     with VirtualCluster(Counter, settings=raftplug.Settings(max_sessions=1, max_session_bytes=4096)) as cluster:
         for name, total in (("first", 1), ("second", 2), ("first", 1), ("third", 3)):
             with raftplug.Client(cluster.url, session=name) as client:

@@ -1,11 +1,11 @@
-"""What a trimmed session answers, on every replica."""
+"""Tests for a trimmed session's responses to retries, before and after a snapshot restore."""
 
 from raftplug._base.constants import ALREADY, OK, UNKNOWN
 from raftplug.core.trimmed import Trim
 
 
-def test_a_trimmed_result_is_told_apart_from_one_that_the_client_has_seen(core):
-    """With None for both, a call whose reply was lost would return None as its result."""
+def test_admit_distinguishes_a_trimmed_result_from_one_below_the_watermark(core):
+    """If both returned None, a call whose response was lost would return None as its result."""
     table = core.Sessions()
     table.open(1, 0, "job")
     for sequence in (1, 3, 5, 7):

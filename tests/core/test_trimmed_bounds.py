@@ -1,4 +1,7 @@
-"""A trim never claims to know more than it does, and a leader logs one only when it is needed and understood."""
+"""Tests for `Trimmed`'s ranges, and that a leader logs a trim only if it is needed and all members support it.
+
+Below the *horizon*, a trimmed session no longer knows exactly which sequence numbers were executed.
+"""
 
 from types import SimpleNamespace
 
@@ -8,27 +11,27 @@ from raftplug.core.trimmed import Trim, Trimmed
 from raftplug.replica.leader.trims import Trims
 
 
-def test_the_ordinary_close_of_a_session_is_no_trim():
+def test_ordinary_session_close_entry_is_not_decoded_as_a_trim():
     assert Trim.in_close(bytes(8)) is None
 
 
-def test_the_horizon_stays_while_the_ranges_fit():
+def test_trim_horizon_does_not_advance_while_the_ranges_fit_the_limit():
     trimmed = Trimmed().extended([2, 4], most_ranges=2)
     assert (trimmed.horizon, len(trimmed)) == (0, 2)
 
 
-def test_the_horizon_never_moves_back():
+def test_trim_horizon_never_decreases():
     assert Trimmed(horizon=50).extended([2, 60], most_ranges=1).horizon == 50
 
 
 @pytest.mark.parametrize("data", [[0, 1.5, 2], [0, 1, 1]], ids=["a fraction", "an empty range"])
-def test_ranges_that_no_trim_makes_are_refused(data):
+def test_trimmed_from_plain_rejects_fractional_and_empty_ranges(data):
     with pytest.raises(ValueError, match=r"^$"):
         Trimmed.from_plain(data)
 
 
 class Leader:
-    """Stands in for the rules, the applier and the upgrades of a leader whose table of sessions is crowded."""
+    """Fakes the Raft state, the applier and the protocol upgrades of a leader whose session table is nearly full."""
 
     def __init__(self):
         self.term = 1
@@ -48,12 +51,12 @@ class Leader:
         return len(self.log)
 
     def make_room(self):
-        """Return how many trims the log has afterwards."""
+        """Call `Trims.make_room`, and return the number of trims in the log."""
         self._trims.make_room(1)
         return len(self.log)
 
 
-def test_a_second_trim_waits_until_the_first_is_applied():
+def test_leader_proposes_a_second_trim_only_after_the_first_is_applied():
     leader = Leader()
     assert [leader.make_room(), leader.make_room()] == [1, 1]
     leader.applied = 1
@@ -61,7 +64,7 @@ def test_a_second_trim_waits_until_the_first_is_applied():
 
 
 @pytest.mark.parametrize("obstacle", ["plan", "is_understood"])
-def test_a_trim_that_is_useless_or_unknown_to_a_member_is_tried_again_only_after_a_pause(obstacle):
+def test_leader_pauses_before_retrying_a_trim_that_was_unnecessary_or_unsupported(obstacle):
     leader = Leader()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(leader, obstacle, None)
