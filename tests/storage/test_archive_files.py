@@ -1,4 +1,4 @@
-"""The archive's files, and the reader that merges them."""
+"""Tests for the log archive's files, and for `ArchiveReader`, which merges the files of several writers."""
 
 from itertools import pairwise
 from pathlib import Path
@@ -33,7 +33,7 @@ def read(*folders, **options):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_one_good_copy_of_each_entry_is_necessary_and_sufficient(tmp_path, seed):
+def test_archive_reader_returns_an_entry_if_and_only_if_some_file_has_an_intact_copy(tmp_path, seed):
     random = Random(seed)
     good = set()
     for writer in "abc":
@@ -55,7 +55,7 @@ def test_one_good_copy_of_each_entry_is_necessary_and_sufficient(tmp_path, seed)
     assert next(entries, None) is None
 
 
-def test_every_changed_byte_and_every_cut_is_detected(tmp_path):
+def test_read_file_detects_a_corrupt_byte_or_truncation_at_every_offset(tmp_path):
     file = add(tmp_path, 2, 3)
     data = Path(file.path).read_bytes()
     random = Random(0)
@@ -66,14 +66,14 @@ def test_every_changed_byte_and_every_cut_is_detected(tmp_path):
                 read_file(file)
 
 
-def test_a_file_is_refused_under_another_name(tmp_path):
+def test_read_file_rejects_a_file_whose_name_has_the_wrong_cluster_group_or_index(tmp_path):
     file = add(tmp_path, 2, 3)
     for other in ({"cluster": bytes(16)}, {"group": "orders"}, {"last": 4}):
         with pytest.raises(ArchiveError, match=r"another cluster|renamed"):
             read_file(file._replace(**other))
 
 
-def test_a_gap_is_named(tmp_path):
+def test_archive_reader_reports_the_missing_index_range_of_a_gap(tmp_path):
     add(tmp_path, 1, 3)
     add(tmp_path, 6, 7)
     with pytest.raises(ArchiveError, match="entries 4 to 5"):
@@ -82,21 +82,21 @@ def test_a_gap_is_named(tmp_path):
 
 
 @pytest.mark.parametrize("first", [1, 2, 4])
-def test_two_histories_are_never_joined(tmp_path, first):
+def test_archive_reader_rejects_files_from_conflicting_histories(tmp_path, first):
     add(tmp_path, 1, 3)
     add(tmp_path, first, 6, "b", term=2)
     with pytest.raises(ArchiveError, match="another history"):
         read(tmp_path)
 
 
-def test_two_histories_that_differ_only_in_their_last_entry_are_refused(tmp_path):
+def test_archive_reader_rejects_histories_that_differ_only_in_the_last_entry(tmp_path):
     add(tmp_path, 1, 1)
     add(tmp_path, 1, 1, "b", term=2)
     with pytest.raises(ArchiveError, match="they differ in entry 1"):
         read(tmp_path)
 
 
-def test_the_most_reliable_time_wins(tmp_path):
+def test_archive_reader_prefers_the_leaders_timestamp_then_a_followers_then_a_late_one(tmp_path):
     add(tmp_path, 1, 1, "a", 30, Source.LEADER)
     add(tmp_path, 1, 2, "b", 20, Source.FOLLOWER)
     add(tmp_path, 1, 2, "c", 25, Source.FOLLOWER)

@@ -1,4 +1,4 @@
-"""A start after a clean stop skips the old files of a large journal, unless anything has touched them."""
+"""Tests for the bookmark, which lets startup after a graceful shutdown skip a large journal's older files."""
 
 import os
 import random
@@ -44,7 +44,7 @@ def run(path, chance, count=30):
 
 
 def opened(path, is_quick):
-    """Return what a start finds, and how many segment files it reads."""
+    """Return the state that startup finds, and how many segment files it reads."""
     files, names = files_of(path), []
     read = files.read
     files.read = lambda name: names.append(name) or read(name)
@@ -62,7 +62,7 @@ def opened(path, is_quick):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_a_bookmark_gives_what_all_files_do(tmp_path, seed):
+def test_startup_with_a_bookmark_reads_two_files_and_finds_the_same_state_as_a_full_scan(tmp_path, seed):
     chance = random.Random(seed)
     for count in (60, 0, 1, 60, 60):
         run(tmp_path, chance, count)
@@ -71,7 +71,7 @@ def test_a_bookmark_gives_what_all_files_do(tmp_path, seed):
 
 
 @pytest.mark.parametrize("damaged", ["oldest", "newest", "bookmark", "empty bookmark"])
-def test_all_files_are_checked_after_a_write_to_any(tmp_path, damaged):
+def test_bookmark_is_ignored_after_it_or_any_journal_file_is_modified(tmp_path, damaged):
     run(tmp_path, random.Random(0))
     begins = opened(tmp_path, True)[0][1]["first_sequence"]
     file = tmp_path / {"oldest": name_of(min(begins), 0), "newest": name_of(max(begins), 0)}.get(damaged, BOOKMARK)

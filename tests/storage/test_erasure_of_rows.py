@@ -1,4 +1,4 @@
-"""`Storage.erase` removes old entries from all files, and no crash or full disk on the way loses another one."""
+"""Tests that `Storage.erase` removes old entries from all files, and loses no others in a crash or on a full disk."""
 
 import errno
 import random
@@ -33,7 +33,7 @@ def stored(files):
 
 
 def erase(storage):
-    """Ask and commit as a node does; return whether the erasure ends."""
+    """Call `erase` and commit, as a node does.  Return whether the erasure finishes."""
     for _ in range(10):
         if storage.erase("erased", 2):
             return True
@@ -56,7 +56,7 @@ def has_secret(image):
     return any(SECRET in data for data in image.values())
 
 
-def test_after_a_crash_at_any_moment_the_rows_are_there_and_the_erasure_can_be_repeated():
+def test_crash_during_erase_loses_no_other_rows_and_erase_can_be_repeated():
     files = RecordedFiles()
     storage = stored(files)
     assert has_secret(files.image)
@@ -72,7 +72,7 @@ def test_after_a_crash_at_any_moment_the_rows_are_there_and_the_erasure_can_be_r
         assert not has_secret(restarted.image)
 
 
-def test_a_full_disk_postpones_the_erasure_and_fails_no_commit():
+def test_full_disk_postpones_erase_without_failing_commits():
     files = RecordedFiles()
     storage = stored(files)
     files.fails = lambda what, number: OSError(errno.ENOSPC, "full") if what == "create" else None

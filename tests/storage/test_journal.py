@@ -1,4 +1,4 @@
-"""The journal holds what was acknowledged after any crash, and says so when a file was damaged."""
+"""Tests that `Journal` keeps acknowledged transactions through crashes and disk errors, and detects corruption."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from support.small_disks import PLENTY, SmallDisks
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Files that a short trace fills."""
+    """Shrink the journal's files, so that a short trace fills them."""
     for module, name, value in disk_states.SMALL:
         monkeypatch.setattr(module, name, value)
 
@@ -38,8 +38,8 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way(seed: int) -> None:
-    """More states: `python tests/proof/disk_states.py`."""
+def test_journal_after_a_crash_has_all_acknowledged_transactions_and_at_most_one_more(seed: int) -> None:
+    """To check more crash states, run `python tests/proof/disk_states.py`."""
     count = 0
     for image, allowed in disk_states.crash_states(seed, steps=150, most=18):
         count += 1
@@ -50,7 +50,7 @@ def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
-def test_a_damaged_directory_opens_as_it_was_or_is_refused() -> None:
+def test_corrupt_journal_opens_with_the_correct_state_or_is_rejected() -> None:
     outcomes: Counter[str] = Counter()
     generator = random.Random(1)
     for moment in disk_states.moments(1, steps=200):
@@ -68,7 +68,7 @@ def test_a_damaged_directory_opens_as_it_was_or_is_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
-def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
+def test_acknowledged_transactions_survive_an_io_error_in_any_file_operation(code: int) -> None:
     seen: Counter[str] = Counter()
     number = 1
     while (outcome := disk_states.check_fault(8, 40, number, code)) is not None:
@@ -82,7 +82,9 @@ def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", range(5))
-def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_commit_fast_path_writes_the_same_bytes_as_the_general_path(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if core.Tail is None:
         pytest.skip("only the compiled core has it")
     images, short = [], 0
@@ -105,7 +107,7 @@ def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeyp
     assert short > 10
 
 
-def test_what_a_usual_commit_wrote_can_be_read_at_once() -> None:
+def test_entries_are_readable_immediately_after_a_fast_path_commit() -> None:
     opened = made(RecordedFiles())
     storage = RecordStorage(opened, "n1", bootstrap=True)
     storage.create("g", b"configuration")
@@ -120,7 +122,7 @@ def test_what_a_usual_commit_wrote_can_be_read_at_once() -> None:
     assert found is not None and b"".join(found.blocks) == log.slice(1, 9)
 
 
-def test_usual_commits_are_found_after_one_that_is_not() -> None:
+def test_entries_from_fast_path_commits_are_loaded_after_a_general_commit() -> None:
     storage = RecordStorage(made(RecordedFiles()), "n1", bootstrap=True)
     storage.create("g", b"configuration")
     log = core.Log()
@@ -138,7 +140,7 @@ def made(files: Files) -> Journal:
     return opened
 
 
-def test_a_transaction_is_one_write_and_one_sync() -> None:
+def test_each_transaction_needs_exactly_one_write_and_one_sync() -> None:
     calls: list[str] = []
     files = RecordedFiles()
     opened = made(files)
@@ -149,7 +151,7 @@ def test_a_transaction_is_one_write_and_one_sync() -> None:
 
 
 @pytest.mark.slow
-def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> None:
+def test_journal_size_stays_within_twice_the_live_rows_plus_five_file_pairs() -> None:
     files = RecordedFiles()
     opened = made(files)
     generator = random.Random(1)
@@ -166,7 +168,7 @@ def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> 
 
 
 @pytest.mark.usefixtures("small")
-def test_the_files_of_a_deleted_snapshot_are_removed_although_they_have_small_rows() -> None:
+def test_deleting_a_snapshot_frees_its_disk_space_and_keeps_small_rows_in_the_same_files() -> None:
     files, size, count = RecordedFiles(), 50_000, 200
     opened = made(files)
     opened.apply([Put("state", "idle", 0, b"kept")])
@@ -203,7 +205,7 @@ def test_on_a_full_disk_terms_and_votes_are_still_written() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_quota", [False, True], ids=["ENOSPC", "EDQUOT"])
-def test_cleaning_waits_until_its_copy_fits(tmp_path: Path, is_quota: bool) -> None:
+def test_garbage_collection_waits_for_enough_disk_space_to_copy_the_live_rows(tmp_path: Path, is_quota: bool) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
     with SmallDisks(tmp_path.parent, 0, is_quota) as disks, contextlib.closing(made(Files(directory))) as opened:
         os.close(directory)
@@ -220,7 +222,7 @@ def test_cleaning_waits_until_its_copy_fits(tmp_path: Path, is_quota: bool) -> N
     assert not oldest.exists()
 
 
-def test_a_copy_by_a_hard_link_is_not_written_to(tmp_path: Path) -> None:
+def test_journal_writes_do_not_modify_a_hard_linked_copy(tmp_path: Path) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
     opened = made(Files(directory))
     opened.apply([Put("state", "g", 0, b"1")])
@@ -240,7 +242,7 @@ def test_a_copy_by_a_hard_link_is_not_written_to(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("keeps_up", [True, False])
-def test_old_files_are_removed_by_another_thread_or_at_the_next_start(
+def test_obsolete_journal_files_are_removed_in_the_background_or_at_the_next_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_up: bool
 ) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
@@ -290,7 +292,9 @@ def test_a_transaction_does_not_wait_while_the_next_files_are_created(
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSPC])
-def test_a_file_that_cannot_be_allocated_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+def test_journal_works_without_fallocate_support_but_reports_enospc_as_disk_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
     def posix_fallocate(descriptor: int, at: int, size: int) -> None:
         raise OSError(code, os.strerror(code))
 
@@ -308,8 +312,8 @@ def test_a_file_that_cannot_be_allocated_is_filled(tmp_path: Path, monkeypatch: 
     again.close()
 
 
-def test_two_blocks_in_each_others_place_are_not_taken_for_a_torn_end() -> None:
-    """Also where one is of the newest record, and the other of its identifier."""
+def test_two_swapped_disk_blocks_are_not_mistaken_for_a_torn_write() -> None:
+    """This includes swapping a block of the newest record with the block that holds its identifier."""
     files = RecordedFiles()
     opened = made(files)
     generator = random.Random(1)
@@ -333,7 +337,7 @@ def test_two_blocks_in_each_others_place_are_not_taken_for_a_torn_end() -> None:
     assert len(outcomes) == 2
 
 
-def test_damage_of_a_record_that_nothing_needs_any_more_changes_nothing() -> None:
+def test_corruption_in_an_obsolete_record_is_harmless() -> None:
     files = RecordedFiles()
     opened = made(files)
     opened.apply([Put("log", "g", 0, b"removed")])
@@ -344,8 +348,8 @@ def test_damage_of_a_record_that_nothing_needs_any_more_changes_nothing() -> Non
     assert Journal(RecordedFiles(image), "d").scan("log", "g") == opened.scan("log", "g")
 
 
-def test_a_torn_end_does_not_hide_damage_of_the_record_before_it() -> None:
-    """The identifier of the torn record is there, so its write had begun: the one before had been acknowledged."""
+def test_torn_last_record_does_not_hide_the_loss_of_the_previous_record() -> None:
+    """The torn record's identifier shows that its write had begun, so the previous record had been acknowledged."""
     files = RecordedFiles()
     opened = made(files)
     values = [random.Random(number).randbytes(9000) for number in range(6)]
@@ -361,8 +365,8 @@ def test_a_torn_end_does_not_hide_damage_of_the_record_before_it() -> None:
         Journal(RecordedFiles(image), "d")
 
 
-def test_a_file_of_another_directory_is_refused() -> None:
-    """Of the same place, with records of the same numbers."""
+def test_journal_file_from_another_data_directory_raises_corrupt() -> None:
+    """The foreign file has the same name and the same record numbers."""
     images = []
     for value in (b"1", b"2"):
         files = RecordedFiles()
@@ -378,8 +382,8 @@ def test_a_file_of_another_directory_is_refused() -> None:
 
 
 @pytest.mark.parametrize("kept", [4096, -1], ids=["the record", "all but one byte"])
-def test_what_found_no_room_is_not_there_after_a_restart(kept: int) -> None:
-    """A file system that copies what is written may have no room for a block that is there."""
+def test_transaction_that_failed_with_disk_full_is_absent_after_a_restart(kept: int) -> None:
+    """A copy-on-write file system can run out of space even when overwriting an allocated block."""
     files = RecordedFiles()
     opened = made(files)
     opened.apply([Put("log", "g", 1, b"there")])
@@ -398,7 +402,7 @@ def test_what_found_no_room_is_not_there_after_a_restart(kept: int) -> None:
 
 
 @pytest.mark.parametrize("lost", [None, 2, 3, 6, 20])
-def test_a_large_log_is_loaded_in_few_blocks_up_to_a_missing_row(monkeypatch, lost):
+def test_load_joins_log_rows_into_few_blocks_and_stops_at_a_missing_row(monkeypatch, lost):
     monkeypatch.setattr(row_reader, "_JOINED_BYTES", 500)
     rows, log = made(RecordedFiles()), core.Log()
     storage = RecordStorage(rows, "n1", bootstrap=True)

@@ -1,4 +1,4 @@
-"""Damage that the journal meets by itself: while it cleans, cuts a log, or starts on unusable files."""
+"""Tests for corruption that the journal encounters during garbage collection, log truncation, commits or startup."""
 
 import contextlib
 import os
@@ -52,7 +52,7 @@ def assert_restorable(storage, log, directory):
         assert b"".join(again.load("g").blocks) == log.slice(1, 4)
 
 
-def test_checksumming_a_piece_does_not_keep_it_in_memory(storage):
+def test_commit_keeps_no_reference_to_a_snapshot_piece(storage):
     data = os.urandom(1000)
     references = sys.getrefcount(data)
     storage.commit([Write("g", 1, None, pieces=(Piece(0, 0, data),))])
@@ -60,7 +60,7 @@ def test_checksumming_a_piece_does_not_keep_it_in_memory(storage):
     assert left == references
 
 
-def test_cleaning_drops_no_row_of_a_damaged_record(storage, log, tmp_path):
+def test_corrupt_records_can_still_be_repaired_after_garbage_collection(storage, log, tmp_path):
     flip(tmp_path, b"the members")
     flip(tmp_path, b"second")
     while not storage.erase("g", 0):
@@ -68,7 +68,7 @@ def test_cleaning_drops_no_row_of_a_damaged_record(storage, log, tmp_path):
     assert_restorable(storage, log, tmp_path)
 
 
-def test_a_log_is_cut_after_a_damaged_entry(storage, log, tmp_path):
+def test_log_can_be_truncated_after_a_corrupt_entry_and_repaired_later(storage, log, tmp_path):
     flip(tmp_path, b"second")
     log.truncate(3)
     log.append(2, 1, b"other")
@@ -79,8 +79,8 @@ def test_a_log_is_cut_after_a_damaged_entry(storage, log, tmp_path):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("lane", "ab")
 @pytest.mark.parametrize("pair", [1, 2])
-def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_record(storage, log, tmp_path, pair, lane):
-    storage._apply(None, lambda _: storage.rows.seal_off())  # A write past the storage would seem to be foreign.
+def test_truncated_file_prevents_startup_only_if_it_may_have_held_the_newest_record(storage, log, tmp_path, pair, lane):
+    storage._apply(None, lambda _: storage.rows.seal_off())  # A write that bypassed the storage would look external.
     storage.forget_founders(["g"], b"the members")
     storage.commit([Write("g", 2, "n3")], [])
     storage.commit([], [])
@@ -100,8 +100,8 @@ def test_a_truncated_file_stops_a_start_only_if_it_may_have_had_the_newest_recor
 @pytest.mark.parametrize("is_during_a_commit", [False, True])
 @pytest.mark.parametrize("lane", "ab")
 @pytest.mark.parametrize("pauses", [(0, 0), (1, 0)])
-@pytest.mark.parametrize("earlier_commits", [1, 2])  # The next one takes the general path, or a tail.
-def test_a_truncated_file_is_damage_also_when_the_nodes_own_commits_extend_it(
+@pytest.mark.parametrize("earlier_commits", [1, 2])  # The next commit takes the general or the fast path.
+def test_external_truncation_is_detected_even_if_later_commits_extend_the_file(
     storage, log, tmp_path, monkeypatch, earlier_commits, pauses, lane, is_during_a_commit
 ):
     """A commit checks the files only if there was a pause before it."""

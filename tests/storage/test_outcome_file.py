@@ -1,4 +1,4 @@
-"""When the record of outcomes is believed, rewritten and synced."""
+"""Tests for when the outcome file, with the checksums of applied entries' results, is trusted, rewritten or synced."""
 
 import os
 from array import array
@@ -29,7 +29,7 @@ def begun(file):
 
 
 @pytest.mark.parametrize(("index", "added", "kept"), [(2, [6], [5, 6]), (3, [6], [6]), (2, [], []), (1, [], [])])
-def test_checksums_before_a_gap_are_dropped_also_in_the_file(file, index, added, kept):
+def test_index_gap_drops_earlier_checksums_in_memory_and_in_the_file(file, index, added, kept):
     record = begun(file)
     record.append(1, 1, 0, array("I", [5]))
     record.append(index, index, 0, array("I", added))
@@ -44,26 +44,26 @@ def test_a_trim_drops_only_checksums_up_to_its_index(file):
 
 
 @pytest.mark.parametrize(("kind", "size"), [(_ROW_CLAIM, 4), (99, CLAIM.size)])
-def test_a_short_claim_or_an_unknown_row_is_passed_over(file, kind, size):
+def test_loading_skips_a_truncated_claim_row_and_an_unknown_row_kind(file, kind, size):
     begun(file)
     file.append(_row(kind, bytes(size), group_number("g"), 9))
     assert (record := Outcomes(file, 7).of("g")).is_complete and not record.last
 
 
 @pytest.mark.parametrize("boot", [b"", b"known"])
-def test_an_unclosed_record_is_complete_only_if_the_host_tells_its_boots_apart(file, boot):
+def test_unclosed_outcome_record_is_complete_only_if_the_host_has_a_boot_id(file, boot):
     file.host_boot = boot
     begun(file)
     assert Outcomes(file, 7).of("g").is_complete == bool(boot)
 
 
-def test_a_file_of_another_format_is_not_read(file):
+def test_outcome_file_with_an_unknown_format_version_is_ignored(file):
     begun(file).append(1, 1, 0, array("I"))
     file.data = file.data.replace(b"outcomes 1", b"outcomes 2")
     assert not Outcomes(file, 7).of("g").last
 
 
-def test_only_a_writer_changes_the_file_and_restarts_do_not_grow_it(file):
+def test_reopening_and_restarting_leave_the_outcome_file_unchanged(file):
     begun(file)
     before = file.read()
     Outcomes(file, 7).close()
@@ -73,7 +73,7 @@ def test_only_a_writer_changes_the_file_and_restarts_do_not_grow_it(file):
     assert file.read() == before
 
 
-def test_only_a_verdict_or_a_mark_is_worth_a_sync(file):
+def test_outcome_file_is_synced_only_for_a_new_divergence_or_a_mark(file):
     record = begun(file)
     for index in (5, 5, 0):
         record.set_diverged(index)
@@ -82,7 +82,7 @@ def test_only_a_verdict_or_a_mark_is_worth_a_sync(file):
     assert [call.args[1] for call in file.replace.call_args_list] == [False, True, False, True]
 
 
-def test_a_failing_disk_is_tried_again_rarely_and_logged_once(file, caplog):
+def test_repeated_write_errors_are_retried_rarely_and_logged_once(file, caplog):
     record = begun(file)
     file.append, file.replace.side_effect = lambda _: 1, OSError
     for _ in range(600):
@@ -91,7 +91,9 @@ def test_a_failing_disk_is_tried_again_rarely_and_logged_once(file, caplog):
 
 
 @pytest.mark.parametrize("durably", [False, True])
-def test_a_durable_file_is_synced_with_its_directory_and_closed_once(tmp_path, monkeypatch, request, durably):
+def test_replace_syncs_file_and_directory_only_if_durable_and_close_is_idempotent(
+    tmp_path, monkeypatch, request, durably
+):
     place, synced = os.open(tmp_path, os.O_RDONLY), []
     request.addfinalizer(lambda: os.close(place))
     monkeypatch.setattr(outcome_file, "sync_all", synced.append)
@@ -105,7 +107,7 @@ def test_a_durable_file_is_synced_with_its_directory_and_closed_once(tmp_path, m
 
 
 @pytest.mark.parametrize("platform", ["darwin", "linux"])
-def test_only_macos_is_asked_for_its_boot_through_a_process(monkeypatch, platform):
+def test_boot_of_host_uses_a_subprocess_only_on_macos(monkeypatch, platform):
     monkeypatch.setattr(outcome_file, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr("subprocess.run", lambda *_, **__: SimpleNamespace(stdout=b"id\n"))
     assert (outcome_file.boot_of_host.__wrapped__() == b"id") == (platform == "darwin")

@@ -1,4 +1,4 @@
-"""The record of outcomes: bounded, and never believed beyond what is intact."""
+"""Tests that the record of applied entries' outcome checksums is bounded, and is trusted only where it is intact."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftplug.storage.outcomes import Outcomes
 
 
 def written(file: OutcomeFile, count: int) -> Outcomes:
-    """Entry i has the checksum i."""
+    """Return a record of `count` entries, in which entry i has the checksum i."""
     outcomes = Outcomes(file, None)
     outcomes.of("g").is_complete = True
     outcomes.begin(7)
@@ -23,7 +23,7 @@ def written(file: OutcomeFile, count: int) -> Outcomes:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_damage_leaves_a_true_prefix_that_is_not_taken_for_complete(seed: int) -> None:
+def test_corrupt_outcome_file_loads_as_a_correct_prefix_marked_incomplete(seed: int) -> None:
     chance = random.Random(seed)
     for _ in range(100):
         file = OutcomeFile()
@@ -38,7 +38,7 @@ def test_damage_leaves_a_true_prefix_that_is_not_taken_for_complete(seed: int) -
         assert list(record.checksums) == list(range(1, record.last + 1)) and not record.is_complete
 
 
-def test_the_file_is_bounded_by_what_no_snapshot_covers() -> None:
+def test_outcome_file_stays_bounded_when_old_checksums_are_trimmed() -> None:
     file = OutcomeFile()
     record = written(file, 0).of("g")
     for first in range(1, 2_000_000, 1_000):

@@ -1,4 +1,4 @@
-"""What root does in the data directory of another user."""
+"""Tests for file ownership and link handling when root runs a node or a command on another user's data directory."""
 
 import json
 import os
@@ -51,7 +51,7 @@ def foreign(path):
 
 @pytest.fixture
 def data(tmp_path):
-    """The directory of a stopped node, in the service's directory `state`.  Beside that is all.backup."""
+    """Return a stopped node's data directory, state/data, which belongs to `USER`.  Also create all.backup."""
     data = tmp_path / "state" / "data"
     with node(data) as running, Client(**running.client_options()) as client:
         client.propose(1, timeout=60)
@@ -60,7 +60,7 @@ def data(tmp_path):
     return data
 
 
-def test_a_node_of_root_leaves_all_files_to_the_owner(tmp_path):
+def test_node_run_as_root_gives_all_new_files_to_the_directorys_owner(tmp_path):
     data = give(tmp_path) / "new" / "data"
     for _ in range(2):
         with node(data) as running:
@@ -73,7 +73,7 @@ def test_a_node_of_root_leaves_all_files_to_the_owner(tmp_path):
 
 
 @pytest.mark.parametrize("is_mount_point", [False, True])
-def test_offline_commands_keep_the_owner(data, is_mount_point):
+def test_offline_commands_run_as_root_preserve_file_ownership(data, is_mount_point):
     if is_mount_point:
         os.chown(data, 0, USER[1])
     (data / "outcomes").unlink()
@@ -83,7 +83,7 @@ def test_offline_commands_keep_the_owner(data, is_mount_point):
     assert (data / "outcomes").exists() and foreign(data) == ["data"] * is_mount_point
 
 
-def test_skip_keeps_the_owner(data):
+def test_skip_command_run_as_root_preserves_file_ownership(data):
     with node(data) as running:
         running.propose("poison")
         assert running.join(60)
@@ -95,7 +95,7 @@ def test_skip_keeps_the_owner(data):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("exists", [False, True])
-def test_a_restored_directory_has_the_owner_of_the_empty_one_or_of_its_parent(data, tmp_path, exists):
+def test_restore_as_root_uses_the_owner_of_the_empty_directory_or_of_its_parent(data, tmp_path, exists):
     shutil.rmtree(data)
     if exists:
         data.mkdir()
@@ -105,14 +105,14 @@ def test_a_restored_directory_has_the_owner_of_the_empty_one_or_of_its_parent(da
     assert any(data.iterdir()) and not foreign(data)
 
 
-def test_a_migration_keeps_the_owner(tmp_path):
+def test_format_migration_run_as_root_preserves_file_ownership(tmp_path):
     data = give(unpack("5ebeb5a", tmp_path) / "killed" / "1")
     (data / "lock").unlink(missing_ok=True)
     DirectoryStorage(data, None).close()
     assert not (data / DATABASE).exists() and not foreign(data)
 
 
-def test_only_a_backup_that_overwrites_is_given_away(data):
+def test_backup_as_root_keeps_an_overwritten_files_owner_but_new_files_belong_to_root(data):
     shutil.rmtree(data)
     (data.parent / "old").touch()
     give(data.parent)
@@ -124,7 +124,7 @@ def test_only_a_backup_that_overwrites_is_given_away(data):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("name", ["", "machines", "machines/group-default", "machines/group-default/first"])
-def test_a_link_to_a_directory_of_root_is_refused(data, tmp_path, name):
+def test_root_does_not_follow_a_users_symlink_to_a_root_owned_directory(data, tmp_path, name):
     (tmp_path / "private").mkdir()
     (data / name).rename(tmp_path / "moved")
     (data / name).symlink_to(tmp_path / "private")
@@ -140,7 +140,7 @@ def test_a_link_to_a_directory_of_root_is_refused(data, tmp_path, name):
 
 
 @pytest.mark.slow
-def test_links_in_the_directory_change_no_other_file(data, tmp_path):
+def test_node_run_as_root_does_not_modify_files_linked_from_the_data_directory(data, tmp_path):
     other = tmp_path / "other"
     other.write_text("root's")
     other.chmod(0o644)
@@ -153,7 +153,7 @@ def test_links_in_the_directory_change_no_other_file(data, tmp_path):
     assert (other.read_text(), other.stat().st_uid, other.stat().st_mode & 0o777) == ("root's", 0, 0o644)
 
 
-def test_a_link_to_the_users_own_directory_is_followed(data):
+def test_root_follows_a_users_symlink_to_that_users_own_directory(data):
     (data.parent / "link").symlink_to("data")
     give(data.parent)
     succeeded(invoke("verify", str(data.parent / "link")))

@@ -1,4 +1,4 @@
-"""The check of an open journal finds damage to any record, and nothing else."""
+"""Tests that scrubbing an open journal detects corruption in any record, and reports no false positives."""
 
 import errno
 import os
@@ -34,7 +34,7 @@ def damaged(storage, between_steps=lambda: None):
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_in_any_record_or_header_is_found(storage, tmp_path):
+def test_scrub_detects_a_flipped_bit_in_any_record_or_header(storage, tmp_path):
     draw = random.Random(1)
     spans = [(FILE_NAME, 0, 30)]
     for header in storage.durable_records():
@@ -55,12 +55,12 @@ def test_a_flipped_bit_in_any_record_or_header_is_found(storage, tmp_path):
 @pytest.mark.parametrize(
     "harm", [os.unlink, lambda path: os.truncate(path, 5000), lambda path: os.truncate(path, 1 << 30)]
 )
-def test_a_file_that_is_missing_or_has_another_size_is_found(storage, tmp_path, harm):
+def test_scrub_detects_a_missing_or_resized_journal_file(storage, tmp_path, harm):
     harm(tmp_path / "n1" / name_of(1, 0))
     assert damaged(storage) == [name_of(1, 0)]
 
 
-def test_a_lost_write_of_the_newest_record_is_found(storage, tmp_path):
+def test_scrub_detects_a_lost_write_of_the_newest_record(storage, tmp_path):
     file = tmp_path / "n1" / storage.rows.written[1]
     before = file.read_bytes()
     for number in (30, 31):
@@ -69,7 +69,7 @@ def test_a_lost_write_of_the_newest_record_is_found(storage, tmp_path):
     assert damaged(storage) == [file.name]
 
 
-def test_commits_and_the_removal_of_files_are_no_damage(storage):
+def test_scrub_reports_no_corruption_during_commits_and_file_removals(storage):
     draw = random.Random(1)
     before = storage.durable_records().keys()
 
@@ -82,7 +82,7 @@ def test_commits_and_the_removal_of_files_are_no_damage(storage):
     assert not damaged(storage)
 
 
-def test_a_failed_read_is_damage_but_a_lack_of_descriptors_is_not(storage, monkeypatch):
+def test_scrub_reports_eio_as_corruption_but_raises_on_emfile(storage, monkeypatch):
     def fail(path):
         raise OSError(code, os.strerror(code))
 
@@ -95,13 +95,13 @@ def test_a_failed_read_is_damage_but_a_lack_of_descriptors_is_not(storage, monke
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 256 << 10, 300_001])
-def test_an_uncached_read_returns_a_file_of_any_size(tmp_path, size):
+def test_read_uncached_returns_the_whole_file_at_any_size(tmp_path, size):
     data = random.Random(size).randbytes(size)
     (tmp_path / "file").write_bytes(data)
     assert b"".join(system.read_uncached(tmp_path / "file")) == data
 
 
-def test_an_unreadable_time_of_the_last_scrub_is_unknown(tmp_path):
+def test_read_scrub_time_returns_none_for_a_corrupt_file_until_it_is_rewritten(tmp_path):
     draw = random.Random(1)
     for size in range(40):
         (tmp_path / "scrubbed").write_bytes(draw.randbytes(size))
@@ -110,13 +110,13 @@ def test_an_unreadable_time_of_the_last_scrub_is_unknown(tmp_path):
         assert scrub.read_scrub_time(str(tmp_path)) == size
 
 
-def test_a_time_that_is_cut_off_is_unknown(tmp_path):
+def test_read_scrub_time_returns_none_for_a_truncated_file(tmp_path):
     scrub.write_scrub_time(str(tmp_path), 1_800_000_000_000)
     os.truncate(tmp_path / "scrubbed", 9)
     assert scrub.read_scrub_time(str(tmp_path)) is None
 
 
-def test_a_check_counts_every_byte_of_the_journal_and_can_pause_after_each_record(storage, tmp_path):
+def test_check_journal_counts_every_byte_and_yields_after_each_record(storage, tmp_path):
     durable = storage.durable_records()
     names = [FILE_NAME, *(name_of(header.number, header.lane) for header in durable)]
     steps = list(scrub.check_journal(storage, lambda name, text: pytest.fail(text)))
@@ -125,13 +125,13 @@ def test_a_check_counts_every_byte_of_the_journal_and_can_pause_after_each_recor
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, "a bad sector"), OSError("a bad sector")])
-def test_a_failed_read_is_reported_with_its_reason(storage, monkeypatch, error):
+def test_check_journal_reports_a_read_error_with_its_reason(storage, monkeypatch, error):
     monkeypatch.setattr(scrub, "read_uncached", Mock(side_effect=error))
     reports = {}
     list(scrub.check_journal(storage, reports.__setitem__))
     assert reports[FILE_NAME].endswith(f"{FILE_NAME} could not be read (a bad sector)")
 
 
-def test_a_check_counts_the_bytes_of_a_snapshot_piece_by_piece(monkeypatch):
+def test_check_snapshot_yields_a_byte_count_for_each_piece(monkeypatch):
     monkeypatch.setattr(scrub.snapshot_format, "verify", lambda snapshot, pieces: pieces)
     assert list(scrub.check_snapshot(Mock(), "a", Mock(size=300, count=3))) == [100] * 3

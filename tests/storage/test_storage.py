@@ -1,4 +1,7 @@
-"""What is acknowledged is on the disk, what is on the disk is checked, and what cannot be trusted is refused."""
+"""Tests for the `Storage` implementations: durability, corruption detection, node identity, and disk errors.
+
+The `disk` fixture runs a test both in memory and on a data directory; `real_disk` uses only the directory.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ HEADER = struct.Struct("<QQBII")
 
 
 def block_of(first: int, terms: list[int], before: int = 0, payload: Callable[[int], bytes] | None = None) -> bytes:
-    """Entries `first`, first + 1, … of these terms, after an entry of chain value `before`."""
+    """Encode entries from index `first` on with these terms.  `before` is the previous entry's chained checksum."""
     block = b""
     for index, term in enumerate(terms, first):
         data = payload(index) if payload is not None else b"payload of %d" % index
@@ -168,10 +171,10 @@ def one_line(caught: pytest.ExceptionInfo[BaseException]) -> str:
     return text
 
 
-# ---------------------------------------------------------------------------------------------------- what is kept
+# ---------------------------------------------------------------------------------------------------------- durability
 
 
-def test_everything_committed_is_there_after_a_reopen(disk: Disk) -> None:
+def test_committed_terms_votes_entries_and_snapshots_survive_a_reopen(disk: Disk) -> None:
     opened = disk.found()
     opened.create("second", b"other")
     block = block_of(1, [1, 1, 2])
@@ -192,7 +195,7 @@ def test_everything_committed_is_there_after_a_reopen(disk: Disk) -> None:
     assert opened.snapshot("second") is None
 
 
-def test_a_new_group_holds_nothing_and_an_unknown_one_is_none(disk: Disk) -> None:
+def test_new_group_loads_empty_and_an_unknown_group_loads_as_none(disk: Disk) -> None:
     opened = disk.found()
     assert loaded(opened) == StoredGroup(0, None, None, [], 1)
     assert opened.load("unknown") is None
@@ -202,7 +205,7 @@ def test_a_new_group_holds_nothing_and_an_unknown_one_is_none(disk: Disk) -> Non
         one_line(caught)
 
 
-def test_truncation_rewrites_the_row_that_straddles_it(disk: Disk) -> None:
+def test_log_truncation_rewrites_the_row_that_contains_the_truncation_point(disk: Disk) -> None:
     opened = disk.found()
     old = block_of(1, [1, 1, 1, 1])
     opened.commit([Write(GROUP, 1, None, 1, old)])
@@ -213,7 +216,7 @@ def test_truncation_rewrites_the_row_that_straddles_it(disk: Disk) -> None:
     assert loaded(opened).blocks == [block_of(1, [1, 1]), new]
 
 
-def test_truncation_may_leave_nothing_in_the_place(disk: Disk) -> None:
+def test_log_can_be_truncated_without_appending_new_entries(disk: Disk) -> None:
     opened = disk.found()
     first, second = block_of(1, [1, 1]), block_of(1, [1, 1, 1])[len(block_of(1, [1, 1])) :]
     opened.commit([Write(GROUP, 1, None, 1, first)])
@@ -225,7 +228,7 @@ def test_truncation_may_leave_nothing_in_the_place(disk: Disk) -> None:
 
 
 @pytest.mark.slow_cases
-def test_a_long_block_is_split_into_rows_and_comes_back_whole(disk: Disk) -> None:
+def test_large_block_is_split_into_rows_and_loaded_intact(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1] * 7, payload=lambda index: bytes([index]) * (400_000 if index != 4 else 3_000_000))
     opened.commit([Write(GROUP, 1, None, 1, block)])
@@ -236,7 +239,7 @@ def test_a_long_block_is_split_into_rows_and_comes_back_whole(disk: Disk) -> Non
     assert log_of(loaded(disk.open())).last_index == 3
 
 
-def test_compaction_keeps_the_straddling_row_and_what_no_snapshot_covers(disk: Disk) -> None:
+def test_compaction_keeps_every_row_with_entries_beyond_the_snapshot(disk: Disk) -> None:
     opened = disk.found()
     blocks, check = [], 0
     for first in (1, 4, 7):
@@ -253,7 +256,7 @@ def test_compaction_keeps_the_straddling_row_and_what_no_snapshot_covers(disk: D
     assert log_of(stored).base_index == 5
 
 
-def test_a_row_that_is_cut_back_to_the_snapshot_is_deleted(disk: Disk) -> None:
+def test_truncation_deletes_a_row_whose_remaining_entries_are_all_in_the_snapshot(disk: Disk) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1, 1]))])
     check = log_of(loaded(opened)).checksum_at(2)
@@ -263,7 +266,7 @@ def test_a_row_that_is_cut_back_to_the_snapshot_is_deleted(disk: Disk) -> None:
     assert log_of(loaded(disk.open())).term_at(3) == 2
 
 
-def test_compaction_drops_the_rows_that_the_same_write_brings(disk: Disk) -> None:
+def test_compaction_also_drops_entries_appended_by_the_same_write(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1] * 5, payload=lambda index: bytes(700_000))
     check = log_of(StoredGroup(1, None, None, [block], 1)).checksum_at(4)
@@ -272,7 +275,7 @@ def test_compaction_drops_the_rows_that_the_same_write_brings(disk: Disk) -> Non
     assert log_of(loaded(disk.open())).last_index == 5
 
 
-def test_compaction_up_to_the_end_leaves_no_row_and_the_log_goes_on(disk: Disk) -> None:
+def test_log_accepts_new_entries_after_all_rows_are_compacted(disk: Disk) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 3, None, 1, block_of(1, [1, 3]))])
     check = log_of(loaded(opened)).checksum_at(2)
@@ -291,7 +294,7 @@ def test_an_older_snapshot_never_replaces_a_newer_one(disk: Disk) -> None:
     after = block_of(11, [2, 2], 77)
     opened.commit([Write(GROUP, 2, None, 1, block_of(1, [1, 1, 1]))])
     own = snapshot_of(3, 1, log_of(loaded(opened)).checksum_at(3), b"older", slot=1)
-    # KNOWN_BUGS 7: a snapshot of our own is being made while the leader's arrives.
+    # KNOWN_BUGS 7: the leader's snapshot arrives while this node is creating its own.
     opened.commit([Write(GROUP, 2, None, 11, after, **newer, snapshot_resets_log=True)])
     opened.commit([Write(GROUP, 2, None, **own, compact=3)])
     stored = loaded(disk.open())
@@ -310,7 +313,7 @@ def test_an_installed_snapshot_drops_the_whole_log(disk: Disk) -> None:
     assert loaded(disk.open()) == StoredGroup(2, None, installed["snapshot"], [], 6)
 
 
-def test_a_snapshot_comes_in_pieces_and_counts_when_all_are_there(disk: Disk) -> None:
+def test_snapshot_becomes_current_only_when_all_its_pieces_are_stored(disk: Disk) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1]))])
     made = snapshot_of(2, 1, log_of(loaded(opened)).checksum_at(2), b"four, four and three")
@@ -327,7 +330,7 @@ def test_a_snapshot_comes_in_pieces_and_counts_when_all_are_there(disk: Disk) ->
     assert loaded(disk.open()).leftovers == ()
 
 
-def test_no_write_leaves_the_current_snapshot_without_one_of_its_pieces(disk: Disk) -> None:
+def test_commit_rejects_a_write_that_would_leave_the_current_snapshot_incomplete(disk: Disk) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1]))])
     made = snapshot_of(2, 1, log_of(loaded(opened)).checksum_at(2), b"four, four and three")
@@ -347,7 +350,7 @@ def test_no_write_leaves_the_current_snapshot_without_one_of_its_pieces(disk: Di
     assert data_of(disk.open()) == b"four, four and three"
 
 
-def test_what_was_fetched_is_there_after_a_reopen(disk: Disk) -> None:
+def test_partially_fetched_snapshot_survives_a_reopen_and_can_be_completed(disk: Disk) -> None:
     opened = disk.found()
     fetched = snapshot_of(9, 3, 77, b"of somebody else's", slot=2)
     opened.commit([Write(GROUP, 3, None, pieces=fetched["pieces"][:1], incoming=Incoming(fetched["snapshot"], "n2"))])
@@ -360,8 +363,8 @@ def test_what_was_fetched_is_there_after_a_reopen(disk: Disk) -> None:
     assert (loaded(disk.open()).incoming, data_of(disk.open())) == (None, b"of somebody else's")
 
 
-def test_a_snapshot_that_is_fetched_no_more_leaves_neither_a_piece_nor_its_name(disk: Disk) -> None:
-    """Found by `raftplug sim --seed 5`: the row that named it stayed."""
+def test_discarding_an_incoming_snapshot_removes_its_pieces_and_its_metadata(disk: Disk) -> None:
+    """Regression test: `raftplug sim --seed 5` found that the metadata row was left behind."""
     opened = disk.found()
     fetched = snapshot_of(9, 3, 77, b"of somebody else's", slot=2)
     opened.commit([Write(GROUP, 3, None, pieces=fetched["pieces"][:3], incoming=Incoming(fetched["snapshot"], "n2"))])
@@ -379,7 +382,7 @@ def test_a_snapshot_that_is_fetched_no_more_leaves_neither_a_piece_nor_its_name(
     assert (loaded(disk.open()).incoming, loaded(disk.open()).leftovers) == (None, ())
 
 
-def test_an_overtaken_snapshot_stays_until_it_is_discarded_from_its_end_on(disk: Disk) -> None:
+def test_superseded_snapshot_pieces_remain_until_they_are_discarded(disk: Disk) -> None:
     opened = disk.found()
     old, new = snapshot_of(1, 1, 1, b"the old state"), snapshot_of(2, 1, 2, b"the new state", slot=1)
     for made in (old, new):
@@ -414,7 +417,7 @@ def test_an_overtaken_snapshot_stays_until_it_is_discarded_from_its_end_on(disk:
         (Write("unknown", 3, "n1"), "never created"),
     ],
 )
-def test_a_write_that_no_replica_may_make_is_refused_and_changes_nothing(disk: Disk, write: Write, why: str) -> None:
+def test_invalid_write_raises_invariant_violated_and_changes_nothing(disk: Disk, write: Write, why: str) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 3, "n1", 1, block_of(1, [1, 3]))])
     before = loaded(opened)
@@ -425,7 +428,7 @@ def test_a_write_that_no_replica_may_make_is_refused_and_changes_nothing(disk: D
     assert loaded(disk.open()).vote == "n2"
 
 
-def test_all_writes_of_a_commit_are_kept_or_none(disk: Disk) -> None:
+def test_commit_of_several_writes_is_atomic(disk: Disk) -> None:
     opened = disk.found()
     opened.create("second", b"")
     with pytest.raises(errors.InvariantViolated):
@@ -435,7 +438,7 @@ def test_all_writes_of_a_commit_are_kept_or_none(disk: Disk) -> None:
     assert (loaded(disk.open()).term, loaded(disk.open(), "second").term) == (0, 0)
 
 
-def test_votes_keep_their_type(disk: Disk) -> None:
+def test_stored_vote_keeps_its_int_or_str_type(disk: Disk) -> None:
     disk.found()
     for term, vote in enumerate(("7", 7, "n-1", (1 << 63) - 1, None), 1):
         disk.open().commit([Write(GROUP, term, vote)])
@@ -443,7 +446,7 @@ def test_votes_keep_their_type(disk: Disk) -> None:
         assert type(loaded(disk.open()).vote) is type(vote)
 
 
-def test_the_lives_of_other_nodes_are_kept_until_others_take_their_place(disk: Disk) -> None:
+def test_peer_incarnations_persist_until_a_successful_commit_replaces_them(disk: Disk) -> None:
     opened = disk.found()
     assert opened.heard == ()
     first, second = PeerIncarnation("n2", CLUSTER, 7, 8), PeerIncarnation(3, b"another sixteen ", 1, 2**63 - 1)
@@ -458,8 +461,8 @@ def test_the_lives_of_other_nodes_are_kept_until_others_take_their_place(disk: D
     assert list(opened.heard) == list(disk.open().heard) == [first, second]
 
 
-def test_a_directory_that_remembers_no_other_node_opens(disk: Disk) -> None:
-    """As those of the first versions."""
+def test_node_row_from_an_early_release_without_peer_incarnations_opens(disk: Disk) -> None:
+    """The first versions wrote the node row in this form."""
     identity = disk.found().identity
     body = msgpack.packb([identity.node, identity.names_digest, identity.directory_id, identity.boot, identity.nonce])
     disk.tamper(Put("node", "", 0, struct.pack("<I", crc32(body, crc32(b"node//0"))) + body))
@@ -468,7 +471,7 @@ def test_a_directory_that_remembers_no_other_node_opens(disk: Disk) -> None:
 
 
 @pytest.mark.parametrize("heard", [[1], [["n2", CLUSTER]], 7])
-def test_a_node_row_that_is_not_ours_is_refused(disk: Disk, heard: Any) -> None:
+def test_malformed_node_row_raises_corrupt(disk: Disk, heard: Any) -> None:
     body = msgpack.packb(["n1", CLUSTER, disk.found().identity.directory_id, 1, 5, heard])
     disk.tamper(Put("node", "", 0, struct.pack("<I", crc32(body, crc32(b"node//0"))) + body))
     with pytest.raises(errors.Corrupt) as caught:
@@ -476,7 +479,7 @@ def test_a_node_row_that_is_not_ours_is_refused(disk: Disk, heard: Any) -> None:
     assert "the node row has an unknown format" in one_line(caught)
 
 
-def test_a_closed_storage_raises_only_our_errors(disk: Disk) -> None:
+def test_closed_storage_raises_storage_failed_and_close_is_idempotent(disk: Disk) -> None:
     opened = disk.found()
     opened.close()
     opened.close()
@@ -489,7 +492,7 @@ def test_a_closed_storage_raises_only_our_errors(disk: Disk) -> None:
 
 
 class Compared(RuleBasedStateMachine):
-    """Memory, a directory and a list do the same under any writes and re-opens."""
+    """Checks that memory storage, directory storage and a plain `Log` agree under any writes and reopens."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -606,11 +609,11 @@ test_memory_a_directory_and_a_list_agree_under_any_writes.settings = settings(
 )
 
 
-# ------------------------------------------------------------------------------------------------------- what is found
+# ------------------------------------------------------------------------------------------------ corruption detection
 
 
 def filled(disk: Disk) -> StoredGroup:
-    """A group with a log of three rows, a snapshot that ends in the first, a vote."""
+    """Store and return a group with a vote, three log rows, and a snapshot at index 3."""
     opened = disk.found()
     block = block_of(1, [1, 1, 2, 3, 3, 3])
     cuts = [len(block_of(1, [1])), len(block_of(1, [1, 1, 2, 3]))]
@@ -623,7 +626,7 @@ def filled(disk: Disk) -> StoredGroup:
 
 
 def read_all(opened: Storage) -> StoredGroup:
-    """As a replica that starts."""
+    """Load the group and read its snapshot, as a starting replica does."""
     stored = loaded(opened)
     data_of(opened)
     return stored
@@ -631,7 +634,7 @@ def read_all(opened: Storage) -> StoredGroup:
 
 @pytest.mark.parametrize("table", ["node", "configuration", "state", "snapshot", "piece", "log"])
 @pytest.mark.slow
-def test_each_flipped_bit_is_found(disk: Disk, table: str) -> None:
+def test_flipped_bit_in_any_table_raises_corrupt_with_its_location(disk: Disk, table: str) -> None:
     filled(disk)
     generator = random.Random(table)
     rows = disk.all_rows(table)
@@ -651,7 +654,7 @@ def test_each_flipped_bit_is_found(disk: Disk, table: str) -> None:
 
 
 @pytest.mark.parametrize("table", ["node", "configuration", "state", "snapshot", "piece", "log"])
-def test_each_lost_row_is_found(disk: Disk, table: str) -> None:
+def test_missing_row_raises_corrupt_unless_the_snapshot_covers_it(disk: Disk, table: str) -> None:
     before = filled(disk)
     for name, number, value in disk.all_rows(table):
         disk.tamper(Delete(table, name, number, number))
@@ -667,7 +670,7 @@ def test_each_lost_row_is_found(disk: Disk, table: str) -> None:
 
 
 @pytest.mark.parametrize("table", ["configuration", "state", "snapshot", "piece", "log"])
-def test_a_row_in_the_place_of_another_groups_is_found(disk: Disk, table: str) -> None:
+def test_row_copied_from_another_group_raises_corrupt(disk: Disk, table: str) -> None:
     filled(disk)
     opened = disk.open()
     opened.create("second", b"configuration")
@@ -682,7 +685,7 @@ def test_a_row_in_the_place_of_another_groups_is_found(disk: Disk, table: str) -
 
 
 @pytest.mark.parametrize("table", ["state", "snapshot", "log"])
-def test_a_row_older_than_the_rest_is_found(disk: Disk, table: str) -> None:
+def test_row_reverted_to_an_older_version_raises_corrupt(disk: Disk, table: str) -> None:
     filled(disk)
     older = disk.all_rows(table)[-1]
     opened = disk.open()
@@ -695,8 +698,8 @@ def test_a_row_older_than_the_rest_is_found(disk: Disk, table: str) -> None:
         read_all(disk.open())
 
 
-def test_an_old_last_entry_in_the_place_of_the_newest_is_found(disk: Disk) -> None:
-    """Of the same index, and it follows on the one before: only its chain value is not the one that was committed."""
+def test_last_entry_reverted_to_an_overwritten_version_raises_corrupt(disk: Disk) -> None:
+    """The old entry has the same index and predecessor, so only its chained checksum reveals it."""
     opened = disk.found()
     blocks = block_of(1, [1, 1])
     first = len(block_of(1, [1]))
@@ -711,7 +714,7 @@ def test_an_old_last_entry_in_the_place_of_the_newest_is_found(disk: Disk) -> No
         loaded(disk.open())
 
 
-def test_a_log_that_is_gone_as_a_whole_is_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_whole_log_is_missing(disk: Disk) -> None:
     disk.found().commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1]))])
     ((name, number, _),) = disk.all_rows("log")
     disk.tamper(Delete("log", name, number, number))
@@ -720,13 +723,13 @@ def test_a_log_that_is_gone_as_a_whole_is_found(disk: Disk) -> None:
 
 
 def sealed(table: str, number: int, body: bytes) -> Put:
-    """A row that fits its place, whatever it says."""
+    """Return a row with a valid checksum for its location, whatever `body` contains."""
     place = crc32(f"{table}/{GROUP}/{number}".encode())
     return Put(table, GROUP, number, struct.pack("<I", crc32(body, place)) + body)
 
 
 def changed_state(disk: Disk, **fields: Any) -> Put:
-    """The state row, with other fields."""
+    """Return the state row with these fields replaced."""
     ((_, _, value),) = disk.all_rows("state")
     state = dict(
         zip(("term", "vote", "last", "checksum", "base", "base_checksum"), msgpack.unpackb(value[4:]), strict=True)
@@ -735,28 +738,28 @@ def changed_state(disk: Disk, **fields: Any) -> Put:
 
 
 def compacted(disk: Disk) -> None:
-    """All of the log is covered by the snapshot, and gone."""
+    """Store a group whose whole log has been compacted into the snapshot."""
     filled(disk)
     opened = disk.open()
     check = log_of(loaded(opened)).checksum_at(6)
     opened.commit([Write(GROUP, 3, "n1", **snapshot_of(6, 3, check, b"the end", 1), compact=6)])
 
 
-def test_a_log_whose_last_term_is_above_the_current_one_is_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_last_entrys_term_exceeds_the_current_term(disk: Disk) -> None:
     filled(disk)
     disk.tamper(changed_state(disk, term=2))
     with pytest.raises(errors.Corrupt):
         loaded(disk.open())
 
 
-def test_a_snapshot_whose_term_is_above_the_current_one_is_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_snapshots_term_exceeds_the_current_term(disk: Disk) -> None:
     compacted(disk)
     disk.tamper(changed_state(disk, term=2))
     with pytest.raises(errors.Corrupt):
         loaded(disk.open())
 
 
-def test_terms_that_fall_along_the_log_are_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_entry_terms_decrease(disk: Disk) -> None:
     disk.found().commit([Write(GROUP, 2, None, 1, block_of(1, [2, 2]))])
     falling = block_of(1, [2, 1])
     (check,) = struct.unpack_from("<I", falling, len(block_of(1, [2])) + 21)
@@ -765,7 +768,7 @@ def test_terms_that_fall_along_the_log_are_found(disk: Disk) -> None:
         loaded(disk.open())
 
 
-def test_a_snapshot_that_ends_with_another_entry_than_the_log_has_there_is_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_snapshots_last_entry_differs_from_the_log(disk: Disk) -> None:
     filled(disk)
     ((_, _, value),) = disk.all_rows("snapshot")
     body = bytearray(value[4:])
@@ -775,14 +778,14 @@ def test_a_snapshot_that_ends_with_another_entry_than_the_log_has_there_is_found
         loaded(disk.open())
 
 
-def test_a_snapshot_of_the_same_index_that_is_not_the_committed_one_is_found(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_snapshots_checksum_differs_from_the_state_row(disk: Disk) -> None:
     compacted(disk)
     disk.tamper(changed_state(disk, base_checksum=5, checksum=5))
     with pytest.raises(errors.Corrupt):
         loaded(disk.open())
 
 
-def test_a_snapshot_that_lacks_its_last_piece_is_found_before_it_is_read(disk: Disk) -> None:
+def test_load_raises_corrupt_if_the_snapshots_last_piece_is_missing(disk: Disk) -> None:
     filled(disk)
     name, number, _ = disk.all_rows("piece")[-1]
     disk.tamper(Delete("piece", name, number, number))
@@ -790,7 +793,7 @@ def test_a_snapshot_that_lacks_its_last_piece_is_found_before_it_is_read(disk: D
         loaded(disk.open())
 
 
-def test_what_is_loaded_is_what_is_stored_and_not_what_was_remembered() -> None:
+def test_load_reads_the_stored_rows_rather_than_cached_state() -> None:
     rows = MemoryRows()
     opened = RecordStorage(rows, "n1", cluster=CLUSTER, bootstrap=True)
     opened.create(GROUP, b"configuration")
@@ -812,7 +815,7 @@ def damaged_files() -> dict[str, Callable[[Path], object]]:
 
 @pytest.mark.parametrize("how", damaged_files())
 @pytest.mark.parametrize("bootstrap", [False, True])
-def test_a_file_that_is_not_ours_or_damaged_is_refused_and_left_alone(
+def test_unrecognized_or_corrupt_format_file_raises_corrupt_and_is_not_modified(
     real_disk: Disk, how: str, bootstrap: bool
 ) -> None:
     filled(real_disk)
@@ -826,7 +829,7 @@ def test_a_file_that_is_not_ours_or_damaged_is_refused_and_left_alone(
     assert path.read_bytes() == before
 
 
-def test_a_log_without_its_database_is_not_taken_for_a_new_directory(real_disk: Disk) -> None:
+def test_directory_without_its_format_file_raises_corrupt_even_with_bootstrap(real_disk: Disk) -> None:
     filled(real_disk)
     real_disk.close()
     path = real_disk.directory / FILE_NAME
@@ -836,10 +839,10 @@ def test_a_log_without_its_database_is_not_taken_for_a_new_directory(real_disk: 
             real_disk.open(bootstrap=bootstrap)
 
 
-# --------------------------------------------------------------------------------------------------------- whose it is
+# ------------------------------------------------------------------------------------------------------------ identity
 
 
-def test_identity_is_durable_and_each_opening_is_another(disk: Disk) -> None:
+def test_identity_persists_and_each_open_gets_a_new_boot_number_and_nonce(disk: Disk) -> None:
     first = disk.found().identity
     second = disk.open().identity
     assert (first.node, first.names_digest, first.boot, second.boot) == ("n1", CLUSTER, 1, 2)
@@ -856,11 +859,11 @@ def test_identity_is_durable_and_each_opening_is_another(disk: Disk) -> None:
     assert isinstance(second, Identity)
 
 
-def test_two_new_storages_have_two_uuids() -> None:
+def test_new_storages_get_different_directory_ids() -> None:
     assert MemoryStorage("n1", CLUSTER).identity.directory_id != MemoryStorage("n1", CLUSTER).identity.directory_id
 
 
-def test_a_memory_storage_can_be_opened_again_over_its_rows() -> None:
+def test_memory_storage_can_be_reopened_on_existing_rows() -> None:
     rows = MemoryRows()
     founded = RecordStorage(rows, "n1", cluster=CLUSTER, bootstrap=True)
     founded.create(GROUP, b"")
@@ -868,7 +871,7 @@ def test_a_memory_storage_can_be_opened_again_over_its_rows() -> None:
 
 
 @pytest.mark.parametrize(("other", "named"), [("n2", "belongs to node 'n1', not 'n2'"), (1, "belongs to node 'n1'")])
-def test_another_nodes_directory_is_refused(disk: Disk, other: str | int, named: str) -> None:
+def test_opening_another_nodes_directory_raises_wrong_directory(disk: Disk, other: str | int, named: str) -> None:
     disk.found()
     with pytest.raises(errors.WrongDirectory) as caught:
         disk.open(other)
@@ -876,7 +879,7 @@ def test_another_nodes_directory_is_refused(disk: Disk, other: str | int, named:
     assert disk.open().identity.boot == 2
 
 
-def test_another_clusters_directory_is_refused(disk: Disk) -> None:
+def test_opening_another_clusters_directory_raises_wrong_directory(disk: Disk) -> None:
     disk.found()
     with pytest.raises(errors.WrongDirectory) as caught:
         disk.open(cluster=b"another cluster!")
@@ -892,7 +895,7 @@ def test_a_used_directory_cannot_be_bootstrapped(disk: Disk) -> None:
     assert disk.open().groups() == [GROUP]
 
 
-def test_a_new_directory_needs_bootstrap_and_is_left_untouched(disk: Disk, tmp_path: Path) -> None:
+def test_opening_a_new_directory_without_bootstrap_raises_and_creates_no_files(disk: Disk, tmp_path: Path) -> None:
     with pytest.raises(errors.WrongDirectory) as caught:
         disk.open()
     assert "is new: start with bootstrap=True and peers= to found a cluster, or with join=True" in one_line(caught)
@@ -903,7 +906,7 @@ def test_a_new_directory_needs_bootstrap_and_is_left_untouched(disk: Disk, tmp_p
     assert list(disk.directory.iterdir()) == []
 
 
-def test_a_bootstrap_that_died_before_its_first_group_can_be_begun_again(disk: Disk) -> None:
+def test_bootstrap_interrupted_before_its_first_group_can_be_retried(disk: Disk) -> None:
     storage_uuid = disk.open(bootstrap=True).identity.directory_id
     with pytest.raises(errors.WrongDirectory, match="is new"):
         disk.open()
@@ -913,7 +916,7 @@ def test_a_bootstrap_that_died_before_its_first_group_can_be_begun_again(disk: D
     assert disk.open("n2", cluster=b"another cluster!").groups() == [GROUP]
 
 
-def test_a_path_that_is_no_directory_is_one_line(tmp_path: Path) -> None:
+def test_path_that_is_not_a_directory_gives_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
         for bootstrap in (False, True):
@@ -923,7 +926,7 @@ def test_a_path_that_is_no_directory_is_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
-def test_a_directory_without_permission_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_directory_gives_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "closed").mkdir(mode=0o500)
     with pytest.raises(errors.StorageFailed) as caught:
         DirectoryStorage(tmp_path / "closed", "n1", bootstrap=True)
@@ -963,7 +966,7 @@ def test_a_locked_directory_refuses_a_second_process(real_disk: Disk) -> None:
     assert real_disk.open().identity.boot == 3
 
 
-def test_a_locked_directory_refuses_a_second_object_of_the_same_process(real_disk: Disk) -> None:
+def test_locked_directory_rejects_a_second_open_in_the_same_process(real_disk: Disk) -> None:
     opened = real_disk.found()
     with pytest.raises(errors.DirectoryInUse, match=f"pid {os.getpid()}"):
         DirectoryStorage(real_disk.directory, "n1")
@@ -971,7 +974,7 @@ def test_a_locked_directory_refuses_a_second_object_of_the_same_process(real_dis
     assert loaded(real_disk.open()).vote == "n1"
 
 
-# --------------------------------------------------------------------------------------------------- when it goes wrong
+# --------------------------------------------------------------------------------------------- crashes and disk errors
 
 
 COMMIT_FOR_EVER = """
@@ -1033,8 +1036,8 @@ def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Dis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGCONT], ids=["killed", "closed"])
-def test_what_a_process_leaves_is_copied_before_it_is_believed(real_disk: Disk, how: int) -> None:
-    """After a failed sync, what can be read need not be on the disk."""
+def test_startup_copies_the_journal_files_that_the_previous_process_left(real_disk: Disk, how: int) -> None:
+    """After a failed sync, data that can be read may still be missing from the disk."""
     real_disk.found()
     real_disk.close()
     with child(HOLD, real_disk.directory) as holder:
@@ -1049,7 +1052,7 @@ def test_what_a_process_leaves_is_copied_before_it_is_believed(real_disk: Disk, 
     assert sorted(real_disk.directory.glob(FILE_NAME + ".*")) == files
 
 
-def test_after_a_failed_write_every_commit_fails_at_once(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_a_failed_write_later_commits_fail_without_writing(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = disk.found()
     opened.commit([Write(GROUP, 1, "n1")])
 
@@ -1073,7 +1076,7 @@ def test_after_a_failed_write_every_commit_fails_at_once(disk: Disk, monkeypatch
 
 @pytest.mark.parametrize("call", ["write", "sync"])
 @pytest.mark.parametrize("code", [errno.EIO, errno.EROFS])
-def test_an_error_of_the_disk_ends_the_storage(
+def test_io_error_in_write_or_sync_fails_the_storage_until_it_is_reopened(
     real_disk: Disk, call: str, code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened = real_disk.found()
@@ -1096,9 +1099,7 @@ def test_an_error_of_the_disk_ends_the_storage(
     assert loaded(real_disk.open()).vote == (None if call == "write" else "n2")
 
 
-def test_a_full_disk_rolls_back_and_the_commit_may_be_tried_again(
-    real_disk: Disk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_rolls_back_the_commit_and_a_retry_succeeds(real_disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = real_disk.found()
     opened.create("second", b"")
     block = block_of(1, [2, 2], payload=lambda _: bytes(300_000))
@@ -1114,13 +1115,13 @@ def test_a_full_disk_rolls_back_and_the_commit_may_be_tried_again(
                 opened.commit(writes)
             assert "no space" in one_line(caught)
             assert loaded(opened) == loaded(opened, "second") == StoredGroup(0, None, None, [], 1)
-        opened.commit([Write(GROUP, 1, "n9")])  # What needs no space goes on.
+        opened.commit([Write(GROUP, 1, "n9")])  # A write that needs no new space still succeeds.
     opened.commit(writes)
     assert loaded(real_disk.open()) == StoredGroup(2, "n1", None, [block], 1)
     assert loaded(real_disk.open(), "second").vote == "n1"
 
 
-def test_after_a_full_disk_another_write_may_take_the_place(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_write_can_be_committed_after_disk_full(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = disk.found()
 
     def apply(changes: object) -> None:
@@ -1134,7 +1135,9 @@ def test_after_a_full_disk_another_write_may_take_the_place(disk: Disk, monkeypa
     assert loaded(disk.open()) == StoredGroup(1, "n2", None, [block_of(1, [1])], 1)
 
 
-def test_a_snapshot_is_read_while_a_commit_waits_for_its_sync(real_disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_snapshot_stays_readable_while_a_commit_waits_for_its_sync(
+    real_disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     opened = real_disk.found()
     old, new = snapshot_of(1, 1, 1, b"old"), snapshot_of(2, 1, 2, b"new", slot=1)
     opened.commit([Write(GROUP, 1, None, **old, snapshot_resets_log=True)])
@@ -1223,7 +1226,7 @@ def unsynced_acknowledgements(trace: str) -> tuple[int, int]:
 @pytest.mark.parametrize("synchronous", ["FULL", "OFF"])
 @pytest.mark.slow
 def test_a_commit_returns_only_after_its_sync(tmp_path: Path, synchronous: str) -> None:
-    """By the calls of the thread that commits: another one creates files that no record names yet."""
+    """Only the committing thread's calls count.  Another thread creates files that no record refers to yet."""
     traced_calls = ["-e", "trace=write,pwrite64,pwritev,fsync,fdatasync"]
     strace = ["strace", "-ff", "-y", "-s", "40", "-o", str(tmp_path / "trace"), *traced_calls]
     with child(COMMIT_AND_SAY_SO, tmp_path / "data", synchronous, prefix=strace) as traced:
@@ -1241,9 +1244,9 @@ def test_a_commit_returns_only_after_its_sync(tmp_path: Path, synchronous: str) 
         assert unsynced == 22, "the check itself must see what is not synced"
 
 
-@no_threads()  # Else the scheduler decides which commit takes over the next files.
-def test_a_commit_costs_the_same_however_long_the_log_is(real_disk: Disk, monkeypatch) -> None:
-    """Counted, not timed: the functions that are called."""
+@no_threads()  # Otherwise the scheduler decides which commit switches to the next files.
+def test_commit_cost_does_not_grow_with_the_log_length(real_disk: Disk, monkeypatch) -> None:
+    """The cost is the number of function calls, not the time."""
     monkeypatch.setattr("raftplug.storage.disk._CHECK_INTERVAL_S", float("inf"))  # The clock chooses which commit pays.
     opened = real_disk.found()
     calls = [0]
@@ -1265,7 +1268,7 @@ def test_a_commit_costs_the_same_however_long_the_log_is(real_disk: Disk, monkey
     assert costs[1] <= costs[0] + 50
 
 
-def test_damage_in_the_log_leaves_what_lies_before_it_and_the_bound_of_what_was_acknowledged(disk: Disk) -> None:
+def test_load_with_repair_keeps_the_intact_prefix_and_records_the_last_acknowledged_entry(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1, 1, 1, 2, 2, 2])
     ends = [len(block_of(1, [1, 1, 1, 2, 2, 2][:count])) for count in range(7)]
@@ -1293,8 +1296,8 @@ def test_damage_in_the_log_leaves_what_lies_before_it_and_the_bound_of_what_was_
         disk.open().load(GROUP, repair=True)
 
 
-def test_a_second_damage_raises_the_term_of_the_repair(disk: Disk) -> None:
-    """Else an intact entry of term 3 would end the repair without the damaged one, which was acknowledged as well."""
+def test_second_corruption_during_a_repair_raises_the_repairs_target_term(disk: Disk) -> None:
+    """Otherwise an intact entry of term 3 would end the repair, though the corrupt one was acknowledged too."""
     opened, block = disk.found(), block_of(1, [1, 3, 3])
     ends = [len(block_of(1, [1, 3, 3][:count])) for count in range(4)]
     opened.commit([Write(GROUP, 3, None, 1, block[: ends[2]], repair=Repair(9, 1))])
@@ -1306,7 +1309,7 @@ def test_a_second_damage_raises_the_term_of_the_repair(disk: Disk) -> None:
     assert stored is not None and (stored.repair, len(stored.blocks)) == (Repair(9, 3), 1)
 
 
-def test_a_damaged_record_in_the_middle_of_the_journal_costs_the_log_and_not_the_vote(real_disk: Disk) -> None:
+def test_corrupt_journal_record_truncates_the_loaded_log_but_keeps_the_term_and_vote(real_disk: Disk) -> None:
     opened = real_disk.found()
     log = Log()
     for term in range(1, 40):
