@@ -1,4 +1,7 @@
-"""A copy never displaces a cluster that went on working.  The search is tests/proof/operator_copies.py."""
+"""Tests that a copy (a restored or recovered cluster) never displaces an original that kept working.
+
+A *drill* runs a copy under another key prefix.  tests/proof/operator_copies.py searches random scenarios.
+"""
 
 import contextlib
 import os
@@ -21,7 +24,7 @@ KINDS = pytest.mark.parametrize("kind", ["clone", "recovered"])
 
 @pytest.fixture
 def site(tmp_path):
-    """The cluster "prod" of one node, with a backup and a later write."""
+    """Run the single-node cluster "prod", with a backup and a later write."""
     with Deployment(tmp_path, peers=["n1"], cluster="prod") as deployment:
         write(deployment.start("n1").nodes["n1"], "old")
         deployment.client().backup(tmp_path / "backup")
@@ -42,7 +45,7 @@ def items(node):
 
 
 def tries(site, id, directory=None, **options):
-    """The node, unless it is refused."""
+    """Start a node and return it, or return None if startup is refused."""
     try:
         return site.launch(id, directory, **options)
     except WrongDirectory as error:
@@ -52,7 +55,7 @@ def tries(site, id, directory=None, **options):
 
 
 def copied(site, kind="clone"):
-    """Make a copy; returns a function that `tries` to start it."""
+    """Restore or recover a copy of the cluster, and return a function that starts it with `tries`."""
     id, directory = ("c1", "c1") if kind == "clone" else ("n1", site.copy("n1"))
     if kind == "clone":
         restore(site.root / "backup", site.root / id, id=id, peers=[id])
@@ -64,7 +67,7 @@ def copied(site, kind="clone"):
 
 @pytest.mark.slow_cases
 @KINDS
-def test_an_idle_original_stays_also_after_its_restart(site, kind):
+def test_copy_that_ran_elsewhere_cannot_displace_an_idle_restarted_original(site, kind):
     start = copied(site, kind)
     write(start(**site.elsewhere("drill")), "drill").stop()
     site.restart("n1")
@@ -73,7 +76,7 @@ def test_an_idle_original_stays_also_after_its_restart(site, kind):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", ["files", "recovered"])
-def test_a_copy_that_has_run_does_not_take_the_original_for_its_own_earlier_process(site, kind):
+def test_copied_directory_that_ran_elsewhere_is_refused_while_the_original_node_runs(site, kind):
     directory = site.copy("n1")
     if kind == "recovered":
         recover(site.root / directory, "n1")
@@ -84,7 +87,7 @@ def test_a_copy_that_has_run_does_not_take_the_original_for_its_own_earlier_proc
 
 @pytest.mark.slow_cases
 @KINDS
-def test_the_original_returns_to_a_copy_that_started_while_it_was_stopped(site, kind):
+def test_returning_original_stops_a_copy_that_started_during_its_downtime(site, kind):
     start = copied(site, kind)
     site.stop()
     items(copy := start())
@@ -93,7 +96,7 @@ def test_the_original_returns_to_a_copy_that_started_while_it_was_stopped(site, 
 
 @pytest.mark.slow
 @KINDS
-def test_a_write_just_before_a_kill_counts(site, kind):
+def test_original_that_wrote_just_before_being_killed_still_displaces_its_copy(site, kind):
     start = copied(site, kind)
     residence = site.root / "n1" / "residence"
     noted, records = residence.read_bytes(), dict(site.hub.records)
@@ -110,7 +113,7 @@ def test_a_write_just_before_a_kill_counts(site, kind):
 @KINDS
 @pytest.mark.parametrize("hours", [-3, 3])
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_copy_with_another_clock_does_not_displace_a_running_cluster(site, kind, hours, is_flushed):
+def test_copy_with_a_skewed_clock_does_not_displace_a_running_cluster(site, kind, hours, is_flushed):
     with site.skewed(3600 * hours):
         start = copied(site, kind)
         if is_flushed:
@@ -124,7 +127,7 @@ def test_a_copy_with_another_clock_does_not_displace_a_running_cluster(site, kin
 @KINDS
 @pytest.mark.parametrize("end", ["runs", "stops", "is killed"])
 @pytest.mark.parametrize("ahead", ["where it is made", "everywhere"])
-def test_a_copy_from_the_future_does_not_displace_a_cluster_that_wrote_after_it_ran(site, kind, end, ahead):
+def test_copy_with_a_fast_clock_does_not_displace_an_original_that_wrote_later(site, kind, end, ahead):
     def run_copy():
         with site.skewed(3600 * (ahead == "everywhere")):
             items(copy := start())
@@ -148,7 +151,7 @@ def test_a_copy_from_the_future_does_not_displace_a_cluster_that_wrote_after_it_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hours", [-3, 3])
-def test_old_nodes_give_way_to_a_real_restore_with_another_clock(site, hours):
+def test_old_node_is_refused_after_a_restore_even_if_the_clocks_differ(site, hours):
     site.stop()
     site.sleep(1)
     with site.skewed(3600 * hours):
@@ -157,7 +160,7 @@ def test_old_nodes_give_way_to_a_real_restore_with_another_clock(site, hours):
 
 
 @pytest.mark.slow
-def test_another_name_never_wins(site):
+def test_copy_with_a_different_cluster_name_yields_to_the_returning_original(site):
     site.stop()
     copy = write(copied(site)(cluster="staging"), "staging")
     site.sleep(4)
@@ -165,7 +168,7 @@ def test_another_name_never_wins(site):
 
 
 @pytest.mark.slow
-def test_a_drill_does_not_replace_a_stopped_cluster(site):
+def test_copy_used_for_a_drill_elsewhere_yields_to_the_returning_original(site):
     site.stop()
     start = copied(site)
     write(start(**site.elsewhere("drill")), "drill").stop()
@@ -175,8 +178,8 @@ def test_a_drill_does_not_replace_a_stopped_cluster(site):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_renamed", [False, True])
-def test_in_doubt_the_start_is_refused(site, is_renamed):
-    """The restore was prepared while the old cluster ran, and has taken writes since."""
+def test_original_is_refused_if_a_copy_made_while_it_ran_has_newer_writes(site, is_renamed):
+    """The copy was restored while the old cluster ran, and has accepted writes since."""
     start = copied(site)
     site.stop()
     new = write(start(), "restored")
@@ -190,7 +193,7 @@ def test_in_doubt_the_start_is_refused(site, is_renamed):
     assert not tries(site, "n1") and items(new) == ["old", "restored"]
 
 
-def test_the_doubt_ends_once_the_original_has_worked_again(site):
+def test_original_displaces_a_copy_with_writes_once_it_has_newer_writes_itself(site):
     start = copied(site)
     site.stop()
     write(start(), "stray").stop()
@@ -200,7 +203,7 @@ def test_the_doubt_ends_once_the_original_has_worked_again(site):
     assert items(tries(site, "n1")) == ["old", "new", "newer"] and copy.failure
 
 
-def test_a_restore_stays_undone(site):
+def test_restored_copy_is_refused_after_the_operator_goes_back_to_the_original(site):
     site.stop()
     site.sleep(1)
     start = copied(site)
@@ -211,7 +214,7 @@ def test_a_restore_stays_undone(site):
 
 
 @pytest.mark.slow
-def test_old_nodes_that_return_give_way_to_a_restore_that_ran_under_an_earlier_release(site):
+def test_old_node_yields_to_a_restored_cluster_that_has_no_run_history_file(site):
     site.stop()
     site.sleep(1)
     start = copied(site)
@@ -222,7 +225,7 @@ def test_old_nodes_that_return_give_way_to_a_restore_that_ran_under_an_earlier_r
 
 
 @pytest.mark.slow
-def test_a_refusal_holds(site):
+def test_refused_copy_stays_refused_until_it_is_started_with_take_over(site):
     start = copied(site)
     assert not start()
     site.stop()
@@ -233,7 +236,7 @@ def test_a_refusal_holds(site):
 
 @pytest.mark.slow
 @KINDS
-def test_a_takeover_lasts(site, kind):
+def test_take_over_persists_across_restarts_until_the_other_cluster_takes_over(site, kind):
     start, old = copied(site, kind), site.nodes["n1"]
     assert not start()
     new = write(start(take_over=True), "taken")
@@ -248,7 +251,7 @@ def test_a_takeover_lasts(site, kind):
     assert not start() and items(tries(site, "n1")) == ["old", "new"]
 
 
-def test_a_moved_directory_needs_a_free_prefix(site):
+def test_directory_from_another_prefix_is_refused_where_a_different_cluster_was_killed(site):
     write(site.launch("s1", peers=["s1"], **site.elsewhere("staging")), "staging").stop()
     site.kill("n1")
     assert not tries(site, "s1", peers=["s1"])
@@ -256,7 +259,7 @@ def test_a_moved_directory_needs_a_free_prefix(site):
 
 
 @pytest.mark.slow
-def test_a_cluster_moves_there_and_back_one_node_at_a_time(tmp_path):
+def test_cluster_moves_to_another_prefix_or_url_and_back_by_rolling_restarts(tmp_path):
     with Deployment(tmp_path) as site:
         site.start()
         for number, place in enumerate([site.elsewhere("there"), {}, {"url": site.url + "/"}, {}]):
@@ -267,7 +270,7 @@ def test_a_cluster_moves_there_and_back_one_node_at_a_time(tmp_path):
 
 
 @pytest.mark.slow
-def test_copied_files_do_not_come_back(tmp_path):
+def test_directory_copy_used_in_a_drill_cannot_rejoin_the_original_cluster(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")
         site.sleep(1)
@@ -283,7 +286,7 @@ def test_copied_files_do_not_come_back(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_refused_member_returns_to_its_cluster_once_that_has_a_leader(tmp_path):
+def test_refused_member_can_rejoin_once_its_own_cluster_has_a_leader_again(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")
         site.client().backup(tmp_path / "backup")
@@ -292,13 +295,13 @@ def test_a_refused_member_returns_to_its_cluster_once_that_has_a_leader(tmp_path
         start = copied(site)
         site.stop()
         items(start())
-        assert not tries(site, "n3")  # It was down at the restore, and cannot know better.
+        assert not tries(site, "n3")  # n3 was down during the restore, so it cannot tell that the copy is stale.
         items(site.start("n1", "n2").nodes["n1"])
         assert items(tries(site, "n3")) == ["old"]
 
 
 @pytest.mark.slow
-def test_a_new_client_finds_the_original_beside_the_record_of_a_killed_copy(tmp_path):
+def test_new_client_finds_the_original_despite_the_discovery_record_of_a_killed_copy(tmp_path):
     with Deployment(tmp_path) as site:
         write(site.start().nodes["n1"], "old")
         site.sleep(1)
@@ -313,14 +316,14 @@ def test_a_new_client_finds_the_original_beside_the_record_of_a_killed_copy(tmp_
         assert site.client().read(None, timeout=20) == ["old"]
 
 
-def test_only_the_prefix_and_the_servers_make_a_place():
+def test_place_of_depends_on_the_server_and_prefix_but_not_on_passwords():
     place = place_of("redis://app:one@host:6379/0?password=one", "p")
     assert place == place_of("redis://app:t@o@host:6379/0?password=two", "p")
     assert place not in (place_of("redis://host:6379/1?password=one", "p"), place_of("redis://host:6379/0", "q"))
 
 
 @pytest.mark.slow
-def test_a_damaged_file_does_not_prevent_a_start(site):
+def test_corrupt_run_history_file_does_not_prevent_startup(site):
     site.stop()
     file, draw = site.root / "n1" / "residence", random.Random(1)
     whole = file.read_bytes().rstrip()
@@ -336,7 +339,7 @@ def test_a_damaged_file_does_not_prevent_a_start(site):
 
 @pytest.mark.server
 @pytest.mark.slow
-def test_the_original_returns_to_a_recovered_copy_that_reads_its_inbox_in_redis(tmp_path):
+def test_returning_original_stops_a_recovered_copy_that_shares_its_redis_inbox(tmp_path):
     def start(directory):
         options = {"peers": ["n1"], "bootstrap": True, "state_machine": Ledger()}
         return stack.enter_context(Node("n1", url=server.url, data_dir=tmp_path / directory, **options))
@@ -350,7 +353,7 @@ def test_the_original_returns_to_a_recovered_copy_that_reads_its_inbox_in_redis(
 
 
 @pytest.mark.slow
-def test_a_replaced_node_is_told_to_join_at_each_start(site):
+def test_node_replaced_by_a_recovery_is_advised_to_join_at_every_startup(site):
     site.stop()
     site.sleep(4)
     recovered = write(copied(site, "recovered")(), "later")
@@ -361,7 +364,7 @@ def test_a_replaced_node_is_told_to_join_at_each_start(site):
             site.launch("n1")
 
 
-def test_a_late_write_of_the_run_history_keeps_a_refusal(tmp_path):
+def test_delayed_run_history_write_does_not_erase_a_recorded_refusal(tmp_path):
     location = LastLocation(int, str(tmp_path), ["prefix", "servers"])
     location.settle(bytes(16))
     jobs = []
@@ -377,7 +380,7 @@ def test_a_late_write_of_the_run_history_keeps_a_refusal(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_volume_that_blocks_the_run_history_is_reported(site, monkeypatch):
+def test_blocked_run_history_write_is_reported_as_disk_stuck(site, monkeypatch):
     monkeypatch.setattr("raftplug.node.start.last_location.write_residence", lambda *_: site.sleep(40))
     site.sleep(30)
     assert "disk_stuck" in site.codes("n1")

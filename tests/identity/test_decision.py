@@ -1,4 +1,4 @@
-"""The tables of docs/membership.md, row by row."""
+"""Tests for `decide`, which chooses how a node starts.  `STARTS` mirrors the table in docs/membership.md."""
 
 from itertools import product
 from pathlib import Path
@@ -50,14 +50,14 @@ STARTS = {  # The disk, what is observed, and the verdicts without and with auto
 }
 
 
-def test_every_row_of_the_manual_is_tested():
+def test_every_row_of_the_manuals_startup_table_has_test_cases():
     table = (Path(__file__).parents[2] / "docs/membership.md").read_text().split("## What a start does")[1]
     assert [row.split("|")[1].strip() for row in table.split("\n\n")[1].splitlines()[2:]] == list(STARTS)
 
 
 @pytest.mark.parametrize("auto_join", [False, True])
 @pytest.mark.parametrize("row", STARTS)
-def test_a_start_does_what_the_manual_says(row, auto_join):
+def test_decide_returns_the_verdict_in_the_manuals_startup_table(row, auto_join):
     for disk, observed, *verdicts in STARTS[row]:
         arguments = {"id": disk.own.id, "groups": ["a"], "peers": PEERS, "bootstrap": True, "auto_join": auto_join}
         if verdicts[auto_join] is None:
@@ -70,14 +70,14 @@ def test_a_start_does_what_the_manual_says(row, auto_join):
 @pytest.mark.parametrize(
     ("own", "other", "verdict"), [(2, 1, Restart), (5, 2, Restart), (5, 3, Refuse), (5, 0, Refuse)]
 )
-def test_an_old_directory_prevails_only_over_a_minority_of_its_cluster(own, other, verdict):
+def test_used_directory_may_restart_beside_another_cluster_only_if_that_is_much_smaller(own, other, verdict):
     disk = Disk(Stage.USED, node("n1", claim=Claim(size=own)), Place.SAME)
     observed = running(node("n2", THEIRS, claim=Claim(is_led=True, size=other)))
     assert type(decide(disk, Declared(id="n1", groups=["a"]), observed)) is verdict
 
 
 @pytest.mark.slow
-def test_of_two_running_rivals_exactly_one_goes_on():
+def test_decide_lets_exactly_one_of_two_conflicting_clusters_run():
     def variants(id, cluster, other, addresses, names):
         removed = [(), ("n2",)] if id == "n1" else [()]
         claims = map(Claim._make, product([False, True], [0], [False, True], [1, 2, 5], ["peers"], removed))
@@ -95,20 +95,20 @@ def test_of_two_running_rivals_exactly_one_goes_on():
 
 
 @pytest.mark.parametrize("life", [Life.UNKNOWN, Life.SILENT])
-def test_a_record_that_is_not_renewed_stops_a_node_only_if_it_proves_a_recovery(life):
+def test_unrenewed_discovery_record_prevents_startup_only_if_it_shows_a_recovery(life):
     for replaces in (b"", OURS):
         observed = Observed({node("n2", THEIRS, replaces=replaces): life})
         assert isinstance(decide(USED, Declared(id="n1", groups=["a"]), observed), Refuse) == bool(replaces)
 
 
 @pytest.mark.parametrize("disk", [Disk(Stage.BLANK, node("n1", b""), Place.SAME), Disk(Stage.USED, node("n1", b""))])
-def test_a_refusal_names_only_running_nodes_as_running(disk):
+def test_refusal_message_lists_only_live_nodes_as_running(disk):
     lives = {node("n8", THEIRS, THERE): Life.RUNNING, node("n9", THEIRS, THERE): Life.SILENT}
     verdict = decide(disk, Declared(id="n1", groups=["a"]), Observed(lives, Life.SILENT))
     assert "a running cluster, with node n8, already serves" in str(verdict)
 
 
-def test_the_first_remedy_beside_a_recovered_cluster_is_to_join_it():
+def test_refusal_by_a_recovered_cluster_suggests_joining_before_take_over():
     disk = Disk(Stage.USED, node("n1"), Place.SAME)
     text = str(decide(disk, Declared(id="n1", groups=["a"]), running(node("n2", THEIRS, replaces=OURS))))
     assert text.index("recovered") < text.index("start the node on an empty one") < text.index("take_over")

@@ -1,6 +1,7 @@
-"""Each fact about two rival clusters follows from their records, and from nothing less.
+"""Tests for the facts that `lineage` and `rivalry` derive from the discovery records of two conflicting clusters.
 
-Times are ms.  The original has run since 1.  Unless a test says otherwise, the copy was made at 100 and ran from 200.
+A *copy* is restored or recovered from its *original*; a *stranger* is unrelated.  Times are in milliseconds.
+The original has run since 1.  Unless a test says otherwise, the copy was made at 100 and ran from 200.
 """
 
 from itertools import pairwise
@@ -21,7 +22,7 @@ RECOVERED = OLD + RESTORED
 
 
 def node(cluster, id, replaces, **fields):
-    """Return a record with any fields of its own, of its claim and of its run history."""
+    """Return a `NodeRecord`.  `fields` may be those of the record, of its claim or of its run history."""
     history = RunHistory(outages=())._replace(**{n: fields.pop(n) for n in RunHistory._fields if n in fields})
     claim = Claim(**{name: fields.pop(name) for name in Claim._fields if name in fields})
     return NodeRecord(b"n" * 16, cluster, replaces, id, None, 0, 0, claim=claim, run_history=history)._replace(**fields)
@@ -39,26 +40,26 @@ def stranger(**fields):
     return copy(replaces=b"", **fields)
 
 
-# -- orders to take over -----------------------------------------------------------------------------------------------
+# -- take_over ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_earlier_order_to_take_over_does_not_defeat_a_later_restore_of_that_cluster():
+def test_earlier_take_over_does_not_defeat_a_later_restore_of_that_cluster():
     lost = original(taken_ms=10, led_ms=50)
     assert prevails(lost, copy()) is None
     assert prevails(copy(), lost) is Ground.DESCENT
 
 
 @cases(("taken_ms", "was_told"), [(0, False), (199, False), (200, False), (201, True)])
-def test_an_order_concerns_only_the_clusters_that_had_arrived(taken_ms, was_told):
+def test_take_over_applies_only_to_unrelated_clusters_that_started_before_it(taken_ms, was_told):
     assert facts_of(original(taken_ms=taken_ms), stranger()).was_told is was_told
 
 
-def test_a_copys_order_concerns_its_original_whenever_that_arrives():
+def test_take_over_by_a_copy_defeats_its_original_even_if_that_starts_later():
     assert prevails(copy(taken_ms=200), original(since_ms=300, led_ms=400)) is Ground.ORDER
 
 
 @cases(("taken_ms", "was_told"), [(250, False), (300, False), (350, True)])
-def test_only_the_later_of_two_orders_counts(taken_ms, was_told):
+def test_only_the_later_of_two_take_overs_applies(taken_ms, was_told):
     assert facts_of(copy(taken_ms=taken_ms), original(taken_ms=300)).was_told is was_told
 
 
@@ -66,7 +67,7 @@ def test_only_the_later_of_two_orders_counts(taken_ms, was_told):
 
 
 @cases("replaces", [RESTORED, RECOVERED, OLD], ids=["restored", "recovered", "recovered without a mark"])
-def test_a_copy_is_known_by_its_mark_or_by_the_id_of_its_original(replaces):
+def test_is_copy_recognizes_the_originals_restore_mark_or_cluster_id(replaces):
     assert facts_of(copy(replaces=replaces), original()).is_copy
     assert not facts_of(original(), copy(replaces=replaces)).is_copy
     assert not facts_of(stranger(), original(led_ms=500)).is_copy
@@ -81,7 +82,7 @@ def test_a_copy_is_known_by_its_mark_or_by_the_id_of_its_original(replaces):
         ((b"", b""), (b"a", b"b"), False),
     ],
 )
-def test_siblings_have_one_original_and_different_addresses(replaces, names, is_sibling):
+def test_is_sibling_requires_the_same_original_and_different_addresses(replaces, names, is_sibling):
     (one,) = copy(replaces=replaces[0], names=names[0])
     (other,) = copy(replaces=replaces[1], names=names[1])
     assert lineage.is_sibling(one, other) is is_sibling
@@ -93,19 +94,19 @@ def test_of_two_copies_of_one_ancestor_the_later_counts_as_a_copy_of_the_other(s
     assert facts_of(copy(replaces=restored_mark(ANCESTOR, 100), since_ms=since_ms), production).is_copy is is_copy
 
 
-def test_an_original_that_arrives_after_its_copy_is_no_copy_of_that():
+def test_original_that_starts_after_its_copy_is_not_treated_as_the_copy():
     ancestry = restored_mark(ANCESTOR, 10)
     moved = original(replaces=ancestry, since_ms=300)
     assert not facts_of(moved, copy(replaces=ancestry + RESTORED, led_ms=500)).is_copy
 
 
-def test_the_time_of_a_copy_is_that_of_the_mark_for_its_rival():
+def test_is_outlived_uses_the_time_of_the_restore_mark_that_refers_to_the_rival():
     twice_copied = copy(replaces=RESTORED + restored_mark(ANCESTOR, 180))
     assert lineage.is_outlived(twice_copied, original(led_ms=150))
 
 
 @cases("since_ms", [200, 0], ids=["has run", "has not run"])
-def test_a_recovery_at_an_unknown_time_is_never_outlived(since_ms):
+def test_is_outlived_is_false_if_the_recovery_time_is_unknown(since_ms):
     assert not lineage.is_outlived(copy(replaces=OLD, since_ms=since_ms), original(led_ms=500, written_ms=500))
 
 
@@ -118,16 +119,16 @@ def test_a_recovery_at_an_unknown_time_is_never_outlived(since_ms):
         ({"replaces": restored_mark(OLD, 9_000), "since_ms": 120}, True),
     ],
 )
-def test_a_copy_was_made_by_the_readers_clock_and_before_it_ran(fields, is_outlived):
+def test_is_outlived_corrects_the_copy_time_for_clock_skew_and_caps_it_at_the_first_run(fields, is_outlived):
     assert lineage.is_outlived(copy(**fields), original(led_ms=150)) is is_outlived
 
 
-def test_a_copy_that_has_not_run_yet_keeps_the_time_of_its_mark():
+def test_follows_loss_uses_the_restore_marks_time_for_a_copy_that_has_never_run():
     assert lineage.follows_loss(copy(since_ms=0), original(led_ms=50))
 
 
 @cases(("written_ms", "is_outlived"), [(100, False), (101, True)])
-def test_a_write_after_the_copy_was_made_outlives_it(written_ms, is_outlived):
+def test_is_outlived_is_true_if_the_original_wrote_after_the_copy_was_made(written_ms, is_outlived):
     returned = original(led_ms=500, written_ms=written_ms, paused_ms=50, resumed_ms=101)
     assert lineage.is_outlived(copy(), returned) is is_outlived
 
@@ -150,7 +151,7 @@ def test_a_write_after_the_copy_was_made_outlives_it(written_ms, is_outlived):
         pytest.param(copy(), original(removed=("n9",)), True, id="a backup under a removed id"),
     ],
 )
-def test_only_a_copy_for_a_lost_cluster_follows_a_loss(one, rival, follows_loss):
+def test_follows_loss_holds_only_for_a_copy_made_to_replace_a_leaderless_cluster(one, rival, follows_loss):
     assert facts_of(one, rival).follows_loss is follows_loss
 
 
@@ -171,7 +172,7 @@ KNOWS = {"removed": ("n9",)}
         ),
     ],
 )
-def test_the_best_informed_nodes_say_whether_a_recovered_node_was_removed(nodes, was_removed):
+def test_follows_loss_asks_the_best_informed_nodes_whether_the_recovered_node_was_removed(nodes, was_removed):
     rival = [record for fields in nodes for record in original(**fields)]
     assert lineage.follows_loss(copy(replaces=RECOVERED), rival) is not was_removed
 
@@ -197,7 +198,7 @@ RETURNED = {"is_led": True, "led_ms": 500, "paused_ms": 50, "resumed_ms": 400}
         pytest.param(stranger(led_ms=300), RETURNED, True, id="no time of copying"),
     ],
 )
-def test_a_copy_is_abandoned_only_if_the_operator_has_evidently_gone_back(one, rival, was_abandoned):
+def test_was_abandoned_requires_evidence_that_the_operator_went_back_to_the_original(one, rival, was_abandoned):
     assert facts_of(one, original(**rival)).was_abandoned is was_abandoned
 
 
@@ -214,7 +215,9 @@ def test_a_copy_is_abandoned_only_if_the_operator_has_evidently_gone_back(one, r
         pytest.param(OLD, {"taken_ms": 1}, 500, False, id="undated, and told"),
     ],
 )
-def test_a_cluster_stays_down_while_its_recovered_node_is_stopped(recovered, fields, now_ms, is_replaced):
+def test_is_replaced_holds_after_a_recovery_unless_the_cluster_served_or_took_over_since(
+    recovered, fields, now_ms, is_replaced
+):
     assert lineage.is_replaced(original(**fields), recovered, now_ms) is is_replaced
 
 
@@ -231,13 +234,15 @@ def test_a_cluster_stays_down_while_its_recovered_node_is_stopped(recovered, fie
         pytest.param(300, {"led_ms": 50, "outages": None}, False, True, id="release 0.5.0"),
     ],
 )
-def test_a_copys_writes_count_by_what_the_original_did_meanwhile(written_ms, rival, has_taken_place, wrote_last):
+def test_has_taken_place_and_wrote_last_depend_on_when_the_original_served(
+    written_ms, rival, has_taken_place, wrote_last
+):
     facts = facts_of(copy(written_ms=written_ms), original(**rival))
     assert (facts.has_taken_place, facts.wrote_last) == (has_taken_place, wrote_last)
 
 
 @cases(("outages", "follows_loss"), [((), True), (None, False)], ids=["present release", "release 0.5.0"])
-def test_earlier_outages_count_only_if_both_clusters_know_of_them(outages, follows_loss):
+def test_follows_loss_uses_earlier_outages_only_if_both_clusters_record_them(outages, follows_loss):
     assert facts_of(copy(outages=outages), original(led_ms=500, outages=((50, 150),))).follows_loss is follows_loss
 
 
@@ -252,7 +257,7 @@ def test_earlier_outages_count_only_if_both_clusters_know_of_them(outages, follo
         pytest.param(copy(cluster_names=("a",)), (), False, id="the rival has none"),
     ],
 )
-def test_names_differ_only_if_both_clusters_have_some_and_share_none(one, theirs, has_other_name):
+def test_has_other_name_requires_both_clusters_to_have_names_and_share_none(one, theirs, has_other_name):
     assert facts_of(one, original(cluster_names=theirs)).has_other_name is has_other_name
 
 
@@ -269,10 +274,12 @@ def test_names_differ_only_if_both_clusters_have_some_and_share_none(one, theirs
         pytest.param(original(size=1), copy(size=5), False, id="an original"),
     ],
 )
-def test_a_second_founding_is_much_smaller_and_has_the_same_initial_members(one, rival, is_second_founding):
+def test_is_second_founding_requires_a_much_smaller_cluster_with_the_same_initial_members(
+    one, rival, is_second_founding
+):
     assert facts_of(one, rival).is_second_founding is is_second_founding
 
 
-def test_seniority_prefers_a_leader_then_the_last_leader_then_the_first_to_arrive():
+def test_seniority_ranks_by_current_leader_then_most_recent_leader_then_earliest_start():
     ranked = [stranger(is_led=True, led_ms=300), stranger(led_ms=500), original(led_ms=400), stranger(led_ms=400)]
     assert all(seniority(first) < seniority(second) for first, second in pairwise(ranked))

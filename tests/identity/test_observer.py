@@ -1,4 +1,4 @@
-"""What successive readings of a node's record say about its life and its clock."""
+"""Tests for how `Observer` infers a node's liveness and clock skew from successive reads of its discovery record."""
 
 import pytest
 
@@ -10,7 +10,7 @@ BEGAN_S = 1_800_000_000
 
 
 def observe(*readings):
-    """Each reading is the second at which the record was written, and that at which it is read."""
+    """Return the node's liveness and skew.  Each reading is the record's write time and read time, in seconds."""
     observer = Observer(["a"], (), 0, interval_us)
     for written_s, read_s in readings:
         record = {"id": "n1", "cluster": "11" * 16, "founded": "22" * 16, "groups": ["a"], "nonce": 1}
@@ -21,13 +21,13 @@ def observe(*readings):
 
 
 @pytest.mark.parametrize("cut_s", [10, 30, 500])
-def test_a_record_from_before_a_cut_shows_neither_a_running_node_nor_another_clock(cut_s):
+def test_record_written_before_a_disconnection_proves_neither_liveness_nor_clock_skew(cut_s):
     assert observe((0, 0), (0, 3), (3, cut_s)) == (Life.UNKNOWN, 0)
 
 
-def test_a_record_that_was_renewed_during_a_cut_shows_a_running_node():
+def test_record_renewed_during_a_disconnection_shows_a_running_node():
     assert observe((0, 0), (0, 3), (59, 60)) == (Life.RUNNING, 0)
 
 
-def test_a_clock_that_is_behind_is_still_measured_after_a_cut():
+def test_observer_still_measures_clock_skew_after_a_disconnection():
     assert observe((-3600, 0), (-3597, 60), (-3537, 63)) == (Life.RUNNING, 3_600_000)

@@ -1,4 +1,4 @@
-"""Nodes that return after an outage or a slip do not stop the cluster that should serve."""
+"""Tests that nodes returning after an outage or from a wrong key prefix do not stop the cluster that should serve."""
 
 import contextlib
 from unittest import mock
@@ -39,7 +39,7 @@ def stopped(site, *ids):
 
 @contextlib.contextmanager
 def cached_directories(site):
-    """As over a network: `directory` answers with what an earlier call has fetched, and a cut node fetches nothing."""
+    """Simulate a network: `directory` returns what an earlier call fetched, and a partitioned node fetches nothing."""
     directory, announce, fetched = MemoryCluster.directory, MemoryCluster.announce, {}
 
     def cached(cluster):
@@ -65,11 +65,11 @@ def recover_n1(site):
     write(site.start("n1"), "n1", "recovered")
 
 
-# -- a node looks before it acts ---------------------------------------------------------------------------------------
+# -- a returning node checks discovery records before it serves --------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site):
+def test_nodes_partitioned_during_a_recovery_stop_before_acknowledging_a_write(site):
     with cached_directories(site):
         site.sleep(4)
         site.cut.update(OLD)
@@ -85,7 +85,7 @@ def test_nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write(site):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("take_over", [False, True], ids=["restored", "told"])
-def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_path, take_over):
+def test_suspended_sole_voter_yields_to_a_restored_cluster_before_acknowledging_a_write(tmp_path, take_over):
     """The record of a cluster that takes over counts only once it is renewed, so the node must wait for that."""
     with Deployment(tmp_path, peers=["n1"]) as site, cached_directories(site):
         write(site.start("n1"), "n1", "before")
@@ -103,7 +103,7 @@ def test_a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_complete", "seconds"), [(True, 2.5), (False, 7)], ids=["none", "unreadable"])
-def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
+def test_cluster_resumes_after_a_partition_even_if_discovery_is_empty_or_unreadable(site, is_complete, seconds):
     with mock.patch.multiple(MemoryCluster, directory=lambda _: [], directory_is_complete=lambda _: is_complete):
         site.stop()
         write(site.start(), "n1", "started")
@@ -114,7 +114,7 @@ def test_a_quorum_returns_without_a_directory(site, is_complete, seconds):
 
 
 @pytest.mark.slow
-def test_a_transport_that_lists_only_the_other_nodes_delays_no_write(site):
+def test_write_after_a_partition_is_not_delayed_if_discovery_omits_the_nodes_own_record(site):
     directory = MemoryCluster.directory
 
     def others(cluster):
@@ -132,17 +132,17 @@ def test_a_transport_that_lists_only_the_other_nodes_delays_no_write(site):
         assert site.clock.monotonic() - began < 2.5
 
 
-def test_a_failover_does_not_wait_for_the_directory(site):
+def test_failover_does_not_wait_for_discovery_records(site):
     leader = site.nodes["n1"].status("a")["leader"]
     with mock.patch.object(MemoryCluster, "directory_is_complete", return_value=False):
         site.kill(leader)
         next(iter(site.nodes.values())).propose("after", timeout=2.5).result()
 
 
-# -- only serving counts -----------------------------------------------------------------------------------------------
+# -- only newly committed writes count ---------------------------------------------------------------------------------
 
 
-def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
+def test_uncommitted_write_is_not_recorded_in_the_run_history(site):
     leader = site.nodes[site.nodes["n1"].status("a")["leader"]]
     written_ms = leader._plan.last_location.run_history.written_ms
     site.cut.update(IDS)
@@ -151,11 +151,11 @@ def test_a_write_that_was_stored_but_not_committed_does_not_count(site):
 
 
 @pytest.mark.slow
-def test_catching_up_on_old_writes_does_not_count(site):
+def test_old_nodes_still_yield_to_a_recovered_node_after_replicating_old_writes(site):
     site.stop("n3")
     write(site, "n1", "missed")
     for id in ("n1", "n2"):
-        site.kill(id)  # A clean stop would make a snapshot, and n3 would get that in place of the entry.
+        site.kill(id)  # A graceful stop would take a snapshot, and n3 would receive that instead of the entry.
     site.sleep(1)
     recover(site.root / "n1", "n1")
     assert items(site.start(*OLD), "n3") == ["before", "missed"]
@@ -168,7 +168,7 @@ def test_catching_up_on_old_writes_does_not_count(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [0, 6])
-def test_a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down(site, restarts):
+def test_recovered_cluster_displaces_old_nodes_that_served_while_it_was_down(site, restarts):
     site.stop(*OLD)
     recover_n1(site)
     site.sleep(30)
@@ -183,7 +183,7 @@ def test_a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while
     assert items(site.start("n1"), "n1") == ["before", "recovered"] and stopped(site, *OLD)
 
 
-# -- a slip can be taken back ------------------------------------------------------------------------------------------
+# -- a wrong key prefix can be undone ----------------------------------------------------------------------------------
 
 
 def slip(site, ids, *prefixes):
@@ -196,7 +196,7 @@ def slip(site, ids, *prefixes):
 @pytest.mark.slow
 @pytest.mark.parametrize("ids", [IDS[:1], IDS[:2], IDS], ids=len)
 @pytest.mark.parametrize("prefixes", [["wrong"], ["wrong", "worse"]], ids=["once", "twice"])
-def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):
+def test_nodes_can_return_after_being_restarted_with_a_wrong_prefix(site, ids, prefixes):
     slip(site, ids, *prefixes)
     for id in reversed(ids):
         site.restart(id)
@@ -205,7 +205,7 @@ def test_a_wrong_prefix_can_be_taken_back(site, ids, prefixes):
 
 
 @pytest.mark.slow
-def test_a_wrong_prefix_can_be_taken_back_beside_the_records_of_killed_nodes(site):
+def test_nodes_can_return_from_a_wrong_prefix_despite_their_stale_discovery_records(site):
     for id in IDS:
         site.kill(id)
     slip(site, IDS, "wrong")
@@ -215,7 +215,7 @@ def test_a_wrong_prefix_can_be_taken_back_beside_the_records_of_killed_nodes(sit
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_served", [False, True])
-def test_a_slip_does_not_cost_a_recovered_cluster_its_place(site, has_served):
+def test_recovered_cluster_still_keeps_old_nodes_out_after_briefly_using_a_wrong_prefix(site, has_served):
     for id in IDS:
         site.kill(id)
     site.sleep(1)

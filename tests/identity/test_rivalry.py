@@ -1,4 +1,4 @@
-"""The table that chooses between two clusters, over every combination of its facts."""
+"""Tests for the rules that choose between two conflicting clusters, over every combination of their facts."""
 
 from itertools import product
 from pathlib import Path
@@ -30,7 +30,7 @@ def verdict(own, other):
     return decide(Disk(Stage.USED, own), Declared(id=own.id, groups=["a"]), observed)
 
 
-def test_the_table_never_favors_both_and_is_silent_only_if_no_row_tells_them_apart():
+def test_judge_never_favors_both_clusters_and_ties_only_if_no_rule_distinguishes_them():
     every = [Facts(*values) for values in product([False, True], repeat=len(Facts._fields))]
     for index, one in enumerate(every):
         for rival in every[index:]:
@@ -45,7 +45,7 @@ def test_the_manual_has_a_row_for_each_rule_and_for_seniority():
 
 
 @pytest.mark.slow
-def test_whatever_a_copy_and_its_original_have_done_exactly_one_goes_on():
+def test_exactly_one_of_a_copy_and_its_original_may_run_for_any_run_histories():
     def variants(id, cluster, since, outages):
         for is_led, written_ms, taken_ms, origin, (paused_ms, resumed_ms), earlier in product(
             [False, True], [0, 300, 400], [0, 250], ["", "there"], outages, [None, ((50, 220),)]
@@ -63,12 +63,12 @@ def test_whatever_a_copy_and_its_original_have_done_exactly_one_goes_on():
     ("outages", "ground"),
     [
         (((50, 350),), Ground.SUCCESSION),
-        (((50, 150),), None),  # It was back before the copy ran.
-        (((150, 350),), None),  # It had a leader when the copy was made.
-        (None, None),  # Release 0.5.0 would not give way.
+        (((50, 150),), None),  # The original was back before the copy ran.
+        (((150, 350),), None),  # The original had a leader when the copy was made.
+        (None, None),  # Release 0.5.0 would not yield.
     ],
 )
-def test_a_copy_keeps_its_place_against_later_writes_only_if_the_original_was_lost(outages, ground):
+def test_copy_prevails_over_the_originals_later_writes_only_if_the_original_was_lost(outages, ground):
     copy = record("n1", NEW, RunHistory(200, 500, written_ms=300, outages=()))
     paused_ms, resumed_ms = (360, 370) if outages else (50, 350)
     old = record("n2", OLD, RunHistory(1, 500, 400, paused_ms, resumed_ms, outages=outages))
@@ -76,7 +76,7 @@ def test_a_copy_keeps_its_place_against_later_writes_only_if_the_original_was_lo
     assert prevails([old], [copy]) is (None if ground else Ground.ORIGINAL)
 
 
-def test_the_earlier_record_of_a_directory_is_no_rival():
+def test_discovery_record_from_the_same_directorys_earlier_process_is_not_a_conflict():
     """The clock was set back before the recovery, so the killed process seems to have outlived it."""
     own = record("n1", NEW, RunHistory(200, outages=()), is_led=False)
     observed = Observed({record("n1", OLD, RunHistory(1, 900), nonce=7): Life.UNKNOWN})
@@ -86,7 +86,7 @@ def test_the_earlier_record_of_a_directory_is_no_rival():
 
 
 @pytest.mark.parametrize("life", list(Life))
-def test_no_record_of_another_cluster_refuses_a_start_that_takes_over(life):
+def test_startup_with_take_over_is_never_refused_because_of_another_clusters_record(life):
     own = record("n1", NEW, RunHistory(200, taken_ms=200, outages=()), is_led=False)
     future = RunHistory(10**7, 10**7, 10**7, taken_ms=10**7, outages=())
     observed = Observed({record(id, OLD, future): life for id in ("n1", "n2")})
@@ -94,7 +94,7 @@ def test_no_record_of_another_cluster_refuses_a_start_that_takes_over(life):
     assert decide(disk, Declared(id="n1", groups=["a"], take_over=True), observed) == Restart(has_rivals=True)
 
 
-def test_a_tenure_is_read_as_written_and_as_the_last_release_wrote_it():
+def test_read_run_history_round_trips_and_accepts_older_and_newer_formats():
     run_history = RunHistory(1, 2, 3, 4, 5, 6, "there", "prod", 7, ((8, 9),))
     assert read_run_history(run_history.plain()) == read_run_history([*run_history.plain(), "later"]) == run_history
     for more in ([], [7], [7, [[8]]], [7, "89"], [None, []]):
@@ -102,7 +102,7 @@ def test_a_tenure_is_read_as_written_and_as_the_last_release_wrote_it():
 
 
 @pytest.mark.parametrize("remedy", [remedy for remedy in Remedy if remedy is not Remedy.UNKNOWN], ids=lambda r: r.name)
-def test_a_repeated_refusal_repeats_its_remedy_whatever_runs_by_then(tmp_path, remedy):
+def test_repeated_refusal_gives_the_stored_remedy_regardless_of_which_nodes_run(tmp_path, remedy):
     def loaded(prefix):
         location = LastLocation(int, str(tmp_path), [prefix, "servers"])
         location.load(OLD, "", take_over=False)

@@ -1,4 +1,4 @@
-"""Of two clusters that serve one group, lineage chooses the one that goes on."""
+"""Tests for which of two clusters keeps running when both serve one group, after a bootstrap, recovery or restore."""
 
 import contextlib
 import json
@@ -49,14 +49,14 @@ def gave_way(site, *ids):
 
 
 def tries(site, id):
-    """Start a node; returns whether it may."""
+    """Start a node, and return whether its startup was allowed."""
     with contextlib.suppress(WrongDirectory):
         site.start(id)
     return id in site.nodes
 
 
 @pytest.mark.slow
-def test_an_empty_second_founding_joins_the_grown_cluster(site):
+def test_rebootstrapped_node_without_writes_joins_its_returning_cluster(site):
     fill_and_stop(site, "n1", peers=["n1"])
     assert read(site.start("n1"), "n1") == []
     assert read(site.start("n2", "n3"), "n1") == ["kept"]
@@ -65,7 +65,7 @@ def test_an_empty_second_founding_joins_the_grown_cluster(site):
 
 
 @pytest.mark.slow
-def test_a_plugin_machine_that_was_told_the_time_is_made_anew_for_the_join(site):
+def test_rebootstrapped_node_recreates_its_plugin_state_machine_when_it_joins(site):
     site.file.update(peers=["n1"], groups={"a": "kv"})
     write(site.start(), "n1", {"op": "put", "key": "a", "value": 1})
     site.until(lambda: all(map(site.has_caught_up, IDS)))
@@ -79,7 +79,7 @@ def test_a_plugin_machine_that_was_told_the_time_is_made_anew_for_the_join(site)
 
 
 @pytest.mark.slow
-def test_a_second_founding_with_writes_stops_and_keeps_them(site):
+def test_rebootstrapped_node_with_writes_stops_for_its_returning_cluster_and_keeps_its_data(site):
     fill_and_stop(site, "n1", peers=["n1"])
     write(site.start("n1"), "n1", "late")
     assert tries(site, "n2") and gave_way(site, "n1")
@@ -88,7 +88,7 @@ def test_a_second_founding_with_writes_stops_and_keeps_them(site):
     assert read(site.start("n1"), "n1") == ["late"]
 
 
-def test_a_first_node_with_other_groups_is_still_known_by_its_peers(site):
+def test_rebootstrapped_node_with_different_groups_is_recognized_by_its_peers_option(site):
     fill_and_stop(site, "n1", peers=["n1"])
     groups = dict.fromkeys("ab", Ledger)
     site.start("n2").sleep(1)
@@ -101,7 +101,7 @@ def test_a_first_node_with_other_groups_is_still_known_by_its_peers(site):
 
 
 @pytest.mark.slow
-def test_an_empty_majority_gives_way_to_one_node_with_data(site):
+def test_rebootstrapped_empty_majority_yields_to_one_node_with_data(site):
     fill_and_stop(site, "n1", "n2", auto_join=False)
     assert read(site.start("n1", "n2"), "n1") == []
     site.sleep(1)
@@ -110,7 +110,7 @@ def test_an_empty_majority_gives_way_to_one_node_with_data(site):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("recoveries", [1, 2])
-def test_old_nodes_stop_before_a_recovered_one_serves(site, recoveries):
+def test_running_old_nodes_stop_when_a_recovered_node_starts(site, recoveries):
     fill_and_stop(site)
     for _ in range(recoveries):
         recover(site.root / "n1", "n1")
@@ -120,7 +120,7 @@ def test_old_nodes_stop_before_a_recovered_one_serves(site, recoveries):
 
 
 @pytest.mark.slow
-def test_a_clean_stop_keeps_old_nodes_out_and_allows_starting_over(site):
+def test_stopped_recovered_node_keeps_old_nodes_out_but_allows_a_new_cluster(site):
     fill_and_stop(site)
     recover(site.root / "n1", "n1")
     read(site.start("n1"), "n1")
@@ -132,7 +132,7 @@ def test_a_clean_stop_keeps_old_nodes_out_and_allows_starting_over(site):
 
 
 @pytest.mark.server
-def test_word_of_a_recovery_outlives_a_clean_stop_in_redis(tmp_path):
+def test_redis_keeps_the_record_of_a_recovery_after_the_recovered_node_stops(tmp_path):
     def run(directory):
         options = {"peers": ["n1"], "bootstrap": True, "state_machine": Ledger()}
         with Node("n1", url=server.url, data_dir=tmp_path / directory, **options) as node:
@@ -147,7 +147,7 @@ def test_word_of_a_recovery_outlives_a_clean_stop_in_redis(tmp_path):
 
 
 @pytest.mark.slow
-def test_later_members_keep_the_lineage(site):
+def test_node_that_joined_a_recovered_cluster_also_displaces_the_old_nodes(site):
     fill_and_stop(site)
     recover(site.root / "n1", "n1")
     read(site.start("n1", "n4"), "n4")
@@ -159,7 +159,7 @@ def test_later_members_keep_the_lineage(site):
 
 
 @pytest.mark.slow
-def test_a_group_that_has_moved_away_is_not_recovered(site):
+def test_recover_skips_a_group_from_which_the_node_was_removed(site):
     site.file["groups"] = dict.fromkeys("ab", site.file["groups"]["a"])
     site.start().client("b").change_members("remove", "n1")
     site.sleep(3)
@@ -175,7 +175,7 @@ def restore_as_n9(site):
 
 
 @pytest.mark.slow
-def test_a_clone_does_not_stop_the_cluster_that_went_on_serving(site):
+def test_restored_copy_yields_to_an_original_that_kept_serving(site):
     restore_as_n9(site)
     with mock.patch.object(MemoryCluster, "directory", return_value=[]):
         write(site.start("n9"), "n9", "staging")
@@ -198,7 +198,7 @@ def test_a_restored_cluster_keeps_out_the_nodes_that_stopped_before_the_restore(
 
 
 @pytest.mark.parametrize("id", ["n9", "n1"])
-def test_of_two_unrelated_clusters_the_senior_goes_on(site, id):
+def test_older_of_two_unrelated_clusters_keeps_running(site, id):
     with mock.patch.object(MemoryCluster, "directory", return_value=[]):
         write(site.start("n1", peers=["n1"]), "n1", "first")
         site.sleep(1)
@@ -209,7 +209,7 @@ def test_of_two_unrelated_clusters_the_senior_goes_on(site, id):
 
 
 @pytest.mark.parametrize(("error", "is_internal"), [(KeyError("a"), True), (WrongDirectory("wrong"), False)])
-def test_only_an_internal_error_logs_its_traceback(site, caplog, error, is_internal):
+def test_stopping_node_logs_a_traceback_only_for_an_internal_error(site, caplog, error, is_internal):
     site.start("n1", peers=["n1"])
     with mock.patch.object(MemoryCluster, "directory", side_effect=error):
         site.until(lambda: site.nodes["n1"].join(0))
@@ -223,9 +223,9 @@ class Notes(Replicated):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "count"), [(Ledger, 2), (Ledger, 3), ("kv", 2), ("kv", 3), (Notes, 3)])
-def test_a_cluster_without_writes_stays_empty_over_clean_restarts(site, machine, count):
+def test_restarted_cluster_without_writes_still_yields_to_a_node_with_data(site, machine, count):
     write(site.start(), "n1", "kept")
-    for _ in range(2):  # Only an earlier snapshot then tells of the write.
+    for _ in range(2):  # After that, only an earlier snapshot shows that there was a write.
         site.roll()
     site.stop()
     data = site.copy("n3")
@@ -268,7 +268,7 @@ def test_recovering_a_removed_node_does_not_stop_its_cluster(site, is_told):
 
 
 @pytest.mark.slow
-def test_a_removed_node_does_not_replace_a_cluster_that_was_stopped_at_the_recovery(site):
+def test_recovered_removed_node_cannot_replace_its_cluster_even_if_that_was_stopped(site):
     write(site.start(), "n1", "before")
     site.sleep(1)
     site.kill("n3")
@@ -282,7 +282,7 @@ def test_a_removed_node_does_not_replace_a_cluster_that_was_stopped_at_the_recov
 
 
 def lose_quorum_of_a(site):
-    """Only n1 is left of group a, and n4 and n5 of group b."""
+    """Kill n2 and n3, so that only n1 is left in group a, and only n4 and n5 in group b."""
     site.file["groups"] = dict.fromkeys("ab", Ledger)
     site.start()
     site.client("a").propose("a")
@@ -307,7 +307,7 @@ def restore_both(root):
 
 
 @pytest.mark.slow
-def test_recover_names_the_groups_that_it_leaves_out_and_backups_keep_them(tmp_path):
+def test_recover_lists_the_groups_missing_from_the_node_and_backups_can_restore_them(tmp_path):
     with Deployment(tmp_path) as site:
         lose_quorum_of_a(site)
         site.client("a").backup(tmp_path / "a.backup", stale=True)
@@ -321,7 +321,7 @@ def test_recover_names_the_groups_that_it_leaves_out_and_backups_keep_them(tmp_p
 
 
 @pytest.mark.slow
-def test_groups_that_a_recovery_left_out_can_be_saved_afterwards(tmp_path):
+def test_groups_omitted_by_a_recovery_can_still_be_backed_up_and_restored(tmp_path):
     with Deployment(tmp_path) as site:
         lose_quorum_of_a(site)
         site.stop()
@@ -331,13 +331,13 @@ def test_groups_that_a_recovery_left_out_can_be_saved_afterwards(tmp_path):
         site.start("n1").client("a").backup(tmp_path / "a.backup")
         with pytest.raises(WrongDirectory, match="only copy"):
             site.start("n4", groups={"b": Ledger})
-    with Deployment(tmp_path, {"b": Ledger}, seed=1) as aside:  # As under another prefix.
+    with Deployment(tmp_path, {"b": Ledger}, seed=1) as aside:  # Simulates another key prefix.
         aside.start("n4", "n5").client("b").backup(tmp_path / "b.backup")
     restore_both(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
+def test_new_group_awaiting_bootstrap_logs_no_advice_to_recover(site, caplog):
     write(site.start(), "n1", "kept")
     site.restart("n1", groups=dict.fromkeys("ab", Ledger))
     site.sleep(15)
@@ -346,7 +346,7 @@ def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("take_over", [False, True])
-def test_nodes_that_were_restored_from_different_backups_say_so_and_the_remedy_works(site, take_over):
+def test_nodes_restored_from_different_backups_report_it_and_work_after_a_common_restore(site, take_over):
     site.start()
     for name in ("older", "newer"):
         write(site, "n1", name)
