@@ -1,4 +1,4 @@
-"""Grants, the files of client keys, and the frames that a node takes from their holders and sends them."""
+"""Tests for client keys: their grants, key files, revocation, and the frames that a node accepts and sends."""
 
 import dataclasses
 import struct
@@ -37,7 +37,7 @@ quick = settings(max_examples=100, derandomize=True, deadline=None)
 
 @quick
 @given(NAMES, st.lists(st.tuples(NAMES | st.just("*"), st.sampled_from([*Right][:3])), min_size=1, max_size=9), NAMES)
-def test_a_key_has_exactly_the_rights_that_it_was_given(name, rules, other):
+def test_client_key_allows_exactly_the_granted_rights_per_group(name, rules, other):
     (key,) = cluster_keys(client_key("+".join([name, *map("=".join, rules)])))
     assert (key.grant.name, key.grant.reads_all()) == (name, "*" in dict(rules))
     for group in (other, *dict(rules)):
@@ -48,7 +48,7 @@ def test_a_key_has_exactly_the_rights_that_it_was_given(name, rules, other):
 @pytest.mark.parametrize(
     "text", ["", "w", "+a=read", "w+a=cluster", "w+a*=read", "w+a=read\n", "wxyz" + "+a=read" * 36]
 )
-def test_an_invalid_grant_is_refused(text):
+def test_invalid_grant_text_raises_invalid_argument(text):
     assert len(Grant("www" + "+a=read" * 36).text) == 255
     with pytest.raises(InvalidArgument):
         Grant(text)
@@ -56,7 +56,7 @@ def test_an_invalid_grant_is_refused(text):
 
 @quick
 @given(st.integers(1, len(WEB) - 2), st.text(max_size=3))
-def test_an_edited_key_is_refused_and_not_repeated(position, text):
+def test_edited_client_key_is_rejected_without_echoing_its_secret(position, text):
     if text != WEB[position]:
         with pytest.raises(InvalidArgument) as caught:
             cluster_keys(WEB[:position] + text + WEB[position + 1 :])
@@ -65,7 +65,7 @@ def test_an_edited_key_is_refused_and_not_repeated(position, text):
 
 @quick
 @given(st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]), st.text(" \t\r\n", max_size=3), st.permutations(range(3)))
-def test_ordinary_variants_of_a_key_file_are_equal(tmp_path_factory, encoding, space, order):
+def test_key_file_parsing_ignores_encoding_whitespace_and_line_order(tmp_path_factory, encoding, space, order):
     file = tmp_path_factory.getbasetemp() / "variant.key"
     lines = f"\n{space}".join([CLUSTER_KEY, "revoke:web", "revoke:b"][each] for each in order)
     for text, plain, revoked in (WEB, WEB, set()), (lines, CLUSTER_KEY, {"web", "b"}):
@@ -88,7 +88,7 @@ def test_ordinary_variants_of_a_key_file_are_equal(tmp_path_factory, encoding, s
         "revoke:web",
     ],
 )
-def test_what_does_not_belong_in_a_key_file_is_refused(text):
+def test_malformed_key_text_is_rejected_without_echoing_the_secret(text):
     with pytest.raises(InvalidArgument) as caught:
         cluster_keys(text)
     assert SECRET not in str(caught.value)
@@ -97,12 +97,12 @@ def test_what_does_not_belong_in_a_key_file_is_refused(text):
 @pytest.mark.parametrize(
     "rest", [" revoke=billing-service", " Revoked-billing-service", " revoke web", "revoke:a", " revoke:a,b"]
 )
-def test_a_misspelt_revocation_does_not_become_a_key(rest):
+def test_misspelled_revocation_is_rejected_rather_than_read_as_a_key(rest):
     with pytest.raises(InvalidArgument, match="as revoke:NAME"):
         cluster_keys(CLUSTER_KEY + rest)
 
 
-def test_a_reload_warns_of_what_may_be_a_failed_revocation(caplog):
+def test_key_reload_warns_about_entries_that_look_like_mistyped_revocations(caplog):
     assert cluster_keys("revoked-but-a-valid-signing-key")
     for rest, warning in {
         "billing-service-prod": "only signs",
@@ -114,7 +114,7 @@ def test_a_reload_warns_of_what_may_be_a_failed_revocation(caplog):
         assert [warning in each for each in caplog.messages] == [True] * bool(warning)
 
 
-def test_a_client_key_starts_no_node_makes_no_key_and_is_never_shown(tmp_path, monkeypatch):
+def test_client_key_cannot_start_a_node_or_derive_keys_and_its_secret_is_never_printed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.key").write_text(f"{CLUSTER_KEY}\nrevoke:old")
     (tmp_path / "signing.key").write_text("0" * 16)
@@ -147,7 +147,7 @@ def test_a_client_key_starts_no_node_makes_no_key_and_is_never_shown(tmp_path, m
     assert SECRET not in shown and "\\x" not in shown
 
 
-def test_a_client_key_verifies_records_and_cannot_make_them():
+def test_client_key_can_verify_discovery_records_but_cannot_sign_them():
     web, plain = cluster_keys(WEB), {"id": "n1"}
     record = sign_record(plain, cluster_keys([NEXT_KEY, CLUSTER_KEY]))
     assert is_authentic(record, web)
@@ -155,7 +155,7 @@ def test_a_client_key_verifies_records_and_cannot_make_them():
         assert not is_authentic(other, web) and not is_authentic(other, cluster_keys(CLUSTER_KEY))
 
 
-def test_every_request_and_every_kind_of_item_has_a_stated_right():
+def test_every_request_type_and_frame_item_kind_has_a_required_right():
     assert rights.OF_REQUESTS.keys() == {*ops._NAMES, *get_args(administration.Request)} - {ops.Administer}
     assert rights.OF_ITEMS.keys() == {*MessageKind, *ItemKind}
     assert rights.right_for(object(), None) is Right.CLUSTER
@@ -164,7 +164,7 @@ def test_every_request_and_every_kind_of_item_has_a_stated_right():
         NodeView().check_right("~grant.0", "a", A, ops.Keep(), None)
 
 
-def test_a_machine_with_types_judges_the_query_that_it_would_get():
+def test_query_needs_write_receives_the_decoded_query_if_the_machine_declares_types():
     class Machine(StateMachine):
         types = Types()
 
@@ -207,7 +207,7 @@ def fragment(kind, data=b"x"):
     return ItemKind.FRAGMENT, struct.pack("<QIIB", 1, 0, len(data), kind) + data
 
 
-def test_a_node_takes_only_a_clients_items_under_the_keys_own_id(gate):
+def test_node_accepts_only_client_item_kinds_sent_under_the_client_keys_own_id(gate):
     def kinds(text):
         return {kind for kind in range(64) if gate.opens(gate.frame((kind, b""), text=text))}
 
@@ -226,7 +226,7 @@ def test_a_node_takes_only_a_clients_items_under_the_keys_own_id(gate):
         decode_frame(frame.partition(b"write")[2], [dataclasses.replace(gate.keys[0], id=1)])
 
 
-def test_only_the_receivers_key_opens_an_answer(gate):
+def test_response_frame_can_be_decrypted_only_with_the_recipients_key(gate):
     gate.opens(gate.frame())
     own, other = (gate.sender.encode(id, [(A, 33, b"x")]) for id in (gate.id(), "~0"))
     assert decode_frame(own, cluster_keys(WEB)).items == decode_frame(other, gate.keys).items == [(A, 33, b"x")]
@@ -236,7 +236,7 @@ def test_only_the_receivers_key_opens_an_answer(gate):
 
 
 @pytest.mark.parametrize("keys", [f"{CLUSTER_KEY} revoke:web", NEXT_KEY])
-def test_a_revoked_key_gets_no_data_also_for_earlier_requests(gate, keys):
+def test_revoked_client_key_receives_no_data_even_for_earlier_requests(gate, keys):
     def reply(code, value):
         return A, ItemKind.REPLY, msgpack.packb([1, 2, code, value])
 
@@ -250,7 +250,7 @@ def test_a_revoked_key_gets_no_data_also_for_earlier_requests(gate, keys):
         gate.table.check(gate.id(), "a", A, ops.Keep(), None)
 
 
-def test_a_permitted_write_vouches_for_no_other_request_or_group_and_outlasts_no_revocation(gate):
+def test_permitted_write_does_not_authorize_other_groups_operations_or_a_revoked_key(gate):
     def check(group, operation):
         return gate.table.check(gate.id(text), group, group_number(group), operation, None)
 
@@ -265,7 +265,7 @@ def test_a_permitted_write_vouches_for_no_other_request_or_group_and_outlasts_no
         check("a", write)
 
 
-def test_the_tables_are_bounded_and_a_forgotten_key_has_no_right(gate, monkeypatch, caplog):
+def test_client_key_tables_are_bounded_and_an_evicted_key_must_authenticate_again(gate, monkeypatch, caplog):
     monkeypatch.setattr(client_keys, "MOST_KEYS", 2)
     monkeypatch.setattr(client_keys, "MOST_DENIALS", 2)
     for text in sorted([WEB, client_key("x+a=read"), client_key("y+a=read")] * 2):
@@ -293,7 +293,7 @@ def keys_from_each_source(text, file):
 
 @pytest.mark.parametrize("separator", [",", ", ", " ", "\t", ",revoke:api,"])
 @pytest.mark.parametrize("form", ["{key}\nrevoke:{names}\n", "{key},REVOKE:{names}", "\ufeffrevoke:{names}\r\n{key}"])
-def test_a_list_of_revoked_names_makes_no_name_a_cluster_key(tmp_path, form, separator):
+def test_several_names_after_one_revoke_prefix_are_rejected_rather_than_read_as_keys(tmp_path, form, separator):
     text = form.format(key=CLUSTER_KEY, names=f"web{separator}checkout-service")
     for read in keys_from_each_source(text, tmp_path / "key"):
         with pytest.raises(InvalidArgument, match="as revoke:NAME"):
@@ -303,7 +303,7 @@ def test_a_list_of_revoked_names_makes_no_name_a_cluster_key(tmp_path, form, sep
 @pytest.mark.parametrize(
     "rest", ["revoke:web\n{signing}", "revoke:web\r{signing}", "{signing},revoke:web", "revoke:web,revoke:b,{next}"]
 )
-def test_a_second_key_stays_valid_beside_a_revocation(tmp_path, rest):
+def test_second_cluster_key_is_accepted_alongside_a_revocation(tmp_path, rest):
     text = f"{CLUSTER_KEY}\n" + rest.format(signing="0" * 32, next=NEXT_KEY)
     for read in keys_from_each_source(text, tmp_path / "key"):
         _, second = read()
@@ -312,7 +312,7 @@ def test_a_second_key_stays_valid_beside_a_revocation(tmp_path, rest):
 
 @pytest.mark.parametrize("old", [[CLUSTER_KEY], [CLUSTER_KEY, NEXT_KEY]], ids=len)
 @pytest.mark.parametrize("new", [[CLUSTER_KEY], [CLUSTER_KEY, NEXT_KEY]], ids=len)
-def test_a_reload_names_the_revocations_that_it_lifts(caplog, old, new):
+def test_key_reload_warns_about_revocations_that_were_removed(caplog, old, new):
     warn_of_rotation(cluster_keys([*old, "revoke:web", "revoke:api"]), cluster_keys([*new, "revoke:api"]), "n1")
     (warning,) = caplog.messages
     assert "no longer revokes web:" in warning

@@ -1,4 +1,4 @@
-"""Encrypting cluster keys: their forms, their frames, and what commands say about them."""
+"""Tests for cluster keys that encrypt: parsing, encrypted frames, rotation, and the commands `key` and `doctor`."""
 
 import json
 import os
@@ -38,13 +38,13 @@ def frame(core, key, sequence=0, nonce=2, items=ITEMS):
 @pytest.mark.parametrize("text", [ENCRYPTING, f"{SIGNING},{ENCRYPTING}", f"{ENCRYPTING}\n{OTHER}"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n"])
-def test_the_bytes_of_a_key_file_equal_its_text(text, encoding, end):
+def test_key_parses_the_same_from_file_bytes_text_and_the_environment(text, encoding, end):
     keys = cluster_keys((text + end).encode(encoding))
     assert keys == cluster_keys(text) == cluster_keys(None, {VARIABLE: text})
     assert keys[-1].cipher
 
 
-def test_a_key_encrypts_in_a_list_after_a_mark_and_with_random_bytes():
+def test_encrypt_prefix_is_recognized_in_lists_after_a_bom_and_before_binary_secrets():
     assert cluster_keys([f"{ENCRYPTING}\n".encode(), f"\ufeff{ENCRYPTING}\n"]) == cluster_keys(ENCRYPTING) * 2
     assert cluster_keys(b"encrypt:" + b"\xff, :" * 4)[0].cipher
 
@@ -59,14 +59,14 @@ def test_a_key_encrypts_in_a_list_after_a_mark_and_with_random_bytes():
         (f"{ENCRYPTING};{SIGNING}", "not contain ';'"),
     ],
 )
-def test_a_near_miss_is_refused_and_not_repeated(form, text, why):
+def test_malformed_encryption_key_is_rejected_without_echoing_the_secret(form, text, why):
     with pytest.raises(InvalidArgument, match=why) as caught:
         cluster_keys(form(text))
     assert SIGNING[:10] not in str(caught.value)
 
 
 @pytest.mark.parametrize("text", [f"Encrypt:{SIGNING}", f"{SIGNING},ENCRYPTED:{SIGNING}", f'"{ENCRYPTING}"'])
-def test_a_misspelt_prefix_is_refused_in_text_and_signs_with_a_warning_in_bytes(text, caplog):
+def test_misspelled_encrypt_prefix_is_rejected_in_str_but_signs_with_a_warning_in_bytes(text, caplog):
     with pytest.raises(InvalidArgument, match="exactly 'encrypt:'") as caught:
         cluster_keys(text)
     [key] = cluster_keys(text.encode())
@@ -84,7 +84,7 @@ def test_a_misspelt_prefix_is_refused_in_text_and_signs_with_a_warning_in_bytes(
         (f"{SIGNING} #prod", "comments are not supported"),
     ],
 )
-def test_what_does_not_belong_in_a_key_file_is_named(tmp_path, text, why):
+def test_read_key_file_explains_that_assignments_and_comments_are_unsupported(tmp_path, text, why):
     (tmp_path / "key").write_text(text)
     with pytest.raises(InvalidArgument, match=why) as caught:
         read_key_file(tmp_path / "key")
@@ -98,7 +98,7 @@ def test_a_key_that_may_be_a_comment_is_used_with_a_warning(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("key", [ENCRYPTING, SIGNING, f"{OTHER}\n{SIGNING}", f"{SIGNING}/a+b="])
-def test_a_key_in_place_of_its_file_is_not_repeated(key):
+def test_key_passed_as_the_key_file_path_is_rejected_without_being_echoed(key):
     result = invoke("doctor", "--key-file", key)
     refused(result, 2, "looks like a key")
     assert SIGNING not in result.stdout + result.stderr
@@ -115,7 +115,9 @@ def test_a_key_in_place_of_its_file_is_not_repeated(key):
         ([ENCRYPTING, SIGNING], ENCRYPTING, False, False),
     ],
 )
-def test_a_risky_rotation_logs_a_warning(tmp_path, caplog, old, new, is_exposed, is_cut_off):
+def test_rotate_key_warns_if_it_disables_encryption_or_keeps_no_previous_key(
+    tmp_path, caplog, old, new, is_exposed, is_cut_off
+):
     caplog.set_level("WARNING", "raftplug")
     with Deployment(tmp_path, key=old) as cluster:
         cluster.launch("n1").rotate_key(new)
@@ -123,7 +125,7 @@ def test_a_risky_rotation_logs_a_warning(tmp_path, caplog, old, new, is_exposed,
     assert ("kept none" in caplog.text) == is_cut_off
 
 
-def test_a_cluster_gets_its_first_key_by_a_full_restart(tmp_path):
+def test_adding_a_first_cluster_key_requires_a_full_restart(tmp_path):
     with Deployment(tmp_path) as cluster:
         cluster.start().client().propose(1)
         with pytest.raises(InvalidArgument, match="needs a restart"):
@@ -133,7 +135,7 @@ def test_a_cluster_gets_its_first_key_by_a_full_restart(tmp_path):
             assert client.read(None) == [1]
 
 
-def test_a_frame_has_the_documented_format(core):
+def test_encrypted_frame_has_the_documented_format(core):
     [key] = cluster_keys(ENCRYPTING)
     for sequence in (0, 2**24 - 2, 2**24 - 1):
         data = frame(core, key, sequence)
@@ -142,7 +144,7 @@ def test_a_frame_has_the_documented_format(core):
         assert aead.AESGCM(subkey).decrypt(data[60:72], data[72:], data[:60]) == frame(core, None)[60:-16]
 
 
-def test_an_encrypting_key_accepts_only_what_it_encrypted(core):
+def test_encrypted_and_signed_frames_are_rejected_without_the_matching_key(core):
     [key] = cluster_keys(ENCRYPTING)
     for other in (None, replace(key, cipher=None), *cluster_keys([SIGNING, OTHER])):
         with pytest.raises(MalformedMessage, match=OTHER_KEY):
@@ -159,7 +161,7 @@ def test_two_keys_with_one_id_are_both_accepted(core, texts):
 
 
 @pytest.mark.slow_cases
-def test_changed_cut_and_repeated_frames_are_refused(core):
+def test_modified_truncated_and_replayed_encrypted_frames_are_rejected(core):
     keys = cluster_keys(ENCRYPTING)
     world = World(core)
     for id in world.nodes:
@@ -184,13 +186,13 @@ def test_changed_cut_and_repeated_frames_are_refused(core):
     check()
 
 
-def test_clones_of_a_sender_repeat_no_iv(core):
+def test_senders_with_identical_state_never_reuse_an_iv(core):
     assert len({frame(core, *cluster_keys(ENCRYPTING))[60:72] for _ in range(100)}) == 100
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_forked_process_repeats_no_iv(core):
+def test_forked_process_never_reuses_its_parents_iv(core):
     [key] = cluster_keys(ENCRYPTING)
     before = frame(core, key)
     reader, writer = os.pipe()
@@ -207,7 +209,7 @@ def test_a_forked_process_repeats_no_iv(core):
     assert len({core.open_frame(data, [key]) for data in frames}) == 1
 
 
-def test_only_authentic_frames_enter_the_bounded_cache(core, monkeypatch):
+def test_subkey_cache_is_bounded_and_only_authentic_frames_add_to_it(core, monkeypatch):
     monkeypatch.setattr(encryption, "MOST_SUBKEYS", 4)
     sending, receiving = cluster_keys([ENCRYPTING, ENCRYPTING])
     assert receiving.cipher.decrypt(frame(core, sending)[:-1]) is None
@@ -218,7 +220,7 @@ def test_only_authentic_frames_enter_the_bounded_cache(core, monkeypatch):
         assert 1 <= len(sending.cipher._subkeys) <= 4
 
 
-def test_threads_share_a_key(core, monkeypatch):
+def test_threads_can_encrypt_and_decrypt_concurrently_with_one_key(core, monkeypatch):
     monkeypatch.setattr(encryption, "MOST_SUBKEYS", 2)
     [key] = cluster_keys(ENCRYPTING)
 
@@ -232,7 +234,7 @@ def test_threads_share_a_key(core, monkeypatch):
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_the_simulator_finds_nothing_when_every_second_key_encrypts(core, monkeypatch):
+def test_simulation_passes_while_rotating_between_signing_and_encrypting_keys(core, monkeypatch):
     ciphers = {}
 
     def make_key(id, secret):
@@ -244,7 +246,7 @@ def test_the_simulator_finds_nothing_when_every_second_key_encrypts(core, monkey
     assert any(cipher._subkeys for cipher in ciphers.values())
 
 
-def test_the_largest_transition_fits_the_same_messages(tmp_path):
+def test_largest_transition_still_fits_the_message_size_limit_when_encrypted(tmp_path):
     limit = Settings().max_transition_bytes
     transition = bytes(limit - 5)  # msgpack adds five bytes.
     with Deployment(tmp_path, key=ENCRYPTING) as cluster, Client(cluster.url, "a", key=ENCRYPTING) as client:
@@ -255,14 +257,14 @@ def test_the_largest_transition_fits_the_same_messages(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [SIGNING, OTHER])
-def test_a_wrong_key_is_named(tmp_path, wrong):
+def test_client_with_the_wrong_key_gets_an_error_that_mentions_the_cluster_key(tmp_path, wrong):
     with Deployment(tmp_path, key=ENCRYPTING) as cluster, Client(cluster.url, "a", key=wrong) as client:
         cluster.start()
         with pytest.raises(InvalidArgument, match="another cluster key"):
             client.propose(1, timeout=2)
 
 
-def test_without_the_package_nothing_starts_and_a_node_keeps_its_keys(tmp_path, monkeypatch):
+def test_encrypting_key_is_rejected_without_cryptography_and_nodes_keep_their_old_keys(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, aead.__name__, None)
     with Deployment(tmp_path, key=SIGNING) as cluster, Client(cluster.url, "a", key=SIGNING) as client:
         with pytest.raises(
@@ -277,12 +279,12 @@ def test_without_the_package_nothing_starts_and_a_node_keeps_its_keys(tmp_path, 
 
 
 @pytest.mark.process
-def test_a_signing_key_does_not_import_the_package():
+def test_signing_key_does_not_import_cryptography():
     code = f"import raftplug, sys; raftplug.Client('memory://a', key='{SIGNING}'); print('cryptography' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
 
 
-def test_the_command_writes_a_new_private_key_and_overwrites_nothing(tmp_path):
+def test_key_command_writes_a_new_key_with_mode_600_and_never_overwrites_a_file(tmp_path):
     files = [tmp_path / "one", tmp_path / "two"]
     said = "".join(succeeded(invoke("key", str(file))).stdout for file in files)
     [one], [two] = map(read_key_file, files)
@@ -297,20 +299,20 @@ def test_the_command_writes_a_new_private_key_and_overwrites_nothing(tmp_path):
         refused(invoke("key", str(tmp_path / "link")), 2, "exists")
 
 
-def test_a_failed_write_leaves_no_key(tmp_path, monkeypatch):
+def test_key_command_leaves_no_file_if_the_write_fails(tmp_path, monkeypatch):
     monkeypatch.setattr("raftplug.cli.key.sync_all", lambda descriptor: os.close(-1))
     refused(invoke("key", str(tmp_path / "key")), 1, "cannot write")
     assert not any(tmp_path.iterdir())
 
 
-def test_without_a_server_doctor_judges_the_given_key():
+def test_doctor_reports_whether_the_key_encrypts_even_without_a_server():
     for key, found in [(SIGNING, "signed, not encrypted"), (ENCRYPTING, "encrypted")]:
         checks = json.loads(invoke("doctor", "--json", **{VARIABLE: key}).stdout)["checks"]
         assert [check["found"] for check in checks if check["check"] == "traffic"] == [found]
 
 
 @pytest.mark.parametrize("field", [None, 5, [5], [{"id": 1}], [{"id": 1, "encrypts": "yes"}]])
-def test_a_node_that_does_not_report_its_keys_is_named(field):
+def test_describe_traffic_says_unknown_for_a_node_with_a_missing_or_invalid_key_report(field):
     reports = {"n1": [{"id": 1, "encrypts": True}], "n2": keys_in({"keys": field})}
     assert describe_traffic(reports) == "unknown at n2; encrypted at n1"
     assert describe_rotation(reports) is None

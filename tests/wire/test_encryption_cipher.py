@@ -1,4 +1,4 @@
-"""The cipher refuses every frame that is cut short, and derives each subkey only once."""
+"""Tests that `FrameCipher` rejects every truncated frame, and derives each subkey only once."""
 
 import pytest
 
@@ -11,7 +11,7 @@ pytest.importorskip("cryptography")
 SECRET = bytes(32)
 
 
-def test_a_frame_without_items_is_accepted_whole_and_refused_at_any_shorter_length():
+def test_decrypt_accepts_a_frame_without_items_but_rejects_every_truncation():
     cipher = FrameCipher(SECRET)
     header = bytes(HEADER.size)
     data = cipher.encrypt(header)
@@ -19,7 +19,7 @@ def test_a_frame_without_items_is_accepted_whole_and_refused_at_any_shorter_leng
     assert {cipher.decrypt(data[:length]) for length in range(len(data))} == {None}
 
 
-def test_the_subkeys_of_a_full_cache_are_not_derived_again(monkeypatch):
+def test_cached_subkeys_are_not_derived_again_when_the_cache_is_full(monkeypatch):
     monkeypatch.setattr(encryption, "MOST_SUBKEYS", 2)
     cipher = FrameCipher(SECRET)
     headers = [bytes([sender]) * HEADER.size for sender in (1, 2)]

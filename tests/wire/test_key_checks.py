@@ -1,4 +1,4 @@
-"""What is said about a doubtful key file, and about a frame of another version."""
+"""Tests for the warning about a possible comment in a key file, and the error for a frame of another version."""
 
 import pytest
 
@@ -8,13 +8,13 @@ from raftplug.wire.signing import SHORTEST_FRAME, open_frame
 
 
 @pytest.mark.parametrize(("initials", "warns"), [("#", False), ("ab", False), ("a#", True)])
-def test_only_one_of_two_keys_is_suspected_to_be_a_comment(tmp_path, caplog, initials, warns):
+def test_read_key_file_warns_about_a_possible_comment_only_if_there_is_a_second_key(tmp_path, caplog, initials, warns):
     keys = tuple(initial.ljust(LEAST_BYTES, "x") for initial in initials)
     (tmp_path / "key").write_text("\n".join(keys))
     assert read_key_file(tmp_path / "key") == keys
     assert ("if it is a comment" in caplog.text) == warns
 
 
-def test_a_frame_of_another_version_is_refused():
+def test_open_frame_rejects_an_unknown_frame_version():
     with pytest.raises(MalformedMessage, match="not a frame of this version"):
         open_frame(bytes(SHORTEST_FRAME), [])

@@ -1,4 +1,4 @@
-"""Pacing of what an outbox sends."""
+"""Tests for the flow control that `Lanes` applies to outgoing items."""
 
 from types import SimpleNamespace
 
@@ -7,7 +7,7 @@ from raftplug.wire.lanes import Lanes
 from raftplug.wire.window import LEAST_BYTES
 
 
-def test_small_items_fill_the_first_window():
+def test_pace_sends_as_many_small_requests_as_fit_the_initial_window():
     lanes = Lanes(SimpleNamespace(paced=set()), 1, 500_000, lambda: 0, lambda _: 2, lambda *_: None)
     sent = lanes.pace("n1", [(0, REQUEST, bytes(64))] * 1000)
     assert sum(kind == REQUEST for _, kind, _ in sent) == LEAST_BYTES // 64

@@ -1,4 +1,4 @@
-"""Many clients get large replies in turns: none is lost, and the link and the memory stay bounded."""
+"""Tests for the queue of large replies: none is lost, and the bytes in flight and in memory stay bounded."""
 
 import random
 from collections import deque
@@ -82,7 +82,7 @@ class Crowd:
     ("clients", "each", "size"), [(2500, 1, 10_000), (300, 1, 400_000), (20, 1, 7 * MB), (1, 100, MB)]
 )
 @pytest.mark.parametrize("are_equal", [True, False])
-def test_every_reply_arrives_within_bounds_on_the_link_and_the_memory(core, clients, each, size, are_equal):
+def test_all_large_replies_arrive_while_bytes_in_flight_and_memory_stay_bounded(core, clients, each, size, are_equal):
     crowd = Crowd(core)
     for number in range(clients * each):
         tag = b"" if are_equal else b"%d" % number
@@ -95,7 +95,7 @@ def test_every_reply_arrives_within_bounds_on_the_link_and_the_memory(core, clie
     assert crowd.holds_nothing()
 
 
-def test_dead_clients_hold_up_no_live_one_and_are_forgotten(core):
+def test_dead_clients_do_not_delay_a_live_client_and_their_replies_are_freed(core):
     crowd = Crowd(core)
     crowd.dead = {f"~{number}" for number in range(200)}
     for client in [*sorted(crowd.dead), "~alive"]:
@@ -106,7 +106,7 @@ def test_dead_clients_hold_up_no_live_one_and_are_forgotten(core):
     assert crowd.holds_nothing()
 
 
-def test_clients_that_die_in_line_delay_the_others_only_briefly(core):
+def test_clients_that_die_while_queued_delay_other_replies_only_briefly(core):
     crowd = Crowd(core)
     for number in range(400):
         crowd.reply(f"~{number}", lambda: bytes(200_000))
@@ -116,7 +116,7 @@ def test_clients_that_die_in_line_delay_the_others_only_briefly(core):
     assert ("~399", 1) in crowd.got
 
 
-def test_dead_clients_give_up_their_memory_and_delay_no_medium_reply(core):
+def test_large_replies_to_dead_clients_delay_no_medium_reply_and_block_no_large_one(core):
     crowd = Crowd(core)
     for size in (20_000, 4 * MB):
         for number in range(20):
@@ -131,7 +131,7 @@ def test_dead_clients_give_up_their_memory_and_delay_no_medium_reply(core):
     assert ("~large", 1) in crowd.got
 
 
-def test_a_reply_that_has_waited_long_is_sent_only_if_it_is_asked_for_again(core):
+def test_reply_that_was_queued_too_long_is_sent_only_after_the_client_asks_again(core):
     crowd = Crowd(core)
     for number in range(5):
         crowd.reply(f"~{number}", lambda: bytes(MB))
@@ -140,7 +140,7 @@ def test_a_reply_that_has_waited_long_is_sent_only_if_it_is_asked_for_again(core
     assert (len(crowd.got), crowd.repeats) == (5, 1)
 
 
-def test_those_who_wait_are_told_in_time_keep_their_order_and_get_small_replies_at_once(core):
+def test_queued_clients_are_notified_in_time_keep_their_order_and_still_get_small_replies(core):
     crowd = Crowd(core)
     for number in range(200):
         crowd.reply(f"~{number}", lambda: bytes(MB))
@@ -154,7 +154,7 @@ def test_those_who_wait_are_told_in_time_keep_their_order_and_get_small_replies_
     assert crowd.got["~0", 2] > crowd.got["~180", 1]
 
 
-def test_a_reply_that_would_fit_does_not_overtake_a_larger_one_in_line(core):
+def test_smaller_reply_does_not_overtake_larger_ones_in_the_queue(core):
     crowd = Crowd(core)
     for client in map("~{}".format, range(31)):
         crowd.reply(client, lambda: bytes(200_000))
@@ -166,7 +166,7 @@ def test_a_reply_that_would_fit_does_not_overtake_a_larger_one_in_line(core):
     assert crowd.got["~30", 2] > crowd.got["~20", 2]
 
 
-def test_beyond_the_length_of_the_line_a_client_is_told_to_ask_again(core, monkeypatch):
+def test_client_is_told_to_ask_again_when_the_reply_queue_is_full(core, monkeypatch):
     monkeypatch.setattr(reply_line, "_MAX_REPLIES", 3)
     crowd = Crowd(core)
     for number in range(8):
@@ -177,7 +177,7 @@ def test_beyond_the_length_of_the_line_a_client_is_told_to_ask_again(core, monke
     assert (len(crowd.got), crowd.repeats) == (8, 1)
 
 
-def test_a_client_in_line_is_silent_but_retries_once_the_node_is(core):
+def test_queued_client_retries_only_after_the_node_has_been_silent_for_several_timeouts(core):
     sent = []
     requester = core.Requester(settings=Settings(), generator=random.Random(1), send=lambda _, body: sent.append(body))
     requester.set_nodes(["n1"])
