@@ -1,4 +1,4 @@
-"""What callers hand in is checked by one rule everywhere: taken as documented, or refused before anything happens."""
+"""Tests that the public APIs validate arguments consistently, above all timeouts, and before they take any action."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raftplug.transport.memory import MemoryCluster, MemoryHub
 
 
 class Float:
-    """A number as numpy's are: it can only be made a float."""
+    """Supports only conversion to float, like a numpy number."""
 
     def __float__(self) -> float:
         return 2.5
@@ -39,7 +39,7 @@ class Index:
 
 
 class Raises:
-    """Nothing works on it."""
+    """Raises on every conversion, including `repr`."""
 
     def __float__(self) -> float:
         raise RuntimeError("no number")
@@ -52,7 +52,7 @@ class Raises:
 
 
 class Name(str):
-    """Not the str that it seems to be."""
+    """A subclass of str, which ids and group names must not be."""
 
 
 NO_LIMIT = [None, math.inf, sys.maxsize, 2.0**63, 1e300, 10**400, Decimal("Infinity")]
@@ -75,7 +75,7 @@ class Sum(raftplug.StateMachine):
 
 @pytest.fixture
 def node(core: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[raftplug.Node]:
-    """A cluster of one, in memory, that has decided something."""
+    """Run an in-memory, single-node cluster that has committed one transition."""
     monkeypatch.setattr(node_module, "chosen_core", core)
     monkeypatch.setitem(MemoryHub._named, "arguments", MemoryHub())
     storage = MemoryStorage("n1", cluster=bytes(range(16)))
@@ -87,41 +87,41 @@ def node(core: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[raftplug.Node]:
 
 
 @pytest.mark.parametrize("value", NO_LIMIT, ids=repr)
-def test_none_infinity_and_what_is_longer_than_a_life_are_no_limit(value: Any) -> None:
+def test_none_infinity_and_huge_timeouts_mean_no_limit(value: Any) -> None:
     assert arguments.seconds(value) is None
     assert core.ends_at(7, value) == NEVER
 
 
 @pytest.mark.parametrize("value", TIMES, ids=lambda value: type(value).__name__)
-def test_whatever_is_a_number_is_a_time(value: Any) -> None:
+def test_seconds_accepts_any_real_number_type(value: Any) -> None:
     number = arguments.seconds(value)
     assert number == (3.0 if isinstance(value, Index) else float(value))
     assert core.ends_at(7, value) == 7 + int(number * 1e6)
 
 
 @pytest.mark.parametrize("value", [*NO_TIMES, *NEGATIVE], ids=lambda value: type(value).__name__)
-def test_what_is_no_time_is_refused(value: Any) -> None:
+def test_timeout_checks_reject_non_numbers_nan_and_negative_values(value: Any) -> None:
     for check in (arguments.seconds, lambda given: core.ends_at(0, given), lambda g: arguments.finite(g, "x")):
         with pytest.raises(InvalidArgument, match="number of seconds"):
             check(value)
 
 
 @pytest.mark.parametrize("value", NEGATIVE, ids=repr)
-def test_what_is_left_of_a_time_that_is_over_is_nothing_where_one_only_waits(value: Any) -> None:
+def test_seconds_with_past_true_treats_a_negative_timeout_as_zero(value: Any) -> None:
     assert arguments.seconds(value, past=True) == 0
 
 
 @pytest.mark.parametrize("value", [-1, 11, 5.0, True, "5", None, math.nan, math.inf, sys.maxsize, 10**400, Raises()])
-def test_a_count_is_a_whole_number_within_its_bounds(value: Any) -> None:
+def test_whole_rejects_non_integers_and_out_of_range_values(value: Any) -> None:
     with pytest.raises(InvalidArgument, match="x must be a whole number from 0 to 10"):
         arguments.whole(value, "x", 0, 10)
 
 
-def test_a_count_may_be_of_another_type_of_whole_numbers() -> None:
+def test_whole_accepts_an_object_that_implements_index() -> None:
     assert arguments.whole(Index(), "x", 0, 10) == 3
 
 
-def test_a_future_takes_every_time_that_the_standard_one_takes(core: Any) -> None:
+def test_future_accepts_any_numeric_timeout_and_rejects_other_values(core: Any) -> None:
     future, done = core.Future(), core.Future()
     done.set_result(1)
     for value in (*NO_LIMIT, *TIMES, *NEGATIVE):
@@ -137,7 +137,7 @@ def test_a_future_takes_every_time_that_the_standard_one_takes(core: Any) -> Non
 
 
 @pytest.mark.slow_cases
-def test_every_time_given_to_a_node_is_taken_or_refused_and_the_node_goes_on(node: raftplug.Node) -> None:
+def test_node_methods_accept_valid_timeouts_and_reject_invalid_ones_without_stopping(node: raftplug.Node) -> None:
     calls: list[Callable[[Any], Any]] = [
         lambda timeout: node.propose(1, timeout=timeout),
         lambda timeout: node.read(lambda machine: machine.value, timeout=timeout),
@@ -166,7 +166,7 @@ def client(node: raftplug.Node) -> Iterator[raftplug.Client]:
 
 
 @pytest.mark.slow
-def test_every_time_given_to_a_client_is_taken_or_refused(client: raftplug.Client, tmp_path: Path) -> None:
+def test_client_methods_accept_valid_timeouts_and_reject_invalid_ones(client: raftplug.Client, tmp_path: Path) -> None:
     calls: dict[str, Callable[[Any], Any]] = {
         "propose": lambda timeout: client.propose(1, timeout),
         "propose_async": lambda timeout: client.propose_async(1, timeout).result(30),
@@ -196,7 +196,9 @@ def test_every_time_given_to_a_client_is_taken_or_refused(client: raftplug.Clien
     assert client.read(None, 30) > 1
 
 
-def test_no_argument_of_a_clients_request_ends_what_others_wait_for(client: raftplug.Client, tmp_path: Path) -> None:
+def test_invalid_client_arguments_raise_invalid_argument_and_leave_the_client_usable(
+    client: raftplug.Client, tmp_path: Path
+) -> None:
     odd = [object(), Raises(), 1.5, [], b"n1", "", "a b", "n" * 65, -1, True, 1 << 63, Name("n1")]
     calls: list[Callable[[Any], Any]] = [
         lambda value: client.change_members("add", value),
@@ -225,7 +227,7 @@ def test_no_argument_of_a_clients_request_ends_what_others_wait_for(client: raft
 
 
 @pytest.mark.parametrize("value", [object(), Raises(), 5, b"n1", "", "a b", [], Name("g")])
-def test_what_is_no_name_or_settings_or_list_of_ids_is_refused(value: Any) -> None:
+def test_node_and_client_reject_an_invalid_id_group_settings_or_peers_argument(value: Any) -> None:
     given: dict[str, Any] = {"redis": "memory://x", "storage": MemoryStorage("n1", cluster=bytes(16))}
     given |= {"state_machine": Sum()}
     if type(value) is not int:
@@ -240,7 +242,7 @@ def test_what_is_no_name_or_settings_or_list_of_ids_is_refused(value: Any) -> No
 
 
 class Duck:
-    """What was a transport before nodes and clients asked for more."""
+    """A duck-typed transport with only the two methods that used to be sufficient."""
 
     def send_message(self, to_id: Any, message: bytes) -> None:
         pass
@@ -249,7 +251,7 @@ class Duck:
         return []
 
 
-def test_a_transport_is_a_cluster_and_a_file_of_settings_a_path() -> None:
+def test_invalid_cluster_settings_path_and_lead_reluctance_raise_invalid_argument() -> None:
     given: Any = {"storage": MemoryStorage("n1", cluster=bytes(16)), "state_machine": Sum()}
     for value in (Duck(), object(), 5, Raises()):
         with pytest.raises(InvalidArgument, match=r"cluster must be a raftplug\.Cluster"):
@@ -264,13 +266,13 @@ def test_a_transport_is_a_cluster_and_a_file_of_settings_a_path() -> None:
             raftplug.Settings(lead_reluctance=reluctance).validate()
 
 
-def test_a_text_is_no_list_of_peers() -> None:
+def test_node_rejects_a_string_as_peers() -> None:
     storage = MemoryStorage("n1", cluster=bytes(16))
     with pytest.raises(InvalidArgument, match="peers must be a list of ids, not 'n1'"):
         raftplug.Node("n1", peers="n1", url="memory://x", storage=storage, state_machine=Sum(), bootstrap=True)
 
 
-def test_redis_is_another_name_of_url() -> None:
+def test_redis_argument_is_an_alias_of_url_and_exactly_one_transport_is_required() -> None:
     storage = MemoryStorage("n1", cluster=bytes(16))
     raftplug.Node("n1", redis="memory://x", storage=storage, state_machine=Sum())
     raftplug.Client(redis="memory://x").close()
@@ -284,7 +286,7 @@ def test_redis_is_another_name_of_url() -> None:
             raftplug.Node("n1", storage=storage, state_machine=Sum(), **none_or_two)
 
 
-def test_a_subscription_takes_every_time_or_refuses_it() -> None:
+def test_subscription_validates_its_timeout_capacity_and_event_kinds() -> None:
     subscription = Subscription("n1")
     for value in (0, -1, -math.inf, Fraction(1, 1000)):
         assert subscription.get(value) is None
@@ -317,7 +319,7 @@ def _replica(core: Any, **more: Any) -> raftplug.Replica:
     return raftplug.Replica(core=core, **{**given, **more})
 
 
-def test_a_replica_takes_or_refuses_every_time_and_count(core: Any) -> None:
+def test_replica_validates_its_timeouts_snapshot_delta_and_peer_ids(core: Any) -> None:
     for value in (*NO_TIMES, *NEGATIVE, *NO_LIMIT, 0):
         with pytest.raises(InvalidArgument):
             _replica(core, heartbeat_timeout=value)
@@ -343,7 +345,7 @@ def test_a_replica_takes_or_refuses_every_time_and_count(core: Any) -> None:
 
 
 @pytest.mark.parametrize("given", [{"binary": 5}, {"binary": Raises()}, {"arguments": "--x"}, {"arguments": [1]}])
-def test_an_embedded_server_refuses_what_is_no_program_or_option(given: Any) -> None:
+def test_embedded_server_rejects_an_invalid_binary_or_arguments(given: Any) -> None:
     with pytest.raises(InvalidArgument):
         EmbeddedServer(**given)
 
@@ -364,7 +366,7 @@ def test_an_embedded_server_refuses_what_is_no_program_or_option(given: Any) -> 
     ],
     ids=lambda words: " ".join(words),
 )
-def test_a_time_on_the_command_line_is_a_number_above_0_or_refused(words: tuple[str, ...], value: str) -> None:
+def test_duration_options_reject_anything_but_a_finite_positive_number(words: tuple[str, ...], value: str) -> None:
     redis = [] if words[0] == "bench" else ["--redis", "memory://nobody"]
     result = CliRunner().invoke(main, [*words, value, *redis])
     assert result.exit_code == 2, result.output

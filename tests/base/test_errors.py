@@ -1,4 +1,4 @@
-"""The errors: each survives what Python's own survive."""
+"""Tests that raftplug's exceptions can be pickled and copied, like the built-in ones."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _tree(root: type[RaftplugError]) -> Iterator[type[RaftplugError]]:
 
 
 def _made(kind: type[RaftplugError]) -> RaftplugError:
-    """One with another value for each argument of its own."""
+    """Return an instance of `kind` with a distinct value for each constructor argument."""
     own = inspect.isfunction(kind.__init__)
     count = len(inspect.signature(kind).parameters) if own else 1
     return kind(*(f"argument {number}" for number in range(count)))
@@ -53,7 +53,7 @@ def _compare(found: BaseException, error: RaftplugError) -> None:
     assert (str(found), repr(found), found.args, vars(found)) == (str(error), repr(error), error.args, vars(error))
 
 
-def test_what_an_error_tells_beside_its_text_survives() -> None:
+def test_error_attributes_survive_pickling_and_copying() -> None:
     for kind in (TransitionFailed, QueryFailed):
         failed = _pickled(kind("ValueError", "no: such account"))
         assert (failed.kind, failed.message) == ("ValueError", "no: such account")
@@ -62,6 +62,6 @@ def test_what_an_error_tells_beside_its_text_survives() -> None:
     assert _pickled(NotLeader("not here", 7)).leader == 7
 
 
-def test_every_class_of_the_module_of_errors_is_in_the_tree() -> None:
+def test_every_class_in_the_errors_module_derives_from_raftplug_error() -> None:
     classes = [each for each in vars(raftplug.errors).values() if isinstance(each, type)]
     assert set(classes) <= set(KINDS) and len(KINDS) > 25

@@ -1,4 +1,4 @@
-"""Text of foreign objects: whatever their `__str__`, `__repr__` and class do, there is one, and it can be sent."""
+"""Tests that any user object or exception can be described safely, whatever its `__str__`, `__repr__` and class do."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _raising(what: BaseException | None) -> Any:
 
 
 class Text(str):
-    """A str whose methods do something else."""
+    """A str subclass whose methods misbehave."""
 
     def __getitem__(self, key: Any) -> Any:
         raise RuntimeError
@@ -77,7 +77,7 @@ ODD = [
 
 
 @pytest.mark.parametrize("number", range(len(ODD)))
-def test_every_exception_has_a_text_that_can_be_sent_and_has_a_bound(
+def test_any_exception_is_described_by_bounded_text_that_encodes_as_utf_8(
     number: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     error = ODD[number]
@@ -92,7 +92,7 @@ def test_every_exception_has_a_text_that_can_be_sent_and_has_a_bound(
     assert str(TransitionFailed(name, text))
 
 
-def test_what_the_text_of_an_exception_raises_passes_where_that_is_wanted() -> None:
+def test_text_of_propagates_an_exception_from_str_only_if_passes_accepts_it() -> None:
     with pytest.raises(MemoryError):
         foreign.text_of(_raising(MemoryError()), passes=lambda raised: isinstance(raised, MemoryError))
     text = foreign.text_of(_raising(ValueError()), passes=lambda raised: isinstance(raised, MemoryError))
@@ -104,7 +104,7 @@ RAISED = [*ODD, SystemExit(), asyncio.CancelledError(), GeneratorExit()]
 
 
 @pytest.mark.parametrize("number", range(len(NOT_PLAIN)))
-def test_what_is_not_plain_data_is_refused_whatever_its_class_does(number: int) -> None:
+def test_codec_raises_invalid_transition_even_if_the_values_class_misbehaves(number: int) -> None:
     value = NOT_PLAIN[number]
     with pytest.raises(InvalidTransition, match=r"is not plain data|cannot be a key"):
         codec.encode(value)
@@ -114,7 +114,7 @@ def test_what_is_not_plain_data_is_refused_whatever_its_class_does(number: int) 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(len(ODD)))
-def test_an_odd_exception_of_a_callback_is_logged_and_goes_no_further(
+def test_misbehaving_exception_from_a_callback_is_logged_and_not_propagated(
     core: Any, number: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     error = ODD[number]
@@ -136,7 +136,7 @@ def test_an_odd_exception_of_a_callback_is_logged_and_goes_no_further(
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(len(RAISED)))
-def test_a_plugin_is_named_with_what_it_raised_whatever_that_is(number: int) -> None:
+def test_any_exception_from_a_plugin_is_reported_with_the_plugins_name(number: int) -> None:
     raised = RAISED[number]
 
     def raises(*_: Any, **__: Any) -> Any:
@@ -177,7 +177,7 @@ class Nameless:
         raise SystemExit
 
 
-def test_a_plugin_object_that_raises_at_every_look_is_named_and_registered_as_broken() -> None:
+def test_plugin_whose_attribute_access_always_raises_is_recorded_as_a_problem() -> None:
     plugins = Plugins()
     plugins.register(Nameless())
     assert plugins.problems()

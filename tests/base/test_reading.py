@@ -1,4 +1,4 @@
-"""Text, values and URLs are read in their usual forms; anything else gets one error that quotes no secret."""
+"""Tests for parsing text, values and URLs: common forms are accepted, and errors never quote a secret."""
 
 import base64
 import contextlib
@@ -35,7 +35,7 @@ def test_lines_do_not_depend_on_encoding_or_line_endings(written, end, form):
 @pytest.mark.parametrize(
     "data", [b"1234\r\n\n12345\n", b"a\n\n\xff", b"a\n\n" + b" " * 99, ("a\n\n" + "x" * 99).encode("utf-16")]
 )
-def test_an_unreadable_line_is_named_without_reading_on(data):
+def test_lines_reports_an_overlong_or_undecodable_line_by_number_and_stops_reading(data):
     stream = io.BytesIO(data)
     with pytest.raises(InvalidArgument, match="input, line 3: "):
         list(reading.lines(stream, "input", max_line_bytes=4))
@@ -64,7 +64,7 @@ def test_the_length_limit_applies_to_each_line_with_any_line_ending(end, encodin
         (reading.base64, {"": b"", "YQ": b"a"}, ["Y", "YQ==YQ==", "Y!Q=", "\ud800"]),
     ],
 )
-def test_values_are_read_exactly_or_refused(read, valid, invalid):
+def test_value_parsers_accept_valid_forms_and_reject_ambiguous_or_invalid_text(read, valid, invalid):
     assert {text: read(text) for text in valid} == valid
     for text in invalid:
         with pytest.raises(InvalidArgument):
@@ -81,7 +81,7 @@ def test_base64_may_be_wrapped_or_url_safe(data):
 @pytest.mark.slow
 @seeded
 @given(st.text("019._e+-msKb µ٣", max_size=8))
-def test_any_text_is_a_quantity_or_an_invalid_argument(text):
+def test_duration_size_and_integer_return_a_non_negative_value_or_raise_invalid_argument(text):
     for read in (reading.duration, reading.size, reading.integer):
         with contextlib.suppress(InvalidArgument):
             assert read(text) >= 0
@@ -105,19 +105,19 @@ def test_a_built_url_parses_into_its_parts(host, path, username, password, optio
         "unix://:p@/run/a@b%20c?db=1",
     ],
 )
-def test_a_redis_url_means_what_it_means_to_redis_py(url):
+def test_redis_url_is_parsed_as_redis_py_parses_it(url):
     expected, parsed = (
         parse_url(url.replace("REDIS", "redis")),
         redis_url.parse(f"{url}&max_connections=5&socket_timeout=9s"),
     )
     assert parsed.connection is expected.pop("connection_class", Connection)
-    if "ssl_min_version" in expected:  # Text before redis-py 8.
+    if "ssl_min_version" in expected:  # A string before redis-py 8.
         expected["ssl_min_version"] = int(expected["ssl_min_version"])
     assert expected.items() <= parsed.arguments.items()
 
 
 @pytest.mark.parametrize("rest", ["://h", "s://h", "+sentinel://h,i/service/1", "+cluster://h,[::1]"])
-def test_valkey_urls_are_redis_urls_and_need_a_key_as_well(rest):
+def test_valkey_urls_parse_like_redis_urls_and_also_require_a_cluster_key(rest):
     assert redis_url.parse(f"valkey{rest}") == redis_url.parse(f"redis{rest}")
     with pytest.raises(InvalidArgument, match="cluster key"):
         require_key(f" Valkey{rest}\n", ())
@@ -144,14 +144,14 @@ def test_sentinels_have_their_own_password_and_may_use_tls():
         (":s3cret%ff@h", "%25"),
     ],
 )
-def test_the_fault_of_a_url_is_named_without_its_secret(rest, message):
+def test_invalid_redis_url_error_explains_the_problem_without_showing_the_password(rest, message):
     with pytest.raises(InvalidArgument, match=message) as caught:
         redis_url.parse(f"redis://{rest}")
     assert "s3cret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("rest", ["/jobs", "/1/2", "?unknown=", "?unknown"])
-def test_what_redis_py_ignores_in_a_url_is_a_warning(rest, caplog):
+def test_url_parts_that_redis_py_ignores_are_ignored_with_a_warning(rest, caplog):
     redis_url._warn.cache_clear()
     assert redis_url.parse(f"redis://:s3cret@h{rest}").arguments == redis_url.parse("redis://:s3cret@h").arguments
     assert "ignored" in caplog.text and "s3cret" not in caplog.text
@@ -160,7 +160,7 @@ def test_what_redis_py_ignores_in_a_url_is_a_warning(rest, caplog):
 @pytest.mark.parametrize(
     ("rest", "database", "warns"), [("/3", 0, True), ("/0", 0, False), ("?db=3", 3, False), ("/3?db=3", 3, False)]
 )
-def test_a_database_in_the_path_of_a_clusters_url_is_never_ignored_in_silence(rest, database, warns, caplog):
+def test_redis_cluster_url_warns_if_the_database_in_its_path_is_ignored(rest, database, warns, caplog):
     redis_url._warn.cache_clear()
     assert redis_url.parse(f"valkey+cluster://h{rest}").arguments.get("db", 0) == database
     assert ("?db=3 instead" in caplog.text) == warns
