@@ -1,4 +1,7 @@
-"""The id of a machine's code changes with every edit that can change results, and with nothing else."""
+"""Tests that a state machine's fingerprint (`code_of`) changes with every edit that can affect results, and no other.
+
+Tests edit `FILES` and `TYPED` by replacing numbers: 10 to 18 are in reachable code, and 30 to 32 must not matter.
+"""
 
 import importlib
 import itertools
@@ -66,7 +69,7 @@ class Shop(Base):
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Writes the files, with one replacement, into a new directory, and returns a machine from there."""
+    """Return a function that writes `FILES` with one replacement to a new directory, and imports the machine."""
     numbers, path = itertools.count(), list(sys.path)
 
     def unload():
@@ -99,7 +102,7 @@ def typed(text, **names):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(10, 19))
-def test_an_edit_of_reachable_code_changes_the_id(install, number):
+def test_editing_reachable_code_changes_the_fingerprint(install, number):
     assert code_of(install()).id != code_of(install(str(number), "99")).id
 
 
@@ -111,7 +114,7 @@ def test_an_edit_of_reachable_code_changes_the_id(install, number):
         *(("30", "99"), ("31", "99"), ("32", "99"), ("fp_shop/machine.py,,\nfp_shop/base.py,,\nfp_rules.py,,", "")),
     ],
 )
-def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
+def test_formatting_paths_packaging_and_unused_code_do_not_change_the_fingerprint(install, edit):
     assert code_of(install()).id == code_of(install(*edit)).id
 
 
@@ -127,11 +130,11 @@ def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
     ],
     ids=lambda edit: edit[1][:30],
 )
-def test_the_metadata_of_another_package_does_not_count(install, edit):
+def test_metadata_of_a_dependency_does_not_change_the_fingerprint(install, edit):
     assert code_of(install(*edit)).id == code_of(install()).id
 
 
-def test_the_data_files_that_another_package_names_count(install, monkeypatch):
+def test_data_files_that_a_dependency_refers_to_change_the_fingerprint(install, monkeypatch):
     monkeypatch.setitem(FILES, "fp_vendor.py", "import fp_rates")
     monkeypatch.setitem(FILES, "fp_rates/__init__.py", "FILES = 'rates.json', 'tables/{}.csv'")
     for name, text in {"rates.json": "41", "tables/de.csv": "42", "notes.txt": "43"}.items():
@@ -151,7 +154,7 @@ def test_the_data_files_that_another_package_names_count(install, monkeypatch):
         "def later():\n    from .end import A",
     ],
 )
-def test_code_that_is_too_far_to_parse_counts_with_its_imports(install, monkeypatch, statement):
+def test_fingerprint_still_follows_imports_of_files_beyond_the_parsing_limit(install, monkeypatch, statement):
     monkeypatch.setattr(code_walk, "_MAX_OTHER_PARSED", 0)
     monkeypatch.setitem(FILES, "fp_vendor.py", "import fp_far\ndef optional():\n    import fp_unused\n")
     monkeypatch.setitem(FILES, "fp_far/__init__.py", statement)
@@ -176,7 +179,9 @@ USES = {
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("has_file", [True, False])
 @pytest.mark.parametrize("use", USES)
-def test_arithmetic_and_zones_count_only_for_code_that_uses_them(install, monkeypatch, use, has_file):
+def test_platform_math_and_time_zone_data_affect_only_fingerprints_of_code_that_uses_them(
+    install, monkeypatch, use, has_file
+):
     text = "import math, math as m\n"
     text += {"exp": "from math import exp\n", "cma": "import cmath\n", "zon": "import zoneinfo\n"}.get(use[:3], "")
     text += f"class Shop:\n    def apply_transition(self, n):\n        return {use}\n"
@@ -194,7 +199,7 @@ def test_arithmetic_and_zones_count_only_for_code_that_uses_them(install, monkey
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_optimization_counts_only_for_asserts_and_docstrings_that_are_read(tmp_path):
+def test_optimization_flags_change_the_fingerprint_only_if_asserts_or_docstrings_are_used(tmp_path):
     bodies = "pass", "assert n", "return __debug__", "return self.__doc__"
     for at, body in enumerate(bodies):
         (tmp_path / f"m{at}.py").write_text(f"class Shop:\n 'Doc.'\n def apply_transition(self, n):\n  {body}\n")
@@ -210,7 +215,7 @@ for at in range(4): print(code_of(__import__(f"m{at}").Shop()).id.hex())"""
     ]
 
 
-def test_nothing_is_imported_and_earlier_imports_and_values_do_not_count(install):
+def test_code_of_imports_nothing_and_ignores_earlier_imports_and_runtime_values(install):
     shop = install()
     before = set(sys.modules)
     first = code_of(shop)
@@ -223,7 +228,7 @@ def test_nothing_is_imported_and_earlier_imports_and_values_do_not_count(install
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_other_processes_compute_the_same(install):
+def test_fingerprint_is_the_same_in_other_processes_with_different_hash_seeds(install):
     expected = f"{code_of(install()).id} {code_of(typed(TYPED)).id}\n"
     program = f"""{TYPED}
 from raftplug._machine.fingerprint import code_of
@@ -234,26 +239,26 @@ print(code_of(machine.Shop()).id, code_of(Shop()).id)"""
         assert subprocess.check_output([sys.executable, "-c", program], env=environment, text=True) == expected
 
 
-def test_a_file_that_is_replaced_later_does_not_count(install, tmp_path):
+def test_replacing_a_source_file_after_the_first_fingerprint_does_not_change_it(install, tmp_path):
     base = type(install())
     first = code_of(type("Sub", (base,), {"__module__": base.__module__})())
     (tmp_path / "0/fp_rules.py").write_text("LIMIT = 99")
     assert code_of(type("Sub", (base,), {"__module__": base.__module__})()) == first
 
 
-def test_old_methods_never_get_the_id_of_the_file_that_replaced_them(install, tmp_path):
+def test_loaded_code_never_gets_the_fingerprint_of_a_file_that_replaced_it(install, tmp_path):
     old = install()
     (tmp_path / "0/fp_shop/machine.py").write_text(FILES["fp_shop/machine.py"].replace("12", "99"))
     assert code_of(old).id != code_of(install("12", "99")).id
 
 
-def test_another_python_changes_the_id(install, monkeypatch):
+def test_different_python_version_changes_the_fingerprint(install, monkeypatch):
     first = code_of(install())
     monkeypatch.setattr(fingerprint, "_PYTHON", "Python 4.0")
     assert code_of(install()).id != first.id
 
 
-def test_too_much_code_gives_a_warning_and_an_id_of_the_nearest_files(install, monkeypatch, caplog):
+def test_exceeding_the_file_limit_logs_a_warning_and_fingerprints_the_nearest_files(install, monkeypatch, caplog):
     monkeypatch.setattr(code_walk, "_MAX_FILES", 2)
     assert code_of(install("15", "99")).id == code_of(install()).id != code_of(install("13", "99")).id
     assert "incomplete" in caplog.text
@@ -263,7 +268,7 @@ def test_too_much_code_gives_a_warning_and_an_id_of_the_nearest_files(install, m
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("names", [{}, {"__name__": "gone"}, {"__name__": __name__}])
 @pytest.mark.parametrize("number", range(10, 16))
-def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, names):
+def test_class_without_a_source_file_is_fingerprinted_by_its_bytecode_and_constants(number, names):
     used = typed(TYPED.replace(":\n", ":  # why\n\n"), **names)
     used.apply_transition(1)
     assert code_of(used) == code_of(typed(TYPED, **names)) != code_of(typed(TYPED.replace(str(number), "99"), **names))
@@ -271,7 +276,7 @@ def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, nam
 
 @pytest.mark.slow
 @pytest.mark.parametrize("base", [object, raftplug.Replicated, raftplug.StateMachine])
-def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(base):
+def test_fingerprint_covers_closure_values_and_is_unchanged_by_an_adapter(base):
     def make(step):
         class Shop(base):
             types = raftplug.Types()
@@ -286,13 +291,13 @@ def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(b
 
 
 @pytest.mark.slow
-def test_an_object_that_delegates_counts_by_its_function():
+def test_function_assigned_to_an_instance_attribute_is_part_of_the_fingerprint():
     first, second = (types.SimpleNamespace(apply_transition=each) for each in (lambda n: n, lambda n: -n))
     assert code_of(first).id != code_of(second).id
 
 
 @pytest.mark.slow
-def test_the_label_names_the_distribution_or_the_class(install):
+def test_code_label_names_the_distribution_or_class_and_is_bounded_and_printable(install):
     code = code_of(install())
     assert len(code.id) == 8 and code.label == f"the-shop 1.0.32 ({code.id[:4].hex()}), {PYTHON}"
     assert code_of(typed(TYPED, __name__="gone")).label.startswith("gone.Shop (")
@@ -305,7 +310,7 @@ def test_the_label_names_the_distribution_or_the_class(install):
     "name",
     ["kv.Machine", "kv.KV", "primitives.machine.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.Machine"],
 )
-def test_a_plugin_is_stable_until_a_subclass_defines_something(name):
+def test_a_plugin_machine_has_the_stable_fingerprint_unless_a_subclass_overrides_methods(name):
     module, _, name = name.rpartition(".")
     kind = getattr(pytest.importorskip(f"raftplug_{module}"), name)
     code = code_of(object.__new__(kind))
@@ -319,7 +324,7 @@ def test_a_plugin_is_stable_until_a_subclass_defines_something(name):
         assert (code_of(object.__new__(type("Sub", (kind,), members))).id == STABLE) == is_stable
 
 
-def test_code_version_is_in_the_id_and_the_label(install):
+def test_code_version_changes_the_fingerprint_and_appears_in_the_label(install):
     shop = install()
     plain = code_of(shop)
     type(shop).code_version = "rates 1"
@@ -330,11 +335,11 @@ def test_code_version_is_in_the_id_and_the_label(install):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("value", [1, ["a"], lambda self: "a", property(lambda self: 1 / 0)])
-def test_unrelated_attributes_of_these_names_declare_nothing(value):
+def test_stable_transitions_and_code_version_attributes_of_other_types_are_ignored(value):
     code = code_of(type("Old", (raftplug.StateMachine,), {"stable_transitions": value, "code_version": value})())
     assert code.id != STABLE and "[" not in code.label
 
 
-def test_the_defaults_of_a_model_without_a_file_count():
+def test_field_defaults_of_a_pydantic_model_without_a_file_change_the_fingerprint():
     text = TYPED + "import pydantic\nclass LIMIT(pydantic.BaseModel):\n    most: int = "
     assert code_of(typed(text + "1")) == code_of(typed(text + "1")) != code_of(typed(text + "2"))

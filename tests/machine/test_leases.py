@@ -1,4 +1,4 @@
-"""`Leases`, compared with a list that is searched from end to end."""
+"""Tests for `Leases`, including a comparison with a naive model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def at(time_us: int) -> ApplyContext:
 
 
 class Slow:
-    """Leases as a dict [ttl, when it expires, keys], in the order of their grants."""
+    """The model: a dict of id -> [ttl, expiry time, keys], in grant order."""
 
     def __init__(self) -> None:
         self.leases: dict[Any, list[Any]] = {}
@@ -83,7 +83,7 @@ def test_leases_expire_in_order_and_survive_a_snapshot(seed: int) -> None:
         )
 
 
-def test_an_invalid_argument_changes_nothing() -> None:
+def test_invalid_argument_raises_and_leaves_the_leases_unchanged() -> None:
     leases = Leases()
     leases.grant("a", 10, at(0))
     leases.attach("a", "key")
@@ -109,7 +109,7 @@ def test_an_invalid_argument_changes_nothing() -> None:
     assert leases.due() == 10 * SECOND
 
 
-def test_a_tick_ends_at_most_a_thousand_leases_and_keys() -> None:
+def test_expire_handles_at_most_a_thousand_leases_and_keys_per_tick_but_splits_no_lease() -> None:
     leases = Leases()
     for id in range(1_500):
         leases.grant(id, 1, at(0))
@@ -124,7 +124,7 @@ def test_a_tick_ends_at_most_a_thousand_leases_and_keys() -> None:
     assert sizes[2] == [2_000]
 
 
-def test_renewals_and_revocations_leave_little_behind() -> None:
+def test_expiry_heap_stays_small_after_many_renewals_and_revocations() -> None:
     leases = Leases()
     for id in range(10):
         leases.grant(id, 10, at(0))

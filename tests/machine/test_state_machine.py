@@ -1,4 +1,4 @@
-"""What the state machine's author relies on: plain data keeps its bytes and types, abilities are found by method."""
+"""Tests for the plain-data codec, `TransitionState`, and how `abilities` detects a state machine's methods."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ data = st.recursive(
 
 
 def alike(a: Any, b: Any) -> bool:
-    """Equal, and of the same types all the way down."""
+    """Return whether the values are equal and have the same types at every level."""
     if type(a) is not type(b):
         return False
     if isinstance(a, list):
@@ -53,13 +53,13 @@ def nested(depth: int) -> Any:
 
 @pytest.mark.slow
 @given(data)
-def test_plain_data_comes_back_from_its_bytes_as_it_was(value: Any) -> None:
+def test_codec_round_trip_preserves_plain_data_and_its_types(value: Any) -> None:
     assert alike(codec.decode(codec.encode(value)), value)
 
 
 @pytest.mark.slow
 @given(data)
-def test_encoding_changes_nothing_and_is_always_the_same(value: Any) -> None:
+def test_encode_is_deterministic_and_does_not_mutate_its_argument(value: Any) -> None:
     before = copy.deepcopy(value)
     assert codec.encode(value) == codec.encode(before)
     assert alike(value, before)
@@ -103,21 +103,21 @@ class Level(enum.IntEnum):
     ],
     ids=lambda value: None if isinstance(value, str) else type(value).__name__,
 )
-def test_what_is_not_plain_data_is_refused_in_one_line_that_says_where(value: Any, text: str) -> None:
+def test_encode_rejects_non_plain_data_with_a_short_error_that_gives_its_location(value: Any, text: str) -> None:
     with pytest.raises(InvalidTransition, match=text) as caught:
         codec.encode(value)
     assert "\n" not in str(caught.value)
     assert len(str(caught.value)) < 500
 
 
-def test_a_list_that_holds_itself_is_refused() -> None:
+def test_encode_rejects_a_list_that_contains_itself() -> None:
     loop: list[Any] = []
     loop.append(loop)
     with pytest.raises(InvalidTransition, match="nested too deep"):
         codec.encode(loop)
 
 
-def test_a_snapshot_may_be_nested_deeper_than_what_it_was_made_of() -> None:
+def test_snapshot_depth_limit_allows_deeper_nesting_than_the_default_limit() -> None:
     codec.encode(nested(codec.DEPTH))
     deep = nested(codec.SNAPSHOT_DEPTH)
     with pytest.raises(InvalidTransition):
@@ -132,7 +132,7 @@ def test_a_snapshot_may_be_nested_deeper_than_what_it_was_made_of() -> None:
 @given(
     st.binary(max_size=50) | data.map(codec.encode).flatmap(lambda whole: st.sampled_from([whole[:-1], whole + b"x"]))
 )
-def test_bytes_are_decoded_to_plain_data_or_refused_and_nothing_else(garbage: bytes) -> None:
+def test_decode_of_random_bytes_returns_plain_data_or_raises_malformed_message(garbage: bytes) -> None:
     try:
         value = codec.decode(garbage)
     except MalformedMessage:
@@ -158,7 +158,7 @@ def test_bytes_are_decoded_to_plain_data_or_refused_and_nothing_else(garbage: by
         b"\xc7\x03\xffxxx",
     ],
 )
-def test_malformed_bytes_are_refused(garbage: bytes) -> None:
+def test_decode_raises_malformed_message_for_invalid_msgpack(garbage: bytes) -> None:
     with pytest.raises(MalformedMessage, match="bytes are not plain data"):
         codec.decode(garbage)
 
@@ -166,7 +166,7 @@ def test_malformed_bytes_are_refused(garbage: bytes) -> None:
 # -- states and snapshots ------------------------------------------------------------------------------------------
 
 
-def test_a_state_can_be_compared_hashed_matched_and_read() -> None:
+def test_transition_state_supports_equality_hashing_pattern_matching_and_repr() -> None:
     def told(state: TransitionState) -> str:
         match state:
             case TransitionState.Applied:
@@ -192,7 +192,7 @@ def test_a_state_can_be_compared_hashed_matched_and_read() -> None:
     ]
 
 
-def test_a_state_cannot_be_changed_nor_abandoned_for_no_reason() -> None:
+def test_transition_state_and_snapshot_are_immutable_and_abandoned_validates_its_reason() -> None:
     with pytest.raises(AttributeError):
         TransitionState.Queued.name = "Applied"  # type: ignore[misc]
     with pytest.raises(AttributeError):
@@ -239,7 +239,7 @@ NONE = Abilities(
 )
 
 
-def test_all_but_apply_transition_has_a_default() -> None:
+def test_optional_state_machine_methods_have_defaults_but_apply_transition_is_required() -> None:
     machine = Smallest()
     machine.register_transition_state((1, 1), TransitionState.Queued)
     assert machine.get_pending_transitions() == []
@@ -249,7 +249,7 @@ def test_all_but_apply_transition_has_a_default() -> None:
         abilities(StateMachine())
 
 
-def test_no_default_pretends_to_make_a_snapshot_or_to_answer() -> None:
+def test_default_snapshot_query_batch_and_digest_methods_raise_not_implemented_error() -> None:
     machine = Smallest()
     for call in (
         lambda: machine.create_snapshot(1, 1),
@@ -263,21 +263,21 @@ def test_no_default_pretends_to_make_a_snapshot_or_to_answer() -> None:
         assert isinstance(caught.value, InvalidArgument)
 
 
-def test_abilities_are_what_the_author_has_written() -> None:
+def test_abilities_reflect_the_methods_that_the_subclass_overrides() -> None:
     assert abilities(Smallest()) == NONE
     assert abilities(Whole()) == Abilities(
         snapshots=True, initial_snapshot=True, observes_states=True, has_pending=True, has_ids=True, has_query=True
     )
 
 
-def test_an_object_of_any_class_will_do() -> None:
+def test_abilities_accepts_a_duck_typed_state_machine() -> None:
     found = abilities(Duck())
     assert found.has_query
     assert not found.snapshots, "half of the pair is not enough"
     assert not found.has_pending
 
 
-def test_one_object_may_be_more_than_a_state_machine() -> None:
+def test_abilities_finds_methods_inherited_from_another_base_class() -> None:
     class Transport:
         def get_id(self, transition: Any) -> Any: ...
 
@@ -286,7 +286,7 @@ def test_one_object_may_be_more_than_a_state_machine() -> None:
     assert abilities(Both()).has_ids
 
 
-def test_a_method_may_be_set_on_the_object() -> None:
+def test_abilities_honors_a_method_set_or_disabled_on_the_instance() -> None:
     machine = Smallest()
     machine.query = lambda request: request  # type: ignore[method-assign]
     assert abilities(machine).has_query
@@ -295,7 +295,7 @@ def test_a_method_may_be_set_on_the_object() -> None:
 
 
 @pytest.mark.parametrize("thing", [None, 5, object(), Smallest, "kv"])
-def test_what_cannot_apply_is_no_state_machine(thing: object) -> None:
+def test_abilities_rejects_a_class_or_an_object_without_apply_transition(thing: object) -> None:
     with pytest.raises(InvalidArgument, match=r"no method apply_transition|is a class"):
         abilities(thing)
 
