@@ -1,4 +1,8 @@
-"""The edges of `Types`: which classes are declared, their plain forms, and how exceptions and batches pass."""
+"""Tests for edge cases of `Types`: which classes are declared, their plain forms, exceptions and batches.
+
+`earlier_types` is the subset that release 0.3.0 can read.  An *implied* class is declared indirectly, as by an
+annotation.
+"""
 
 import enum
 import uuid
@@ -39,7 +43,7 @@ def sent(types, value):
     return types.decode(codec.decode(codec.encode(types.encode(value))), types.known())
 
 
-def test_plain_forms_are_fixed():
+def test_each_type_encodes_to_its_fixed_plain_form_and_round_trips():
     types, least, end = Types(*CLASSES), -(1 << 63), 1 << 64
     for value, plain in [
         ({least: least, end - 1: end - 1},) * 2,
@@ -66,7 +70,7 @@ def test_plain_forms_are_fixed():
         assert (types.encode(value), graph(sent(types, value))) == (plain, graph(value))
 
 
-def test_a_name_in_a_message_reaches_no_exception_library_class_or_file():
+def test_decode_rejects_exception_names_undeclared_library_classes_and_invalid_time_zones():
     types = Types(KeyError)
     for name in ("KeyError", "pydantic.Strict", "pydantic.Fraction", "SecretStr", 7):
         with pytest.raises(Undeclared):
@@ -75,7 +79,7 @@ def test_a_name_in_a_message_reaches_no_exception_library_class_or_file():
         types.decode({"~time": ["01:00:00", 0, "x" * 5_000, None]})
 
 
-def test_a_failure_of_the_host_is_no_invalid_value(monkeypatch):
+def test_decode_propagates_permission_and_memory_errors_instead_of_blaming_the_value(monkeypatch):
     monkeypatch.setattr("raftplug.typed.scalars.ZoneInfo", Mock(side_effect=PermissionError))
     with pytest.raises(PermissionError):
         Types().decode({"~time": ["01:00:00", 0, "UTC", None]})
@@ -83,7 +87,7 @@ def test_a_failure_of_the_host_is_no_invalid_value(monkeypatch):
         Types(StoredAs(complex, str, Mock(side_effect=MemoryError))).decode({"~object": ["complex", {"~value": ""}]})
 
 
-def test_a_refusal_says_what_to_do_with_the_value():
+def test_encode_error_suggests_a_remedy_for_each_kind_of_unsupported_value():
     types, token = Types(KeyError, Plain), type("Token", (pydantic.SecretStr,), {})
     for value, advice in [
         *((each, "declare it,") for each in (Pair(1), type("Own", (), {})(), type("Text", (str,), {})(), token(""))),
@@ -95,7 +99,7 @@ def test_a_refusal_says_what_to_do_with_the_value():
                 each.encode(value)
 
 
-def test_an_invalid_declaration_is_refused():
+def test_types_stored_as_and_typed_client_reject_invalid_arguments():
     stored, other = StoredAs(PurePosixPath, str, PurePosixPath), make_dataclass("PurePosixPath", [])
     for function, *arguments in [
         *((Types, each) for each in (Item("a"), object, str, type("Own", (dict,), {}))),
@@ -111,13 +115,13 @@ def test_an_invalid_declaration_is_refused():
             function(*arguments)
 
 
-def test_a_class_is_written_under_its_first_name_and_read_under_each():
+def test_class_with_aliases_is_encoded_under_the_first_name_and_decoded_under_any():
     types = Types(Point, Fraction, First=Point, Second=Point)
     assert types.encode(Point(1))["~object"][0] == "First" and [*types.known()] == ["First", "Second"]
     assert types.decode({"~object": ["Second", {"x": 1}]}) == Point(1)
 
 
-def test_annotations_and_subclasses_in_the_same_package_are_declared():
+def test_declaring_a_class_also_declares_its_annotations_and_same_package_subclasses():
     text, homonym = type("Text", (str,), {}), type("Point", (str,), {})
     fields = {"a": Callable[[Point], enum.Enum], "b": "Color | Missing", "c": text | homonym, "d": Plain}
     base = dataclass(type("Base", (), {"__annotations__": fields}))
@@ -126,14 +130,14 @@ def test_annotations_and_subclasses_in_the_same_package_are_declared():
     assert (types.classes(), earlier_types(types).classes()) == (earlier | {"Text": text}, earlier)
 
 
-def test_of_two_exceptions_with_one_name_the_first_is_declared_and_other_classes_conflict():
+def test_duplicate_class_names_conflict_except_among_exceptions_where_the_first_wins():
     first, second = (type("Error", (Exception,), {}) for _ in range(2))
     assert Types().extended([first, second]).classes() == {"Error": first}
     with pytest.raises(errors.InvalidArgument, match="two declared classes"):
         Types(first).extended([make_dataclass("Error", [])])
 
 
-def test_only_a_default_that_is_equal_on_all_replicas_completes_a_message():
+def test_decode_fills_a_missing_field_only_from_a_deterministic_default_factory():
     def row(factory):
         return make_dataclass("Row", [("value", object, field(default_factory=factory))])
 
@@ -147,7 +151,7 @@ def test_only_a_default_that_is_equal_on_all_replicas_completes_a_message():
             completed(factory)
 
 
-def test_a_model_keeps_its_unset_extra_and_private_fields_and_gets_its_defaults():
+def test_pydantic_model_keeps_unset_extra_and_private_fields_and_gets_missing_defaults():
     class Own(Model):
         id: int
         more: list = pydantic.Field(default_factory=list)
@@ -163,7 +167,7 @@ def test_a_model_keeps_its_unset_extra_and_private_fields_and_gets_its_defaults(
 
 
 @pytest.mark.parametrize("slots", [False, True])
-def test_a_frozen_attrs_object_gets_its_defaults_and_sends_no_cache(slots):
+def test_frozen_attrs_object_gets_missing_defaults_and_its_caches_are_not_encoded(slots):
     @attrs.frozen(slots=slots, cache_hash=slots)
     class Own:
         own: list = attrs.Factory(lambda self: [], takes_self=True)
@@ -187,7 +191,7 @@ def test_subclasses_of_str_and_of_secrets_can_be_declared():
             earlier_types(types).decode(plain)
 
 
-def test_a_stored_class_must_come_back_with_its_class_and_its_form():
+def test_check_stored_rejects_a_stored_as_that_does_not_round_trip():
     kind = make_dataclass("Own", ["text"], frozen=True, eq=False)
     Types(StoredAs(kind, lambda each: each.text, kind)).check_stored(kind("a"))
     for load, text in (str, "returned str"), (lambda _: kind("b"), "another value"), (int, "invalid literal"):
@@ -195,7 +199,7 @@ def test_a_stored_class_must_come_back_with_its_class_and_its_form():
             Types(StoredAs(kind, lambda each: each.text, load)).check_stored(kind("a"))
 
 
-def test_the_order_of_a_set_depends_on_no_address_hash_or_python_version():
+def test_set_order_does_not_depend_on_memory_addresses_hashes_or_the_python_version():
     stored = type("Stored", (Plain,), {"__repr__": lambda self: f"<Stored at 0x{9 - self.parts}>"})
     StoredAs(stored, lambda each: {"parts": each.parts}, stored)
     masked, frozen = type("Masked", (str,), {"__repr__": lambda _: "*"}), attrs.make_class("A", ["a"], frozen=True)
@@ -209,7 +213,7 @@ def test_the_order_of_a_set_depends_on_no_address_hash_or_python_version():
         assert list(in_order(set(items))) == items
 
 
-def test_sorted_sets_behave_as_sets_also_inside_a_key():
+def test_sorted_set_behaves_like_a_set_and_sorted_key_sorts_nested_frozensets():
     assert (repr(SortedSet([8, 1])), repr(SortedSet()), SortedSet([1]) | {2: 0}.keys()) == ("{1, 8}", "set()", {1, 2})
     made = sorted_key(key := (frozenset([(frozenset([8, 1]),)]),))
     (((inner,),),) = made
@@ -223,7 +227,7 @@ def arrived(raised, *declared, failure=errors.TransitionFailed):
     return as_declared(error, types)
 
 
-def test_an_exception_arrives_with_the_fields_that_fit():
+def test_declared_exception_keeps_its_args_and_the_encodable_fields_within_the_size_limit():
     raised = ValueError("text")
     vars(raised).update(opaque=object(), first=bytes(40_000), second=bytes(40_000), last=Decimal(1), __notes__=["a"])
     assert arrived(raised).fields is None
@@ -237,7 +241,7 @@ def test_an_exception_arrives_with_the_fields_that_fit():
         assert arrived(raised, type(raised)).args == raised.args
 
 
-def test_a_failure_takes_no_class_that_would_end_a_loop_or_is_no_exception():
+def test_as_declared_never_converts_to_stop_iteration_or_a_non_exception_class():
     assert type(arrived(StopIteration(), StopIteration)) is errors.TransitionFailed
     assert type(arrived(KeyError(), make_dataclass("KeyError", []))) is errors.TransitionFailed
     assert as_declared(error := errors.Unavailable("no leader"), Types()) is error
@@ -247,7 +251,7 @@ def machine(**methods):
     return driven(type("Machine", (raftplug.StateMachine,), {"types": Types(), **methods})())
 
 
-def test_a_batch_hides_invalid_transitions_with_their_indexes_from_the_machine():
+def test_apply_batch_at_does_not_receive_undecodable_transitions_or_their_indexes():
     def applied(method, *transitions):
         at = ApplyContext()
         at.index, at.indexes, at.clients = 3, [1, 2, 3], [*"abc"]
@@ -259,7 +263,7 @@ def test_a_batch_hides_invalid_transitions_with_their_indexes_from_the_machine()
     assert applied(lambda *_: (1,), 7) is applied(lambda *_: [], 7) is None
 
 
-def test_types_hide_no_missing_or_invalid_method_from_the_replica():
+def test_typed_adapter_leaves_missing_and_invalid_methods_unwrapped():
     async def query(self, request):
         pass
 
@@ -273,41 +277,41 @@ def test_types_hide_no_missing_or_invalid_method_from_the_replica():
     assert machine(get_snapshot=lambda _: None).get_snapshot() is None
 
 
-def test_a_later_answer_is_converted_or_cancelled_quietly(caplog):
+def test_future_returned_by_query_has_its_result_encoded_and_propagates_cancellation(caplog):
     answers = [Future(), Future()]
     done, cancelled = map(machine(query=lambda _, number: answers[number]).query, range(2))
     answers[0].set_result(Decimal(1))
     assert done.result(0) == {"~decimal": "1"} and cancelled.cancel() and answers[1].cancelled() and not caplog.text
 
 
-def test_a_typed_client_passes_the_sequence_and_the_group_on():
+def test_typed_client_forwards_sequence_and_group_to_the_node():
     (done := Future()).set_result(None)
     node = Mock(["propose", "read_async"], **{"propose.return_value": done})
     raftplug.TypedClient(Types(), node, group="a").propose(1, 5, sequence=2)
     node.propose.assert_called_once_with(1, timeout=5, group="a", sequence=2)
 
 
-def test_a_machine_gets_sorted_sets_and_no_text_in_place_of_a_list():
+def test_decode_gives_a_machine_sorted_sets_and_rejects_a_string_in_place_of_a_list():
     assert list(Types().decode({"~set": [8, 1]}, {})) == [1, 8]
     with pytest.raises(errors.InvalidTransition, match="expected a list"):
         Types().decode({"~tuple": "ab"})
 
 
-def test_the_first_value_may_be_of_a_class_that_only_an_annotation_names():
+def test_classes_named_only_in_annotations_are_known_on_the_first_lookup():
     token = type("Token", (pydantic.SecretStr,), {})
     owner = make_dataclass("Owner", [("token", token), ("point", Point)])
     assert Types(owner).name_of(Point) == "Point" and Types(owner).stored_name(token) == "Token"
     assert Types().encode(defaultdict(Point)) == {"~defaultdict": [None, []]}
 
 
-def test_a_class_that_waits_for_seals_is_refused_with_that_reason():
+def test_earlier_types_rejects_newer_classes_and_names_the_required_release():
     text = type("Text", (str,), {})
     for value in (text(), Fraction(1)):
         with pytest.raises(errors.InvalidTransition, match="or later"):
             earlier_types(Types(text)).encode(value)
 
 
-def test_without_seals_a_declared_attrs_class_takes_no_fields_by_name():
+def test_earlier_types_rejects_an_attrs_object_with_named_fields_in_a_transition():
     types = earlier_types(Types(kind := attrs.make_class("Own", ["a"], frozen=True)))
     plain = {"~object": ["Own", {"a": 1}]}
     assert types.decode(plain) == sent(types, kind(1)) == kind(1)
@@ -315,18 +319,18 @@ def test_without_seals_a_declared_attrs_class_takes_no_fields_by_name():
         types.decode(plain, types.known())
 
 
-def test_a_class_that_only_resembles_a_value_class_is_not_declared_by_an_annotation():
+def test_annotations_do_not_declare_mutable_attrs_classes_or_model_lookalikes():
     kinds = [attrs.make_class("Mutable", []), *(type("Own", (), {name: ()}) for name in ("model_fields", "_fields"))]
     assert [*Types(make_dataclass("Owner", zip("abc", kinds, strict=True))).classes()] == ["Owner"]
 
 
-def test_a_caller_gets_built_in_sets_and_no_secret_may_be_mutable():
+def test_decode_gives_callers_built_in_sets_and_check_stored_rejects_mutable_secrets():
     assert type(Types().decode({"~set": [1]})) is set
     with pytest.raises(errors.InvalidTransition, match="of a mutable value"):
         Types().check_stored(pydantic.Secret([]))
 
 
-def test_an_annotated_attrs_class_waits_for_seals_and_then_has_named_and_required_fields():
+def test_annotated_attrs_class_has_named_required_fields_but_is_absent_from_earlier_types():
     kind = attrs.make_class("Own", ["a"], frozen=True)
     types = Types(make_dataclass("Owner", [("own", kind)]), KeyError, LookupError)
     assert [*earlier_types(types).known()] == ["Owner"] and types.name_of(IndexError) is None
@@ -335,7 +339,7 @@ def test_an_annotated_attrs_class_waits_for_seals_and_then_has_named_and_require
         types.decode({"~object": ["Own", {}]}, types.known())
 
 
-def test_an_exception_arrives_without_its_constructor_and_with_up_to_64_kib_of_fields():
+def test_declared_exception_is_rebuilt_without_its_constructor_and_with_up_to_64_kib_of_fields():
     class Own(Exception):
         def __new__(cls, required):
             return super().__new__(cls)
@@ -346,7 +350,7 @@ def test_an_exception_arrives_without_its_constructor_and_with_up_to_64_kib_of_f
     assert as_declared(error := errors.Unavailable("no leader"), Types(Own)) is error
 
 
-def test_a_set_is_ordered_by_the_parts_of_stored_forms_and_by_texts_that_resemble_addresses():
+def test_in_order_sorts_by_nested_stored_forms_and_by_strings_that_resemble_ip_addresses():
     for dump in (lambda each: {"parts": each.parts}), (lambda each: [each.parts]):
         StoredAs(stored := type("Stored", (Plain,), {}), dump, stored)
         items = [stored(frozenset([8, 1])), stored(frozenset([2]))]
@@ -355,7 +359,7 @@ def test_a_set_is_ordered_by_the_parts_of_stored_forms_and_by_texts_that_resembl
     assert list(in_order(set(items))) == items
 
 
-def test_nesting_is_followed_only_to_its_limit():
+def test_sorted_key_and_encode_stop_at_the_nesting_limit():
     key = ()
     for _ in range(2_000):
         key = (key,)
@@ -364,7 +368,7 @@ def test_nesting_is_followed_only_to_its_limit():
         Types().encode([[]], 1)
 
 
-def test_a_class_is_not_taken_for_one_that_it_resembles():
+def test_classes_that_only_resemble_specially_handled_types_get_no_special_handling():
     checked = pydantic.dataclasses.dataclass(make_dataclass("Checked", [("a", int)]))
     for value in (checked(1), enum.StrEnum("Kind", "A").A):
         assert sent(earlier_types(Types(type(value))), value) == value
@@ -390,14 +394,14 @@ def test_generic_and_recursive_annotations_declare_their_classes():
     assert [*Types(make_dataclass("Owner", [("tree", Tree[int])])).known()] == ["Owner", "Tree"]
 
 
-def test_an_implied_class_whose_name_is_taken_stays_undeclared_with_its_annotations():
+def test_implied_class_whose_name_is_taken_is_not_declared_nor_are_its_annotations():
     homonym = type("complex", (str,), {"__annotations__": {"color": Color}})
     assert [*Types(StoredAs(complex, str, complex)).extended([], [homonym]).known()] == ["complex"]
     derived = type("Own", (base := type("Own", (), {}),), {})
     assert Types(base).name_of(derived) is None
 
 
-def test_an_attrs_object_keeps_inherited_slots_and_gets_no_default_that_needs_it():
+def test_attrs_object_keeps_inherited_slots_and_gets_no_default_from_a_takes_self_factory():
     @attrs.frozen
     class Own(type("Base", (), {"__slots__": ("more",)})):
         text: str = attrs.Factory(str, takes_self=True)
@@ -410,17 +414,17 @@ def test_an_attrs_object_keeps_inherited_slots_and_gets_no_default_that_needs_it
             each.decode({"~object": ["Own", {}]}, types.known())
 
 
-def test_an_object_without_fields_has_an_empty_form():
+def test_pydantic_and_attrs_objects_without_fields_encode_to_an_empty_dict():
     for kind in (pydantic.create_model("Own"), attrs.make_class("Own", [], frozen=True)):
         assert Types(kind).encode(kind()) == {"~object": ["Own", {}]}
 
 
-def test_a_message_needs_no_field_that_the_later_class_has_dropped():
+def test_decode_does_not_require_a_known_field_that_the_class_no_longer_has():
     types = Types(kind := attrs.make_class("Own", ["a"], frozen=True))
     assert types.decode({"~object": ["Own", {"a": 1}]}, {"Own": ["a", "gone"]}) == kind(1)
 
 
-def test_a_subclass_of_a_built_in_url_can_be_declared():
+def test_subclass_of_pydantic_core_url_round_trips_only_if_declared():
     link = type("Link", (pydantic_core.Url,), {})("a:b")
     assert repr(sent(Types(type(link)), link)) == repr(link)
     with pytest.raises(errors.InvalidTransition, match="declare it,"):
@@ -428,7 +432,7 @@ def test_a_subclass_of_a_built_in_url_can_be_declared():
 
 
 @pytest.mark.parametrize("secret", [False, True])
-def test_a_stored_form_replaces_the_fields_of_an_implied_class_and_backs_those_of_a_listed_one(secret):
+def test_stored_as_replaces_the_fields_of_an_implied_class_but_not_of_a_listed_class(secret):
     kind = make_dataclass("Own", ["parts"], frozen=True)
     stored = StoredAs(kind, lambda each: str(*each.parts), lambda text: kind([complex(text)]), secret=secret)
     for types, fields in (Types(stored).extended([kind]), []), (Types(kind, stored), ["parts"]):

@@ -1,4 +1,7 @@
-"""The classes of libraries, `StoredAs`, and properties."""
+"""Tests for library classes (fractions, ipaddress, pydantic, attrs), `StoredAs` and properties in replicated state.
+
+`effects_for(False)` simulates a group without seals, which still uses the protocol of release 0.3.0.
+"""
 
 import asyncio
 import traceback
@@ -165,7 +168,7 @@ def same(one, other):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_a_value_survives_in_every_place_and_a_restart_changes_no_checksum(value, is_keyed, tmp_path):
+def test_library_value_works_as_attribute_key_timer_argument_and_event_across_restarts(value, is_keyed, tmp_path):
     steady, restarted = (Driven(Shelf, tmp_path / name if is_keyed else None) for name in "ab")
     for _ in range(2):
         for each in (steady, restarted):
@@ -184,7 +187,7 @@ def test_a_value_survives_in_every_place_and_a_restart_changes_no_checksum(value
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(8))
-def test_a_value_that_a_method_makes_is_the_same_after_a_snapshot(number):
+def test_library_value_created_in_a_replicated_method_survives_a_snapshot(number):
     driven = Driven(Shelf)
     driven.call("", "make", number)
     before = dict(vars(driven.machine.subject))
@@ -194,7 +197,7 @@ def test_a_value_that_a_method_makes_is_the_same_after_a_snapshot(number):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("number", range(8))
-def test_a_group_without_seals_refuses_what_release_0_3_0_refused(number):
+def test_group_on_the_0_3_0_protocol_rejects_the_types_that_release_rejected(number):
     driven = Driven(Shelf)
     driven.machine.effects_for(False)
     for use in ["key", "value", "result"][: 2 if number < 2 else 3]:
@@ -205,7 +208,7 @@ def test_a_group_without_seals_refuses_what_release_0_3_0_refused(number):
     assert driven.read("", "places") == [Fraction(1, 2), 0]
 
 
-def test_a_declared_attrs_class_is_a_plain_class_until_the_group_has_seals():
+def test_declared_attrs_class_is_treated_as_a_plain_class_on_the_0_3_0_protocol():
     driven = Driven(type("Shelf", (Shelf,), {"types": Types(Point)}))
     plain = {"~object": ["Point", {"~extra": {"_attrs_cached_hash": None, "_unit": None, "x": 2}}]}
     driven.machine.effects_for(False)
@@ -218,7 +221,7 @@ def test_a_declared_attrs_class_is_a_plain_class_until_the_group_has_seals():
 
 
 @pytest.mark.parametrize("declared", [(), (Fraction,)])
-def test_a_state_machine_takes_the_classes_only_with_a_new_declaration(declared):
+def test_state_machine_accepts_fraction_only_if_it_is_explicitly_declared(declared):
     members = {"types": Types(*declared), "apply_transition": lambda self, each: each}
     machine, plain = attached(type("Echo", (raftplug.StateMachine,), members)()), TYPES.encode(Fraction(1))
     if declared:
@@ -228,7 +231,7 @@ def test_a_state_machine_takes_the_classes_only_with_a_new_declaration(declared)
             machine.apply_transition(plain)
 
 
-def test_the_containers_in_a_frozen_attrs_object_are_tracked():
+def test_list_in_a_frozen_attrs_object_is_persisted_and_rolled_back_on_failure():
     driven = Driven(Shelf)
     for fails in (False, True, False, True):
         driven.outcome("call", "", "extend", fails)
@@ -236,7 +239,7 @@ def test_the_containers_in_a_frozen_attrs_object_are_tracked():
     assert driven.read("", "places")[0] == Route([Point(1)] * 2)
 
 
-def test_the_form_depends_on_no_cache_hash_order_or_python_version():
+def test_encoding_does_not_depend_on_caches_hash_order_or_the_python_version():
     values = [Email("a@b"), Point(1), ip_network("10.0.0.0/8")]
     before = TYPES.encode(values)
     assert (values[0].user, values[1].double, hash(values[1]), values[2].hostmask) and TYPES.encode(values) == before
@@ -247,7 +250,7 @@ def test_the_form_depends_on_no_cache_hash_order_or_python_version():
 
 
 @pytest.mark.slow
-def test_no_error_shows_a_secret(tmp_path):
+def test_traceback_of_an_invalid_call_does_not_reveal_secret_values(tmp_path):
     kind = type("Vault", (Shelf,), {"types": Types(P=StoredAs(complex, str, int, secret=True))})
     driven, hidden = Driven(kind, tmp_path), "zq"
     wrong = {"~object": ["P", {"~secret": hidden}]}
@@ -262,7 +265,7 @@ def test_no_error_shows_a_secret(tmp_path):
 @pytest.mark.parametrize(
     ("dump", "load"), [(abs, complex), (str, int), (str, str), (int, complex), (iter, complex), (complex, complex)]
 )
-def test_a_value_that_would_not_come_back_is_refused(dump, load):
+def test_storing_a_value_whose_stored_as_does_not_round_trip_raises_and_rolls_back(dump, load):
     class Numbers(raftplug.Replicated):
         types = Types(StoredAs(complex, dump, load))
 
@@ -277,20 +280,20 @@ def test_a_value_that_would_not_come_back_is_refused(dump, load):
 
 
 @pytest.mark.parametrize("kind", [int, datetime, list, bytearray, Box, ValueError, "Box"])
-def test_only_an_immutable_class_without_a_form_gets_one(kind):
+def test_stored_as_rejects_mutable_classes_exceptions_and_natively_supported_types(kind):
     with pytest.raises(errors.InvalidArgument):
         StoredAs(kind, str, str)
 
 
 @pytest.mark.slow
-def test_code_that_lacks_a_stored_class_does_not_load_the_state():
+def test_loading_a_snapshot_raises_undeclared_if_a_stored_as_was_removed():
     driven = Driven(Shelf)
     driven.call("", "keep", TYPES.encode(range(2)))
     with pytest.raises(Undeclared, match="range"):
         driven.restart(type("Shelf", (Shelf,), {"types": Types()}))
 
 
-def test_example_calls_have_the_annotated_classes():
+def test_example_call_generates_arguments_of_the_annotated_library_classes():
     machine = attached(Shelf())
     calls = [example_call(machine, Random(seed), writes=False) for seed in range(20)]
     answers = {each[0]: TYPES.decode(machine.query(each)) for each in calls}
@@ -309,14 +312,14 @@ class Shop(raftplug.Replicated):
         return order._count
 
 
-def test_example_calls_have_attrs_objects_that_are_not_frozen():
+def test_example_call_generates_mutable_attrs_objects_deterministically():
     machine = attached(Shop())
     calls, again = ([example_call(machine, Random(seed), writes=False) for seed in range(9)] for _ in range(2))
     assert {type(machine.query(each)) for each in calls} == {int}
     assert calls == again
 
 
-def test_example_calls_leave_out_attrs_objects_that_no_call_can_carry():
+def test_example_call_generates_valid_calls_for_a_set_of_mutable_attrs_objects():
     @attrs.define(unsafe_hash=True, cache_hash=True)
     class Tag:
         name: str
@@ -329,20 +332,20 @@ def test_example_calls_leave_out_attrs_objects_that_no_call_can_carry():
     assert any(machine.query(example_call(machine, Random(seed), writes=False)) for seed in range(9))
 
 
-def test_the_kit_finds_an_id_that_attrs_calls_for_the_user():
+def test_determinism_check_detects_a_call_to_id_made_through_an_attrs_converter():
     with watched(found := []):
         attrs.converters.optional(id)(1)
     assert len(found) == 1
 
 
-def test_the_kit_finds_no_hazard_in_sorting_the_values():
+def test_determinism_check_reports_nothing_when_a_set_of_library_values_is_encoded():
     with watched(found := []):
         TYPES.encode({*VALUES})
     assert not found
 
 
 @pytest.mark.slow
-def test_a_new_group_takes_the_values_and_proxies_read_properties():
+def test_proxies_pass_library_values_and_read_wait_for_and_watch_properties():
     async def read(shelf):
         waited = await raftplug.wait(raftplug.getter(shelf, Shelf.share))
         return {await shelf.share, await shelf(Shelf.share), waited}
@@ -365,7 +368,7 @@ def test_a_new_group_takes_the_values_and_proxies_read_properties():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_later_version_adds_a_field_and_a_stored_class(is_keyed, tmp_path):
+def test_class_upgrade_can_add_an_attrs_field_and_a_stored_as_class(is_keyed, tmp_path):
     def version(number, *stored, **fields):
         pair = attrs.make_class("Pair", {"x": attrs.field(), **fields}, frozen=True)
         return pair, type("Shelf", (Shelf,), {"version": number, "types": Types(pair, *stored)})
@@ -382,7 +385,7 @@ def test_a_later_version_adds_a_field_and_a_stored_class(is_keyed, tmp_path):
     driven.machine.store.close()
 
 
-def test_a_proxy_repeats_a_call_that_came_before_the_first_seal():
+def test_proxy_retries_a_call_that_was_rejected_before_the_groups_first_seal():
     driven = Driven(Shelf)
     driven.machine.effects_for(False)
 
@@ -405,7 +408,7 @@ def test_a_proxy_repeats_a_call_that_came_before_the_first_seal():
     assert raftplug.proxy(Shelf, Client()).keep(Fraction(1, 3)) == Fraction(1, 3)
 
 
-def test_a_stored_object_is_refused_as_a_key_with_the_remedy_for_its_class():
+def test_stored_object_used_as_a_dict_key_is_rejected_with_advice_for_its_class():
     def index(self, name):
         self.keys[getattr(self, name)] = 1
 
@@ -419,13 +422,13 @@ def test_a_stored_object_is_refused_as_a_key_with_the_remedy_for_its_class():
     assert "is mutable" in driven.outcome("call", "", "index", "plain")[1]
 
 
-def test_a_dataclass_keeps_its_fields_whatever_its_base():
+def test_dataclass_derived_from_a_secret_or_attrs_class_is_treated_as_a_dataclass():
     for base in (SecretStr, Route):
         kind = dataclass(type("Own", (base,), {"__annotations__": {"more": int}, "more": 1}))
         assert not standard(kind) and not is_frozen_attrs(kind)
 
 
-def test_a_snapshot_takes_a_parsed_time_as_a_key_also_without_seals():
+def test_snapshot_keeps_a_pydantic_parsed_datetime_in_a_set_on_the_0_3_0_protocol():
     driven = Driven(Shelf)
     driven.call("", "make", 0)
     members = set(driven.machine.subject.members)
@@ -434,5 +437,5 @@ def test_a_snapshot_takes_a_parsed_time_as_a_key_also_without_seals():
     assert driven.machine.subject.members == members
 
 
-def test_a_declared_class_in_a_wrong_form_is_not_reported_as_undeclared():
+def test_earlier_types_decodes_a_declared_dataclass_despite_a_stray_value_key():
     assert earlier_types(TYPES).decode({"~object": ["Box", {"value": 1, "~value": 2}]}) == Box(1)

@@ -1,4 +1,4 @@
-"""Python's usual values keep their types, and only declared classes are constructed."""
+"""Tests that `Types` preserves the types of common Python values, and constructs only declared classes."""
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from concurrent.futures import Future
@@ -54,7 +54,7 @@ def containers(values):
 
 @pytest.mark.slow
 @given(st.recursive(keys | st.floats(), containers, max_leaves=8))
-def test_a_value_arrives_equal_in_type_and_order(value):
+def test_encode_and_decode_preserve_value_type_and_order(value):
     sent = codec.decode(codec.encode(TYPES.encode(value)))
     assert graph(TYPES.decode(sent)) == graph(TYPES.decode(sent, TYPES.known())) == graph(value)
 
@@ -71,7 +71,7 @@ garbage = st.recursive(
 
 @pytest.mark.slow
 @given(st.sampled_from(sorted(TAGS)), garbage)
-def test_any_plain_data_is_decoded_or_refused_with_one_error(tag, body):
+def test_decode_of_arbitrary_tagged_data_succeeds_or_raises_invalid_transition(tag, body):
     try:
         value = TYPES.decode({tag: body}, TYPES.known())
     except errors.InvalidTransition:
@@ -151,13 +151,13 @@ class BatchBank(Bank):
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks(BatchBank), ids=str)
-def test_a_machine_with_types_keeps_the_contract(check):
+def test_state_machine_with_types_passes_the_conformance_checks(check):
     check()
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Bank, BatchBank])
-def test_a_state_machine_takes_returns_and_stores_values(kind):
+def test_typed_values_work_in_transitions_queries_exceptions_and_snapshots(kind):
     with ThreeNodes(kind) as three:
         for client in (three.client, three.nodes["n1"]):
             bank = raftplug.TypedClient(kind.types, client)
