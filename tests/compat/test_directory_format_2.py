@@ -1,4 +1,4 @@
-"""A directory of format 2 becomes one of format 3 with the same rows, or stays as it is."""
+"""Tests for migrating a data directory from format 2 (SQLite) to format 3: all rows are kept, or nothing changes."""
 
 import contextlib
 import errno
@@ -67,7 +67,7 @@ def before_each_write(patch, call):
 
 
 @pytest.mark.slow
-def test_rows_are_unchanged_and_no_stale_copy_stays(old):
+def test_migration_preserves_all_rows_and_removes_the_old_files(old):
     with contextlib.closing(sqlite3.connect(old / DATABASE)) as database, database:
         pieces = [(9 << 32 | number, bytes([number]) * 300_000) for number in range(20)]  # For several pairs of files.
         database.executemany("INSERT INTO piece VALUES ('kv', ?, ?)", pieces)
@@ -77,7 +77,7 @@ def test_rows_are_unchanged_and_no_stale_copy_stays(old):
     assert state_of(old)[-1] == rows
 
 
-def test_all_nodes_get_one_cluster_id_without_an_election(old):
+def test_migration_gives_all_nodes_the_same_cluster_id_without_an_election(old):
     found = set()
     for path in old.parent.iterdir():
         with contextlib.closing(DirectoryStorage(path, None)) as storage:
@@ -86,11 +86,11 @@ def test_all_nodes_get_one_cluster_id_without_an_election(old):
 
 
 @pytest.mark.slow
-def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
+def test_crash_at_any_migration_step_leaves_a_complete_directory_in_one_format(old, monkeypatch):
     expected, synced, images = state_of(old, begin=False), files_of(old), set()
 
     def crash(call):
-        """A power cut may undo any of the changes of names since the directory was synced."""
+        """Record the possible crash states.  A power loss may undo any name change since the last directory sync."""
         nonlocal synced
         now = files_of(old)
         changed, content = sorted(now.keys() ^ synced.keys()), synced | now
@@ -114,9 +114,9 @@ def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
 @only_killed
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 @pytest.mark.slow
-def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
+def test_write_error_at_any_migration_step_loses_no_data(old, monkeypatch, code):
     expected, files, calls, failing = state_of(old, begin=False), files_of(old), [], 0
-    optional = set()  # The steps that write a spare copy, which a full disk does without.
+    optional = set()  # The steps that write a spare copy, which is skipped on a full disk.
 
     def fail(call):
         calls.append(call)
@@ -140,7 +140,7 @@ def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
         assert state_of(old) == expected and is_migrated(old)
 
 
-def test_too_little_space_is_named_before_anything_is_written(old, monkeypatch):
+def test_migration_reports_insufficient_disk_space_before_writing_anything(old, monkeypatch):
     files, usage = files_of(old), shutil.disk_usage(old)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=1000))
     with pytest.raises(DiskFull, match="bytes are needed for the migration"):
@@ -148,7 +148,7 @@ def test_too_little_space_is_named_before_anything_is_written(old, monkeypatch):
     assert files_of(old) == files
 
 
-def test_read_only_commands_and_a_refused_start_change_no_file(old):
+def test_read_only_commands_and_a_rejected_startup_do_not_migrate_the_directory(old):
     files = files_of(old)
     assert CliRunner().invoke(main, ["verify", str(old)]).exit_code == 0
     assert "in the log" in CliRunner().invoke(main, ["log", str(old), "--group", "kv"]).output
@@ -157,7 +157,7 @@ def test_read_only_commands_and_a_refused_start_change_no_file(old):
     assert files_of(old) == files
 
 
-def test_the_two_releases_exclude_each_other(old):
+def test_old_and_new_releases_lock_each_other_out_of_a_format_2_directory(old):
     (old / "lock").write_text(f"{4711:<20}\n")
     with open(old / "lock") as lock:
         with contextlib.closing(DirectoryStorage(old, "1", begin=False)), pytest.raises(BlockingIOError):
@@ -167,7 +167,7 @@ def test_the_two_releases_exclude_each_other(old):
             state_of(old)
 
 
-def test_a_database_that_is_put_back_does_not_replace_the_journal(old):
+def test_directory_with_files_of_both_formats_raises_corrupt(old):
     files = files_of(old)
     state_of(old)
     put_back(old, files | files_of(old))
@@ -176,7 +176,7 @@ def test_a_database_that_is_put_back_does_not_replace_the_journal(old):
 
 
 @only_stopped
-def test_a_newer_format_is_named(old):
+def test_newer_directory_format_is_rejected_with_advice_to_upgrade(old):
     state_of(old)
     (old / FILE_NAME).write_text("raftplug data directory, format 4\n")
     with pytest.raises(Corrupt, match=r"has format 4.*upgrade raftplug"):
@@ -185,7 +185,7 @@ def test_a_newer_format_is_named(old):
 
 @only_killed
 @pytest.mark.parametrize("name", [DATABASE, WAL])
-def test_a_missing_file_is_named(old, name):
+def test_missing_sqlite_database_or_wal_raises_corrupt_and_names_the_file(old, name):
     (old / name).unlink()
     assert not is_new(str(old))
     with pytest.raises(Corrupt, match=f"{name} is missing"):
@@ -193,7 +193,7 @@ def test_a_missing_file_is_named(old, name):
 
 
 @only_killed
-def test_a_torn_last_write_and_a_missing_index_are_no_damage(old):
+def test_migration_tolerates_a_torn_wal_write_and_a_missing_shm_file(old):
     expected, wal = state_of(old, begin=False), (old / WAL).read_bytes()
     (old / WAL).write_bytes(wal + wal[-4120:-2000] + bytes(2000))
     (old / f"{DATABASE}-shm").unlink()
@@ -201,7 +201,7 @@ def test_a_torn_last_write_and_a_missing_index_are_no_damage(old):
 
 
 @pytest.mark.slow_cases
-def test_damage_gives_the_same_state_or_is_refused_and_left_alone(old):
+def test_corrupt_sqlite_file_opens_with_the_same_state_or_is_rejected_and_stays_unchanged(old):
     expected, files, generator = state_of(old, begin=False), files_of(old), random.Random(1)
     name = WAL if WAL in files else DATABASE
     data = files[name]

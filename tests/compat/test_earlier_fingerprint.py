@@ -1,4 +1,4 @@
-"""Earlier releases and this one take unchanged code for the same, although their fingerprints differ."""
+"""Tests that old and new releases recognize unchanged code as the same, although their fingerprints differ."""
 
 import contextlib
 import os
@@ -84,7 +84,7 @@ class Cluster:
         return raftplug.proxy(self.kind, self.clients["shop"], 60)
 
     def is_calm(self):
-        """Whether all run, and none waits for seals."""
+        """Return whether all replicas are serving, and none is waiting for seals."""
         rows = [row for client in self.clients.values() for row in client.status()["nodes"]]
         return all(row.get("replica") == "serving" for row in rows) and "different code" not in str(rows)
 
@@ -117,7 +117,7 @@ def cluster(request, tmp_path, valkey_server, monkeypatch):
         del sys.modules["shop"], sys.modules["rules"]
 
 
-def test_all_nodes_upgrade_after_a_power_loss(cluster):
+def test_unchanged_code_is_accepted_when_all_nodes_upgrade_after_a_power_loss(cluster):
     cluster.write()
     for _ in range(2):
         cluster.lose_power()
@@ -127,7 +127,7 @@ def test_all_nodes_upgrade_after_a_power_loss(cluster):
     cluster.shop().order()
 
 
-def test_nodes_upgrade_and_roll_back_beside_the_earlier_release(cluster):
+def test_unchanged_code_is_accepted_during_a_rolling_upgrade_and_rollback(cluster):
     for is_old, id in ((False, "n1"), (False, "n2"), (True, "n1"), (False, "n1")):
         cluster.stop(id)
         cluster.start(is_old, id)

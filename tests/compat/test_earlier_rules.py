@@ -13,7 +13,7 @@ from support.upgraded_class import ARCHIVE, app, node, play
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("group", ["new", "upgraded"])
-def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_path, group):
+def test_log_written_by_release_0_3_0_replays_with_its_original_outcomes(tmp_path, group):
     with tarfile.open(ARCHIVE) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has Python 3.11.2.
         archive.extractall(tmp_path)
@@ -25,12 +25,12 @@ def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_
 
 
 @pytest.mark.slow
-def test_a_new_group_has_the_present_rules(tmp_path):
+def test_new_group_applies_entries_with_the_current_releases_semantics(tmp_path):
     for answer in play(tmp_path).values():
         assert all(answer.values()), answer
 
 
-def test_the_kits_have_the_present_rules():
+def test_testing_kit_replica_applies_entries_with_the_current_releases_semantics():
     old, new = Replica(lambda: app(1)), Replica(lambda: app(2))
     old.tick(1)
     old.apply([(TRANSITION, TERM, codec.encode(["fill"]))])

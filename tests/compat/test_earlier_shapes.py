@@ -1,4 +1,4 @@
-"""Replicas that processes of release 0.4.0 have left different agree after the upgrade."""
+"""Tests that replicas whose states diverged under release 0.4.0 agree again after the upgrade."""
 
 import os
 import subprocess
@@ -34,7 +34,7 @@ with raftplug.Node(id, peers={IDS}, url=url, data_dir="data", groups=groups, boo
 """
 
 
-def test_the_values_of_a_corrected_canary_are_replaced(tmp_path, valkey_server):
+def test_replicas_that_diverged_in_a_canary_deploy_on_0_4_0_converge_after_the_upgrade(tmp_path, valkey_server):
     unpack_source(tmp_path, "1df5301", "src")
     nodes, old = {}, {**PYTHON_CORE, "PYTHONPATH": str(tmp_path / "src")}
 

@@ -1,4 +1,7 @@
-"""The vote on digests, before a group's first seal."""
+"""Tests for the vote on state digests, which detects divergence until a group logs its first SEAL entry.
+
+`voted` delivers a digest to replica "a", and returns the ids of the replicas that "a" then considers diverged.
+"""
 
 import pytest
 
@@ -21,7 +24,7 @@ def voted(a, ids, index, digest, is_verdict=False):
     return "".join(a.divergences.known)
 
 
-def test_digests_are_read_up_to_their_bounds():
+def test_decode_digests_accepts_maximum_values_and_rejects_invalid_ones():
     most = [(LIMIT - 1, bytes(64))] * KEPT
     assert decode_digests(encode_digests(most, True)) == (most, True)
     pairs = [(0, b""), (LIMIT, b""), (1.0, b""), (1, ""), (1, bytes(65))]
@@ -41,7 +44,7 @@ def test_digests_are_read_up_to_their_bounds():
         ("x1", None, None),
     ],
 )
-def test_without_a_majority_the_leader_is_right_once_all_have_had_time(votes, at_once, later):
+def test_majority_digest_wins_or_else_the_leaders_once_all_have_voted_or_timed_out(votes, at_once, later):
     digests = Digests("a", 10)
     for id, digest in votes.split():
         digests.add(id, 1, digest)
@@ -52,7 +55,7 @@ def test_without_a_majority_the_leader_is_right_once_all_have_had_time(votes, at
     assert len(digests.latest()) == votes.count("a")
 
 
-def test_a_follower_takes_only_its_leaders_verdict_on_a_digest_that_it_has():
+def test_follower_accepts_a_verdict_only_from_its_leader_and_for_a_digest_it_computed():
     a = Replica("t t t")
     assert not voted(a, "a", 1, b"x") and not voted(a.given({"raft.leader": None}), "a", 2, b"y") and len(a.sent) == 1
     a.raft.leader = "b"
@@ -62,7 +65,7 @@ def test_a_follower_takes_only_its_leaders_verdict_on_a_digest_that_it_has():
     assert not voted(a, "b", 2, b"y", True) and not voted(a, "b", 2, b"y", True) and a.replica_status.may_lead
 
 
-def test_the_leader_judges_members_at_committed_indexes_and_tells_them():
+def test_leader_judges_only_members_at_committed_indexes_and_notifies_the_outvoted():
     a = Replica("t t t").given(LEADS)
     for index, ids, named in ((4, "c", ""), (1, "xc", "c"), (2, "", "c")):
         voted(a, "ab", index, b"x")
@@ -71,7 +74,7 @@ def test_the_leader_judges_members_at_committed_indexes_and_tells_them():
     assert {(id, *decode_digests(body)[0]) for id, body in a.sent} == {("c", (1, b"x")), ("c", (3, b"x"))}
 
 
-def test_an_outvoted_leader_tries_each_member_that_answers():
+def test_outvoted_leader_tries_to_transfer_leadership_to_each_responsive_member():
     a = Replica("t t").given(LEADS | {"upgrades.is_known": False})
     assert not (a.lead() or voted(a, "bc", 1, b"x")) and voted(a, "a", 1, b"y") == "a" and not a.sent
     assert [a.lead(), a.lead(), a.given({"raft.transferee": "b"}).lead()] == ["to c", "to b", ""]
@@ -80,19 +83,19 @@ def test_an_outvoted_leader_tries_each_member_that_answers():
 
 
 @cases(("facts", "entries", "named"), [({}, "n", "b"), ({"raft.role": constants.FOLLOWER}, "n", ""), ({}, "grant", "")])
-def test_an_open_vote_ends_at_its_deadline_with_the_lead_or_with_the_first_seal(facts, entries, named):
+def test_pending_vote_ends_at_its_deadline_on_losing_leadership_or_at_the_first_seal(facts, entries, named):
     a = Replica("t").given(LEADS | {"upgrades.is_known": False, "raft.quiesced": True})
     assert not (voted(a, "a", 1, b"x") or voted(a, "b", 1, b"y")) and a.turn().agreement.deadline() == START + 5_000_000
     assert a.given(facts).write(entries).apply().at(5_000).turn().agreement.deadline() == NEVER
     assert "".join(a.divergences.known) == voted(a, "c", 1, b"x") == named and a.context.on_event.called == bool(named)
 
 
-def test_no_vote_waits_for_a_witness():
+def test_digest_vote_does_not_wait_for_a_witness():
     a = Replica("t").given(LEADS | {"raft.configuration": Configuration([*"abc"], witnesses=["c"])})
     assert not voted(a, "a", 1, b"x") and voted(a, "b", 1, b"y") == "b"
 
 
-def test_half_of_the_voters_do_not_outvote_the_leader_and_the_newest_digests_are_kept():
+def test_half_of_the_voters_cannot_outvote_the_leader_and_stored_digests_are_bounded():
     digests = Digests("a", 10)
     for index in range(KEPT + 1):
         digests.add("a", index, b"x")
@@ -100,6 +103,6 @@ def test_half_of_the_voters_do_not_outvote_the_leader_and_the_newest_digests_are
     assert digests.judge("ba", 0)[2] == {"a"} and len(digests.latest()) == KEPT
 
 
-def test_digests_that_reach_a_follower_are_not_kept():
+def test_digests_received_as_a_follower_are_not_used_after_becoming_leader():
     a = Replica("t")
     assert not voted(a, "bc", 1, b"y") and not voted(a.given(LEADS), "a", 1, b"x")
