@@ -1,4 +1,4 @@
-"""The plan of `raftplug rehearse`."""
+"""Tests for the plan that `raftplug rehearse` prints: a summary of how a migration would change the stored state."""
 
 import copy
 import enum
@@ -86,7 +86,7 @@ def changes(before, after):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_plan_has_the_counts_types_sums_and_examples(is_keyed, tmp_path):
+def test_plan_reports_counts_types_sums_and_examples_for_each_changed_path(is_keyed, tmp_path):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 150), ("a", 25), ("b", 1)])
     assert "no differences" in rehearse(path, "Wallet").stdout
     assert "int -> int, sum 176 -> 0" in rehearse(path, "Zeroed").stdout
@@ -107,7 +107,7 @@ def test_a_plan_has_the_counts_types_sums_and_examples(is_keyed, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_frequent_obstacle_hides_neither_a_rare_one_nor_the_plan(tmp_path):
+def test_frequent_migration_error_hides_neither_a_rare_error_nor_the_plan(tmp_path):
     path = backup_of(tmp_path / "b", True, [(f"k{cents:02}", cents) for cents in range(1, 26)])
     done = rehearse(path, "Failing")
     assert done.exit_code == 1
@@ -121,7 +121,7 @@ def test_a_frequent_obstacle_hides_neither_a_rare_one_nor_the_plan(tmp_path):
     "other",
     [{"pin": Secret("x")}, {"pin": " 4711"}, {"code": 4711}, {"url": ["a:4711@b"]}, {"by": Pairs([("4711", 1)])}],
 )
-def test_a_value_that_is_secret_on_either_side_is_hidden(other):
+def test_plan_hides_a_value_that_is_secret_before_or_after_the_migration(other):
     secret = {"pin": Secret("4711")}
     for found in (changes(secret, other), changes(other, secret)):
         assert found and "4711" not in repr(found)
@@ -137,11 +137,11 @@ def test_a_value_that_is_secret_on_either_side_is_hidden(other):
         ({"token": "t4711", "vault": Secret("v1:T4711")}, {"vault": Secret("v1:T4711")}),
     ],
 )
-def test_a_value_from_which_a_secret_may_be_computed_is_hidden(before, after):
+def test_plan_hides_a_value_from_which_a_secret_may_have_been_derived(before, after):
     assert "4711" not in repr(changes(before, after))
 
 
-def test_the_only_changed_field_of_a_dict_is_not_repeated():
+def test_plan_prints_no_per_field_line_if_only_one_dict_field_changed():
     plan = Plan()
     plan.compare(None, *(Instance("A", {"d": Pairs([("net", value)])}) for value in (1, 2)))
     _, example = _change_lines(plan.changes(), is_keyed=False)
@@ -156,7 +156,7 @@ def test_a_sum_that_includes_a_secret_is_hidden():
     assert change.after.sum == "**********"
 
 
-def test_a_wiped_secret_shows_as_none():
+def test_plan_shows_a_cleared_secret_as_none():
     plan = Plan()
     plan.compare(None, Instance("A", {"pin": Secret("4711")}), Instance("A", {"pin": None}))
     (change,) = plan.changes()
@@ -186,7 +186,7 @@ class Parsed(Vault):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_the_exception_of_a_migration_shows_no_secret(is_keyed, tmp_path):
+def test_migration_exception_text_is_hidden_if_the_state_has_a_secret(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Vault) if is_keyed else Vault) as cluster:
         cluster.client.propose({"key": "a", "call": ["put", "hunter2"]} if is_keyed else ["put", "hunter2"])
         cluster.client.backup(tmp_path / "b")
@@ -209,7 +209,7 @@ def test_a_plan_names_the_class_of_a_container(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_ring_takes_linear_time_and_few_paths():
+def test_plan_reports_a_long_cyclic_linked_list_under_few_paths():
     def ring(size, value):
         nodes = [Instance("Node", {"value": value}) for _ in range(size)]
         for position, node in enumerate(nodes):
@@ -221,12 +221,12 @@ def test_a_ring_takes_linear_time_and_few_paths():
     assert {name: each.values for name, each in found.items()} == {"changed head.next": 1, "changed head.value": 2000}
 
 
-def test_a_plan_is_bounded_and_counts_what_it_cannot_name():
+def test_plan_size_is_bounded_and_excess_paths_are_counted_together():
     assert changes({}, {f"a{n}": 1 for n in range(MOST_PATHS + 7)})[f"added {OTHER_PATHS}"].values == 7
     assert len(repr(changes({}, {"a": ["x" * 10_000] * 1000}))) < 2000
 
 
-def test_odd_numbers_are_compared_and_summed():
+def test_plan_handles_nan_infinity_and_huge_ints_and_distinguishes_numeric_types():
     odd = {"a": [float("nan"), float("inf"), Scalar("~decimal", "sNaN"), Scalar("~int", "f" * 5000)]}
     assert not changes(odd, copy.deepcopy(odd))
     assert changes(odd, {})["dropped a[*]"].before.sum == "NaN"
@@ -234,7 +234,7 @@ def test_odd_numbers_are_compared_and_summed():
 
 
 @pytest.mark.slow
-def test_the_sums_account_for_every_number():
+def test_plan_sums_add_up_to_the_total_change_for_random_nested_values():
     def tree(rng, depth, numbers):
         if not depth or rng.random() < 0.3:
             numbers.append(rng.randrange(5))
@@ -287,7 +287,7 @@ class Second(Third):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
+def test_plans_for_a_two_step_attribute_rename_match_the_state_after_each_upgrade(is_keyed, tmp_path):
     def machine(kind):
         named = type("App", (kind,), {})
         return raftplug.keyed(named) if is_keyed else named
@@ -308,7 +308,7 @@ def test_the_plans_of_a_rename_predict_its_exports(is_keyed, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeypatch):
+def test_rehearse_lists_all_incompatibilities_of_a_code_change_in_one_run(is_keyed, tmp_path, monkeypatch):
     path = backup_of(tmp_path / "b", is_keyed, [("a", 1), ("b", 2)])
 
     @dataclass
@@ -336,7 +336,7 @@ def test_all_obstacles_of_an_edit_are_listed_at_once(is_keyed, tmp_path, monkeyp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_what_a_migration_forgets_is_no_bare_pass(is_keyed, tmp_path, monkeypatch):
+def test_rehearse_warns_about_missing_and_mistyped_fields_that_migrate_left_unchanged(is_keyed, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         interface_of = OwnCode._interface
 
@@ -391,7 +391,7 @@ class FewerTags(Tags):
 
 
 @pytest.mark.slow
-def test_the_members_of_sets_are_matched_by_value(tmp_path):
+def test_plan_matches_set_members_by_value(tmp_path):
     with VirtualCluster(Tags) as cluster:
         cluster.client.propose(["add", "d"])
         cluster.client.backup(tmp_path / "b")

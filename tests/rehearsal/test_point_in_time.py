@@ -1,4 +1,7 @@
-"""`raftplug restore --archive`; `tests/proof/past_states.py` searches it with the plugins, among faults."""
+"""Tests for point-in-time recovery with `raftplug restore --archive`, which replays archived entries onto a backup.
+
+`tests/proof/past_states.py` tests it with the plugins, under random faults.
+"""
 
 import json
 import os
@@ -37,7 +40,7 @@ ACCEPT = {"RAFTPLUG_ACCEPT_CHANGED_OUTCOMES": "true"}
 
 
 class Site(Deployment):
-    """Nodes with one archive and one backup."""
+    """A deployment whose nodes share one log archive, and that has one base backup."""
 
     def __init__(self, root, groups=None, ids=("n1",), seed=0):
         self.archive, self.backup = root / "archive", root / "all.backup"
@@ -103,7 +106,7 @@ def site(tmp_path):
         yield site
 
 
-def test_a_restore_ends_before_an_index_or_a_time_or_at_the_end(site):
+def test_restore_replays_up_to_the_given_index_or_time_or_to_the_archives_end(site):
     points = {
         1: ["--before", site.base + 1],
         2: ["--before", site.entry("three").index],
@@ -116,7 +119,7 @@ def test_a_restore_ends_before_an_index_or_a_time_or_at_the_end(site):
     assert f"up to entry {site.entries[-1].index} at {shown_time(site.entries[-1].time_us)}" in result.stdout
 
 
-def test_a_point_that_is_not_covered_is_refused(site):
+def test_restore_rejects_an_invalid_point_or_one_outside_the_archives_range(site):
     last = site.entries[-1]
     for point in (0, site.base, shown_time(site.entry("one").time_us)):
         assert f"{point} is before the backup" in site.refusal("--before", point, name="new/past")
@@ -129,7 +132,7 @@ def test_a_point_that_is_not_covered_is_refused(site):
     assert "without its exact time" in site.refusal("--before", shown_time(site.entry("four").time_us))
 
 
-def test_a_faulty_archive_is_refused_unless_the_fault_is_beyond_the_point(site):
+def test_restore_rejects_a_corrupt_or_incomplete_archive_unless_it_stops_before_the_fault(site):
     index = site.entry("four").index
     path = site.rearchive()[index]
     os.truncate(path, os.path.getsize(path) - 1)
@@ -144,7 +147,7 @@ def test_a_faulty_archive_is_refused_unless_the_fault_is_beyond_the_point(site):
 
 @pytest.fixture
 def pair(tmp_path):
-    """Two groups, of which "b" has been quiet since before the last write to "a"."""
+    """Return a site with two groups, of which "b" has been idle since before the last write to "a"."""
     with Site(tmp_path, {"a": Ledger, "b": Ledger}) as site:
         site.begin("one")
         site.client("b").propose("two")
@@ -155,7 +158,7 @@ def pair(tmp_path):
         yield site
 
 
-def test_a_group_without_a_cluster_id_takes_that_of_its_file():
+def test_clusters_of_infers_a_missing_cluster_id_from_other_groups_in_the_same_backup():
     def group(path, cluster):
         backup = Mock(path=path)
         backup.reader().configuration = core.Configuration(["n1"], cluster_id=cluster).plain()
@@ -167,7 +170,7 @@ def test_a_group_without_a_cluster_id_takes_that_of_its_file():
 
 
 @pytest.mark.slow
-def test_every_group_tells_its_cluster_from_another(pair):
+def test_restore_picks_its_own_clusters_archive_and_rejects_another_clusters_for_each_group(pair):
     ours, theirs = pair.archive / pair.cluster.hex(), pair.archive / ("0" * 32)
     shutil.copytree(ours, theirs)
     assert pair.restore().exit_code == 0
@@ -177,7 +180,7 @@ def test_every_group_tells_its_cluster_from_another(pair):
 
 
 @pytest.mark.slow
-def test_a_missing_group_is_refused_until_it_has_an_empty_folder(pair):
+def test_restore_rejects_a_group_missing_from_the_archive_unless_it_has_an_empty_folder(pair):
     folder = pair.archive / pair.cluster.hex() / "group-b"
     shutil.rmtree(folder)
     assert "lacks group 'b'" in pair.refusal()
@@ -188,7 +191,7 @@ def test_a_missing_group_is_refused_until_it_has_an_empty_folder(pair):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["{}.gz", "copy/{}"])
-def test_a_replay_does_not_end_early_at_a_compressed_or_nested_file(site, hidden):
+def test_restore_fails_if_needed_entries_are_in_a_compressed_or_nested_archive_file(site, hidden):
     path = site.rearchive()[site.entries[-1].index]
     os.renames(path, site.archive / hidden.format(os.path.relpath(path, site.archive)))
     result = site.restore()
@@ -200,7 +203,7 @@ def test_a_replay_does_not_end_early_at_a_compressed_or_nested_file(site, hidden
 
 
 @pytest.mark.slow
-def test_a_quiet_group_is_restored_to_a_time_that_another_group_has_reached(pair):
+def test_idle_group_can_be_restored_to_a_time_that_only_another_group_has_reached(pair):
     *_, last = ArchiveReader([pair.archive]).entries(pair.cluster, "b")
     assert f"use --before {last.index + 1};" in pair.refusal("--group", "b", "--before", "2200-01-01")
     result = pair.restore("--group", "b", "--before", shown_time(pair.entry("late").time_us))
@@ -218,7 +221,7 @@ class Salted(Ledger):
 
 
 @pytest.mark.slow
-def test_hosts_that_replay_or_take_the_saved_backup_form_one_cluster(tmp_path):
+def test_nodes_restored_by_separate_replays_or_from_the_saved_backup_form_one_cluster(tmp_path):
     with Site(tmp_path, {"a": Salted, "idle": Salted}, IDS) as site:
         site.begin("one")
         site.write("two")
@@ -249,7 +252,7 @@ class Tokens(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_fencing_tokens_stay_above_those_after_the_point(tmp_path):
+def test_fencing_tokens_after_a_restore_exceed_those_issued_after_the_restore_point(tmp_path):
     with Site(tmp_path, {"a": Tokens}) as site:
         site.begin(["take", "one"])
         site.write(["take", "two"], ["take", "mistake"])
@@ -270,11 +273,11 @@ EDITS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_across_edits_the_replay_names_each_code_and_goes_on_with_it(tmp_path, seed):
+def test_replay_across_code_changes_names_each_required_version_and_resumes_with_it(tmp_path, seed):
     draw = random.Random(seed)
     sources, is_keyed, ids = EDITS[seed % 3], seed % 2, IDS[:1] if seed % 5 == 4 else IDS
     labels = {code_of(class_in(source)()).label: source for source in sources}
-    balances = []  # Each a time, and the balance then.
+    balances = []  # Pairs of a time and the balance at that time.
 
     def install(source):
         kind = class_in(source)
@@ -326,7 +329,7 @@ class Shouting(Ledger):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [True, False])
-def test_other_code_is_refused_where_nothing_can_show_that_it_has_the_same_state(site, is_sealed):
+def test_restore_rejects_different_code_if_nothing_proves_that_the_state_is_the_same(site, is_sealed):
     if not is_sealed:
         del site.entries[site.entries.index(site.entry("two")) + 1 :]
         site.rearchive()
@@ -341,7 +344,7 @@ class Priced(Ledger):
 
 
 @pytest.mark.slow
-def test_another_environment_changes_no_outcome_unless_that_is_accepted(tmp_path, monkeypatch):
+def test_restore_rejects_outcomes_changed_by_the_environment_unless_they_are_accepted(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
         site.begin("one")
@@ -355,7 +358,7 @@ def test_another_environment_changes_no_outcome_unless_that_is_accepted(tmp_path
 
 
 @pytest.mark.slow
-def test_the_same_code_with_a_later_difference_saves_no_progress_and_asks_for_no_correction(tmp_path, monkeypatch):
+def test_outcome_mismatch_with_the_same_code_saves_no_progress_and_suggests_no_code_fix(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
         site.begin("one")
@@ -368,7 +371,7 @@ def test_the_same_code_with_a_later_difference_saves_no_progress_and_asks_for_no
 
 
 @pytest.mark.slow
-def test_outcomes_that_the_group_has_waived_do_not_bind_the_replay(tmp_path, monkeypatch):
+def test_replay_reproduces_the_state_after_the_group_accepted_changed_outcomes(tmp_path, monkeypatch):
     monkeypatch.setenv("PRICE", "old")
     with Site(tmp_path, {"a": Priced}) as site:
         site.begin("one")
@@ -388,7 +391,7 @@ class Poisoned(Fragile):
 
 
 @pytest.mark.slow
-def test_an_entry_that_the_group_has_skipped_is_skipped_again(tmp_path):
+def test_replay_skips_an_entry_that_the_group_skipped(tmp_path):
     with Site(tmp_path, {"a": Poisoned}) as site:
         site.begin("one")
         site.write("two")
@@ -417,7 +420,7 @@ class Failing(Ledger):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("original", "fault"), [(Failing, "format"), (Ledger, "format"), (Ledger, "disk")])
-def test_a_machine_that_stops_asks_for_other_code_only_if_that_could_help(tmp_path, original, fault):
+def test_machine_failure_during_replay_asks_for_the_original_code_only_if_that_could_help(tmp_path, original, fault):
     with Site(tmp_path, {"a": original}) as site:
         site.begin("one")
         site.write("two")
@@ -428,7 +431,7 @@ def test_a_machine_that_stops_asks_for_other_code_only_if_that_could_help(tmp_pa
 
 
 @pytest.mark.slow
-def test_saved_progress_is_used_only_if_it_is_the_users_own_and_on_the_way(site, monkeypatch):
+def test_replay_resumes_only_from_the_users_own_progress_file_before_the_restore_point(site, monkeypatch):
     saved, progress, point = site.root / "saved", site.root / "past.replay", site.entry("four").index
     assert site.restore("--before", point, "--save", saved, name="first").exit_code == 0
     shutil.copy(site.backup, progress)
@@ -447,7 +450,7 @@ def test_saved_progress_is_used_only_if_it_is_the_users_own_and_on_the_way(site,
 
 
 @pytest.mark.slow
-def test_an_archive_that_is_pruned_during_the_replay_or_empty_is_refused(site, monkeypatch):
+def test_restore_fails_if_the_archive_is_empty_or_is_pruned_during_the_replay(site, monkeypatch):
     whole = Span.entries
     limits = iter([None, 1])  # For the survey, and for the replay.
     monkeypatch.setattr(Span, "entries", lambda *arguments: islice(whole(*arguments), next(limits)))
@@ -467,7 +470,7 @@ class Taxed(Ledger):
 
 
 @pytest.mark.slow
-def test_the_machine_and_its_options_come_from_the_configuration(tmp_path):
+def test_restore_takes_the_machine_and_its_options_from_the_config_file(tmp_path):
     config = tmp_path / "raftplug.toml"
     config.write_text(f'[raftplug.groups]\na = {{ machine = "{__name__}:Taxed", options = {{ rate = 3 }} }}\n')
     with Site(tmp_path, {"a": lambda: Taxed({"rate": 3})}) as site:
@@ -488,7 +491,7 @@ def berlin():
     time.tzset()
 
 
-def test_a_time_without_a_zone_is_local_unless_the_clocks_changed_then(berlin):
+def test_parse_point_uses_local_time_by_default_and_rejects_ambiguous_dst_times(berlin):
     assert shown_time(microseconds(parse_point("2026-07-01 14:05"))) == "2026-07-01T14:05:00.000000+02:00"
     assert parse_point("2026-10-25T02:30+01:00") == datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
     assert parse_point("2026-10-25 02:30:00 UTC") == datetime(2026, 10, 25, 2, 30, tzinfo=UTC)
@@ -499,7 +502,7 @@ def test_a_time_without_a_zone_is_local_unless_the_clocks_changed_then(berlin):
 
 
 @pytest.mark.parametrize("zone", ["+14:00", "-12:00", " UTC"])
-def test_a_time_without_a_date_is_todays_in_its_own_zone(berlin, zone):
+def test_parse_point_without_a_date_uses_todays_date_in_the_given_time_zone(berlin, zone):
     # At any moment, one of these zones has another date than Berlin.
     now = datetime.now(datetime.fromisoformat("2026-01-01T00:00" + zone.replace(" UTC", "Z")).tzinfo)
     point = parse_point(f"{now:%H:%M:%S.%f}{zone}")
@@ -507,20 +510,20 @@ def test_a_time_without_a_date_is_todays_in_its_own_zone(berlin, zone):
 
 
 @pytest.mark.parametrize("text", ["9:05", "09:05:00,0", "0905", "8:05 utc", "08:05z", "10:05 +0200", "03:05-05"])
-def test_ordinary_spellings_of_a_time_are_equal(berlin, text):
+def test_parse_point_accepts_common_time_and_zone_formats(berlin, text):
     assert parse_point(f"2026-03-01 {text}") == datetime(2026, 3, 1, 8, 5, tzinfo=UTC)
 
 
 @pytest.mark.parametrize(
     "text", ["14.05", "14,05", "14-05", "14:05.30", "14-05-30", "14:05:30:1", "2:05 pm UTC", "9:5"]
 )
-def test_a_time_that_could_be_misread_is_refused(text):
+def test_parse_point_rejects_time_formats_that_could_be_misread(text):
     for each in (text, f"2026-03-01 {text}"):
         with pytest.raises(InvalidArgument, match="is not a time"):
             parse_point(each)
 
 
-def test_a_second_restore_names_the_cluster_that_has_served_since_the_first(site):
+def test_second_restore_warns_that_the_first_restored_cluster_has_later_entries(site):
     first = site.restore("--before", site.entry("four").index)
     assert "run `raftplug backup`" in first.stdout
     assert "later entries" not in first.stderr
@@ -531,7 +534,7 @@ def test_a_second_restore_names_the_cluster_that_has_served_since_the_first(site
     for name, point in ("end", []), ("beyond", ["--before", "2200-01-01"]):
         assert f"cluster {newer.hex()} has later entries" in site.restore(*point, name=name).stderr
 
-    # A backup of the newer cluster lacks nothing.
+    # A restore from a backup of the newer cluster misses no entries.
     node = site.launch("past", peers=["past"])
     site.backup = site.root / "newer.backup"
     back_up(site, site.backup)
@@ -543,13 +546,13 @@ def test_a_second_restore_names_the_cluster_that_has_served_since_the_first(site
 
 @pytest.mark.slow
 @given(st.integers(0, 2**52))
-def test_a_shown_time_is_read_back_exactly(time_us):
+def test_shown_time_round_trips_through_parse_point(time_us):
     assert microseconds(parse_point(shown_time(time_us))) == time_us
 
 
 @pytest.mark.slow
 @given(st.text() | st.text("0129:-+TZ. ") | st.datetimes().map(str))
-def test_any_text_is_a_point_or_one_error(text):
+def test_parse_point_returns_an_index_or_an_aware_time_or_raises_invalid_argument(text):
     try:
         point = parse_point(text)
     except InvalidArgument:
@@ -578,7 +581,9 @@ def restored_balances(site, **more):
 
 @pytest.mark.parametrize("fails_once", [False, True])
 @pytest.mark.parametrize(("busy", "first_balance"), [("abc", 31), ("bc", 21)])
-def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypatch, fails_once, busy, first_balance):
+def test_restore_of_several_groups_needs_only_one_run_per_code_version(
+    tmp_path, monkeypatch, fails_once, busy, first_balance
+):
     def run(replayer, *arguments, real=Replayer.run):
         if replayer._span.backup.group == "b":
             raise MachineFailed("another fault")
@@ -603,7 +608,7 @@ def test_a_restore_of_several_groups_needs_each_release_once(tmp_path, monkeypat
         assert restored_balances(site) == [first_balance, 31, 11]
 
 
-def test_a_run_with_a_later_release_replays_nothing_that_its_correction_should(tmp_path):
+def test_restore_attempt_with_a_faulty_release_leaves_its_entries_for_the_fixed_code(tmp_path):
     good, faulty = wallet(), wallet(deposit="self.balance += 2 * amount")
     with Site(tmp_path, install_in_groups(good)) as site:
         site.begin(["deposit", 1])

@@ -1,4 +1,7 @@
-"""`open_backup` and `raftplug rehearse`."""
+"""Tests for `open_backup` and `raftplug rehearse`.
+
+The shared backup has four groups: "one" (a cart), "many" (60 keyed carts), "items" and "kv".
+"""
 
 import gc
 import gzip
@@ -20,7 +23,7 @@ from support.carts import Cart, Cart2, Empty
 from support.earlier_releases import VALUES, Items, unpack
 from support.notices import no_timed_notices
 
-BAD = ["k03", "k58"]  # Among the objects that an upgrade tries first, and after them.
+BAD = ["k03", "k58"]  # One is among the objects that an upgrade tries first, and one comes after them.
 
 
 class Lenient(Cart2):
@@ -77,7 +80,7 @@ def rehearse(*arguments, **options):
     return CliRunner().invoke(main, ["rehearse", *map(str, arguments)], **options)
 
 
-def test_a_backup_opens_as_a_migrated_local_object(backup):
+def test_open_backup_returns_a_migrated_local_object(backup):
     cart = raftplug.open_backup(
         Lenient, gzip.GzipFile(fileobj=io.BytesIO(gzip.compress(backup.read_bytes()))), group="one"
     )
@@ -91,7 +94,7 @@ def test_a_backup_opens_as_a_migrated_local_object(backup):
         raftplug.open_backup(str(backup), Cart)
 
 
-def test_keyed_objects_open_as_independent_copies(backup):
+def test_open_backup_returns_keyed_objects_as_independent_copies(backup):
     with raftplug.open_backup(raftplug.keyed(Cart2), backup, group="many") as carts:
         assert (len(carts), len(list(carts)), "k10" in carts, "k1" in carts) == (60, 60, True, False)
         some = dict(carts.items("k1"))
@@ -106,7 +109,7 @@ def test_keyed_objects_open_as_independent_copies(backup):
 
 
 @pytest.mark.slow
-def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
+def test_iterating_over_a_keyed_backup_does_not_retain_state_for_each_object(backup):
     with raftplug.open_backup(raftplug.keyed(Lenient), backup, group="many") as carts:
         assert len(dict(carts.items())) == 60
         gc.collect()
@@ -116,7 +119,7 @@ def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_timers_count_from_the_time_of_the_backup(is_keyed, tmp_path):
+def test_timers_of_an_opened_backup_count_from_the_time_of_the_backup(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart) if is_keyed else Cart) as cluster:
         cart = raftplug.objects(Cart, cluster.client)["a"] if is_keyed else raftplug.proxy(Cart, cluster.client)
         cart.checkout_in(100)
@@ -132,7 +135,7 @@ def test_timers_count_from_the_time_of_the_backup(is_keyed, tmp_path):
 
 
 @pytest.mark.slow
-def test_no_temporary_file_remains(backup, tmp_path, monkeypatch):
+def test_open_backup_and_rehearse_leave_no_temporary_files(backup, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     assert len(raftplug.open_backup(Cart, backup, group="many")) == 60
     assert rehearse(backup, "--group", "many=support.carts:Cart2").exit_code == 1
@@ -140,7 +143,7 @@ def test_no_temporary_file_remains(backup, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_state_of_a_bare_class_is_migrated(tmp_path):
+def test_backup_of_a_plain_attribute_dict_is_migrated_by_open_backup_and_rehearse(tmp_path):
     written(tmp_path / "b", {"lines": {}, "note": "bare"})
     cart = raftplug.open_backup(Cart2, tmp_path / "b")
     assert (cart.note, cart.total, cart.add("tea")) == ("bare", 0, 1)
@@ -154,19 +157,19 @@ def test_backups_of_earlier_releases_open(release, tmp_path):
     assert rehearse(tmp_path / "kv.backup", "--machine", "kv").exit_code == 0
 
 
-def test_fitting_code_passes(backup):
+def test_rehearse_passes_for_compatible_code_with_the_backup_on_stdin(backup):
     groups = [f"one={__name__}:Lenient", f"many={__name__}:Lenient", f"items={__name__}:Items", "kv"]
     done = rehearse("-", *(f"--group={each}" for each in groups), input=backup.read_bytes())
     assert (done.exit_code, done.stdout.count("passed"), done.stderr) == (0, 4, ""), done.output
 
 
-def test_a_machine_of_another_name_gets_a_warning(backup):
+def test_rehearse_warns_if_the_machines_name_differs_from_the_backups(backup):
     assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
+def test_rehearse_fails_for_a_class_version_older_than_the_backups(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart2) if is_keyed else Cart2) as cluster:
         cluster.client.propose({"key": "a", "call": ["add", "tea"]} if is_keyed else ["add", "tea"])
         cluster.client.backup(tmp_path / "b")
@@ -188,7 +191,7 @@ def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
         ("items", "OwnDisk", "load", "real data"),
     ],
 )
-def test_a_failure_names_its_step_and_objects(backup, group, name, step, text):
+def test_rehearse_failure_reports_the_failed_step_and_object_keys(backup, group, name, step, text):
     arguments = backup, "--group", f"{group}={__name__}:{name}", "--group", "kv"
     done, shown = rehearse(*arguments, "--json"), rehearse(*arguments)
     failed, other = json.loads(done.stdout)["groups"]
@@ -197,13 +200,13 @@ def test_a_failure_names_its_step_and_objects(backup, group, name, step, text):
     assert all(each in shown.stderr for each in (text, *failed["failures"])), shown.stderr
 
 
-def test_a_traceback_shows_only_the_frames_of_the_user(backup):
+def test_rehearse_traceback_shows_only_frames_of_user_code(backup):
     shown = rehearse(backup, "--group", "one=support.carts:Cart2").stderr
     (frame,) = (line for line in shown.splitlines() if line.startswith("  File "))
     assert "carts.py" in frame and frame.endswith("in migrate")
 
 
-def test_an_impossible_rehearsal_has_its_own_exit_code(backup, tmp_path):
+def test_rehearse_exits_with_code_2_for_a_corrupt_backup_or_invalid_arguments(backup, tmp_path):
     data = backup.read_bytes()
     (tmp_path / "cut").write_bytes(data[:-1])
     for damaged in (b"", data + b"\n", data.replace(b"\n", b"\r\n"), b"\xef\xbb\xbf" + data, gzip.compress(data)):
@@ -214,7 +217,7 @@ def test_an_impossible_rehearsal_has_its_own_exit_code(backup, tmp_path):
         raftplug.open_backup(Items, tmp_path / "cut")
 
 
-def test_a_local_object_has_its_key_in_reads_calls_and_timers():
+def test_with_key_sets_a_local_objects_key_for_reads_calls_and_timers():
     alice, bob = with_key(Cart(), "alice"), with_key(Cart(), "bob")
     assert [each.whole()["key"] for each in (alice, bob, Cart())] == ["alice", "bob", ""]
     bob.checkout_in(1)
@@ -224,7 +227,7 @@ def test_a_local_object_has_its_key_in_reads_calls_and_timers():
         assert caught.value.owner == owner
 
 
-def test_a_backup_cannot_name_a_module_to_import(backup, monkeypatch):
+def test_rehearse_does_not_import_a_machine_module_named_in_the_backup(backup, monkeypatch):
     name = MachineName("support.carts:Cart", ("Cart",))
     monkeypatch.setattr("raftplug.rehearsal.replica.description_of", lambda _: Description(name))
     done = rehearse(backup, "--group", "one")

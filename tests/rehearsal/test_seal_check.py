@@ -1,4 +1,7 @@
-"""A replay is confirmed only by seals that vouch for its state.  Here each entry's checksum is 0."""
+"""Tests for `SealCheck`, which compares a replay with the archived seals (log entries with agreed outcome checksums).
+
+A *waiver* records that the group accepted changed outcomes.  `OWN` is the replaying code.  Each entry's checksum is 0.
+"""
 
 from array import array
 from types import SimpleNamespace
@@ -58,13 +61,13 @@ def advance(check, digest=-1, tracks=False):
 
 
 @pytest.mark.parametrize("differing", [seal(10, results=WRONG), seal(10, digest=WRONG), seal(10, OTHER, orders=WRONG)])
-def test_a_difference_in_any_checksum_stops_the_replay(differing):
+def test_mismatch_in_any_seal_checksum_raises_not_reproduced(differing):
     with pytest.raises(NotReproduced, match="differs"):
         advance(begun(differing), digest=7)
 
 
 @pytest.mark.parametrize("matching", [seal(10, orders=WRONG), seal(10, OTHER, True, orders=WRONG)])
-def test_the_order_of_items_does_not_count_where_equal_code_may_vary_it(matching):
+def test_order_checksum_is_ignored_for_the_same_code_or_an_unordered_seal(matching):
     assert advance(begun(matching), tracks=True).confirmed == 10
 
 
@@ -80,17 +83,17 @@ def test_the_order_of_items_does_not_count_where_equal_code_may_vary_it(matching
         ({"results": -1}, {"tracks": True}, 10, False),
     ],
 )
-def test_other_code_is_confirmed_by_tracked_changes_or_by_a_digest_up_to_the_target(sums, own, target, is_shown):
+def test_different_code_is_confirmed_only_by_tracked_changes_or_a_digest_within_the_target(sums, own, target, is_shown):
     check = advance(begun(seal(10, OTHER, **sums), target=target), **own)
     assert (check.doubt is None, check.confirmed, check.own_seal) == (is_shown, target if is_shown else FIRST, FIRST)
 
 
 @pytest.mark.parametrize(("target", "own_seal"), [(10, 10), (9, FIRST)])
-def test_progress_ends_at_the_last_own_seal_up_to_the_target(target, own_seal):
+def test_own_seal_is_the_replaying_codes_last_seal_up_to_the_target(target, own_seal):
     assert advance(begun(seal(10), target=target)).own_seal == own_seal
 
 
-def test_the_error_names_the_code_of_the_first_doubt():
+def test_not_reproduced_names_the_code_of_the_first_unconfirmed_seal():
     check = advance(begun(seal(10, OTHER), seal(20, THIRD, results=WRONG)))
     with pytest.raises(NotReproduced) as stop:
         advance(check)
@@ -98,7 +101,7 @@ def test_the_error_names_the_code_of_the_first_doubt():
 
 
 @pytest.mark.parametrize(("code", "own_seal"), [(OWN, 0), (THIRD, FIRST)])
-def test_a_difference_at_a_waiver_stops_the_replay_and_voids_undoubted_progress(code, own_seal):
+def test_mismatch_at_a_waiver_raises_and_resets_own_seal_unless_already_in_doubt(code, own_seal):
     check = advance(begun(seal(10, code), waiver(20), seal(20, OTHER, results=WRONG)))
     with pytest.raises(NotReproduced):
         advance(check)
@@ -106,12 +109,12 @@ def test_a_difference_at_a_waiver_stops_the_replay_and_voids_undoubted_progress(
 
 
 @pytest.mark.parametrize("code", [OWN, OTHER])
-def test_only_the_code_that_waived_an_outcome_clears_its_doubt(code):
+def test_waived_mismatch_is_cleared_only_if_the_next_seal_is_from_the_replaying_code(code):
     check = advance(begun(seal(10, results=WRONG), waiver(15), seal(20, code)))
     assert (advance(check).doubt is None) == (code is OWN)
 
 
-def test_any_schema_takes_effect_in_entries_that_were_given_up():
+def test_schema_author_is_empty_for_waived_entries_and_for_stable_code():
     check = begun(seal(10, results=WRONG), seal(20, OTHER), waiver(25), seal(30))
     assert check.schema_author(5) == OWN.id
     advance(check)
@@ -122,7 +125,7 @@ def test_any_schema_takes_effect_in_entries_that_were_given_up():
 
 
 @pytest.mark.parametrize(("code", "index", "is_refused"), [(OTHER, 6, True), (OTHER, 5, False), (OWN, 6, False)])
-def test_a_changed_outcome_before_a_migration_is_refused_only_for_other_code_after_a_waiver(code, index, is_refused):
+def test_accepted_mismatch_still_raises_if_another_codes_unwaived_entry_ran_unmigrated(code, index, is_refused):
     check = begun(waiver(5), seal(10, code, results=WRONG), accepts=True)
     check.note_unmigrated(index)
     if is_refused:
@@ -132,7 +135,7 @@ def test_a_changed_outcome_before_a_migration_is_refused_only_for_other_code_aft
         assert advance(check).doubt is not None
 
 
-def test_the_entries_of_a_backup_need_no_code_although_their_seal_comes_later():
+def test_seal_of_entries_already_in_the_backup_is_accepted_whatever_its_code():
     check = begun(seal(10, OTHER), seal(20), start=10)
     assert (check.trail.verified, check.limit()) == (10, 20)
     assert advance(check).confirmed == 20
@@ -146,7 +149,7 @@ def test_a_backup_from_before_the_first_seal_is_checked_from_that_seal_on():
     assert advance(check).confirmed == 10
 
 
-def test_entries_after_the_last_seal_need_the_code_that_had_the_grant():
+def test_finish_requires_the_granted_code_for_entries_after_the_last_seal():
     check = begun((3, Seal(Act.GRANT, OTHER)), (8, Seal(Act.REVOKE, OWN)))
     check.finish(FIRST)
     check.finish(8)
@@ -154,11 +157,11 @@ def test_entries_after_the_last_seal_need_the_code_that_had_the_grant():
         check.finish(7)
 
 
-def test_a_later_seal_of_this_code_does_not_clear_a_doubt():
+def test_later_seal_of_the_replaying_code_does_not_confirm_earlier_unconfirmed_entries():
     assert advance(advance(begun(seal(10, OTHER), seal(20)))).confirmed == FIRST
 
 
-def test_a_seal_is_passed_for_good_whether_it_matches_or_its_difference_is_accepted():
+def test_verified_index_advances_past_matching_seals_and_accepted_mismatches():
     check = begun(seal(10), seal(20, OTHER), seal(30, results=WRONG), accepts=True)
     assert advance(check).trail.verified == 10
     check.note_unmigrated(15)
@@ -166,7 +169,7 @@ def test_a_seal_is_passed_for_good_whether_it_matches_or_its_difference_is_accep
     assert (advance(check).trail.verified, check.confirmed, check.own_seal) == (30, 20, 10)
 
 
-def test_a_replay_hands_on_the_grant_and_the_code_that_it_knows():
+def test_resumed_seal_check_restores_the_previous_replays_code_and_grant():
     check = begun((FIRST, Seal(Act.GRANT, OTHER)), start=1)
     check.reach_limit(False)
     saved = SimpleNamespace(snapshot=SimpleNamespace(index=FIRST), agreement=check.plain())

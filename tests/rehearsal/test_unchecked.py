@@ -1,4 +1,4 @@
-"""A plan shows timers and the fields of dicts, and names what it has not checked."""
+"""Tests that `raftplug rehearse` reports timers and dict fields, and lists the values that it could not check."""
 
 import itertools
 import json
@@ -111,7 +111,7 @@ def rehearse(request, tmp_path_factory):
 
 
 @pytest.mark.slow_cases
-def test_timers_are_counted_by_method_with_an_example(rehearse):
+def test_rehearse_counts_timers_per_method_and_shows_an_example(rehearse):
     text, report = rehearse("Shop")
     counts = {each["method"]: (each["pending"], each["failed"]) for each in report["timers"]}
     assert counts == {"Card.expire": (3, 0), "_fail": (0, 3), "_log_in": (3, 0), "release": (3, 0)}
@@ -120,20 +120,20 @@ def test_timers_are_counted_by_method_with_an_example(rehearse):
     assert "no differences" in text and not report["misfits"]
 
 
-def test_an_argument_of_a_timer_that_does_not_fit_is_a_warning(rehearse):
+def test_rehearse_warns_if_a_timer_argument_does_not_match_its_annotation(rehearse):
     text, _ = rehearse("InCents")
     assert "passed with 2 WARNINGS" in text
     assert "InCents.release(cents) is annotated as int, which a stored Decimal does not fit" in text
 
 
 @pytest.mark.slow_cases
-def test_a_timer_shows_no_secret(rehearse):
+def test_rehearse_hides_secrets_in_timer_arguments(rehearse):
     shown = repr(rehearse("InCents"))
     assert "_log_in(password=" in shown and "hunter2" not in shown and "sesame" not in shown
 
 
 @pytest.mark.slow
-def test_a_replaced_timer_is_a_difference(rehearse):
+def test_rehearse_reports_timers_that_migrate_adds_or_cancels(rehearse):
     text, report = rehearse("Rescheduled")
     count = report["objects"] or 1
     assert f"release: 3 pending, {count} added by the edit, {count} cancelled by the edit" in text
@@ -141,7 +141,7 @@ def test_a_replaced_timer_is_a_difference(rehearse):
 
 
 @pytest.mark.slow
-def test_values_without_an_annotation_or_outside_the_state_are_named(rehearse):
+def test_rehearse_lists_unannotated_values_and_unstored_class_attributes(rehearse):
     text, report = rehearse("Shop")
     assert list(report["unannotated"]) == ["Card.expire(by)", "Invoice.note", "Shop.history[*]", "Shop.status"]
     assert report["unstored"] == {"Invoice.vat": report["objects"] or 1}
@@ -149,7 +149,7 @@ def test_values_without_an_annotation_or_outside_the_state_are_named(rehearse):
 
 
 @pytest.mark.slow
-def test_each_field_of_a_dict_has_a_line_beside_the_total(rehearse):
+def test_plan_shows_a_line_for_each_dict_field_in_addition_to_the_total(rehearse):
     text, report = rehearse("InCents")
     assert 'history[*]["amount"]: 3 values, int -> int, sum 90 -> 0' in text
     (change,) = report["plan"]
@@ -159,7 +159,7 @@ def test_each_field_of_a_dict_has_a_line_beside_the_total(rehearse):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seconds", [0, 60])
-def test_only_a_long_rehearsal_shows_progress_without_a_terminal(rehearse, monkeypatch, seconds):
+def test_rehearse_without_a_terminal_prints_progress_only_if_it_runs_long(rehearse, monkeypatch, seconds):
     monkeypatch.setattr("raftplug.cli.rehearse.monotonic", itertools.count(step=seconds).__next__)
     text, report = rehearse("Shop")
     assert (("1 of 2 objects" if report["objects"] else "1 of 4 steps") in text) == bool(seconds)
@@ -180,7 +180,7 @@ def fields_of(*objects):
     return {field.path: int(field.after.sum) for field in fields if field.after.sum}
 
 
-def test_the_keys_of_a_table_are_no_fields():
+def test_plan_treats_record_keys_as_fields_but_not_lookup_table_keys():
     names = [f"name{number}" for number in range(MOST_KEYS + 1)]
     assert fields_of(dict.fromkeys(names, 1)) == {}
     assert fields_of({"o1": {"net": 1}, "o2": {"net": 2}}) == {'a[*]["net"]': 3}
@@ -188,14 +188,14 @@ def test_the_keys_of_a_table_are_no_fields():
     assert fields_of([{"net": {"c": 1}, "tax": {"c": 2}}]) == {'a[*]["net"]["c"]': 1, 'a[*]["tax"]["c"]': 2}
 
 
-def test_a_key_that_is_a_secret_in_any_object_is_hidden():
+def test_plan_hides_a_dict_key_that_is_a_secret_in_any_object():
     found = fields_of({"hunter2": 1}, {"hunter2": 1, "pin": Secret("hunter2")})
     assert list(found.values()) == [2] and "hunter2" not in repr(found)
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
-def test_fields_are_bounded_and_account_for_every_number(seed):
+def test_plan_bounds_the_number_of_dict_fields_and_their_sums_add_up(seed):
     rng = random.Random(seed)
     widths = [rng.choice([2, 30, 90]), rng.choice([2, 30, 90]), 3]
     keys = [[str(rng.randrange(width)) for width in widths] for _ in range(400)]
