@@ -61,8 +61,9 @@ def test_codec_round_trip_preserves_plain_data_and_its_types(value: Any) -> None
 @given(data)
 def test_encode_is_deterministic_and_does_not_mutate_its_argument(value: Any) -> None:
     before = copy.deepcopy(value)
-    assert codec.encode(value) == codec.encode(before)
+    encoded = codec.encode(value)
     assert alike(value, before)
+    assert codec.encode(before) == encoded
 
 
 class Loud(str):
