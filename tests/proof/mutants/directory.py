@@ -14,7 +14,10 @@ MUTANTS = (
         "Directory._locked",
         "system.lock(descriptor)",
         "pass",
-        tests=(_TESTS + "two_processes_never_have_one_directory[python-all_but_the_data]",),
+        tests=(
+            _TESTS
+            + "second_process_gets_directory_in_use_through_any_alias_of_a_locked_directory[python-all_but_the_data]",
+        ),
     ),
     Mutant(
         "the lock is not on the directory",
@@ -22,7 +25,7 @@ MUTANTS = (
         "Directory.lock",
         "self._locked(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))",
         "os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)",
-        tests=(_TESTS + "a_restore_takes_the_place_of_one_that_was_killed_and_of_nothing_else",),
+        tests=(_TESTS + "restore_replaces_an_interrupted_restore_but_no_other_existing_directory",),
     ),
     Mutant(
         "the lock is not on the database",
@@ -30,7 +33,10 @@ MUTANTS = (
         "Directory.hold",
         "self._locked(os.open(self.file, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC))",
         "os.open(self.file, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)",
-        tests=(_TESTS + "two_processes_never_have_one_directory[python-by_a_hard_link]",),
+        tests=(
+            _TESTS
+            + "second_process_gets_directory_in_use_through_any_alias_of_a_locked_directory[python-by_a_hard_link]",
+        ),
     ),
     Mutant(
         "a directory in the place of the node's is not noticed",
@@ -38,7 +44,7 @@ MUTANTS = (
         "Watch._stat",
         "if identity_of(os.stat(directory.path)) != directory.identity:",
         "if False:",
-        tests=(_TESTS + "what_was_done_to_the_files_is_found_before_the_next_commit_ends",),
+        tests=(_TESTS + "commit_fails_if_another_process_changed_the_files_beforehand",),
     ),
     Mutant(
         "a file that was written to is not noticed",
@@ -46,7 +52,7 @@ MUTANTS = (
         "Watch._stat",
         "status.st_size, status.st_mtime_ns",
         "status.st_size, 0",
-        tests=(_TESTS + "what_was_done_to_the_files_is_found_before_the_next_commit_ends",),
+        tests=(_TESTS + "commit_fails_if_another_process_changed_the_files_beforehand",),
     ),
     Mutant(
         "a node that writes nothing looks at its files once",
@@ -54,7 +60,7 @@ MUTANTS = (
         "NodeLoop._verified",
         "self._clock() + _VERIFY_US",
         "NEVER",
-        tests=(_TESTS + "a_node_that_writes_nothing_finds_what_was_done_to_its_files",),
+        tests=(_TESTS + "idle_node_detects_external_changes_to_its_files_and_stops_or_repairs",),
     ),
     Mutant(
         "a start writes before it can be refused",
@@ -62,7 +68,7 @@ MUTANTS = (
         "StartupChecks.open",
         ", begin=False, is_quick=True)\n        if not is_new",
         ")\n        if not is_new",
-        tests=(_TESTS + "a_start_that_is_refused_leaves_every_byte_as_it_was",),
+        tests=(_TESTS + "rejected_startup_leaves_the_data_directory_unchanged",),
     ),
     Mutant(
         "a new directory is not synced in the one above it",
@@ -70,7 +76,7 @@ MUTANTS = (
         "Directory.make",
         "sync(os.path.dirname(path))",
         "pass",
-        tests=(_TESTS + "what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[founding]",),
+        tests=(_TESTS + "files_are_synced_before_a_rename_and_their_directory_after_a_rename_or_mkdir[founding]",),
     ),
     Mutant(
         "a restore removes what it did not make",
@@ -78,7 +84,7 @@ MUTANTS = (
         "_remove_unfinished",
         "if set(os.listdir(path)) - unfinished.parts():",
         "if False:",
-        tests=(_TESTS + "a_restore_takes_the_place_of_one_that_was_killed_and_of_nothing_else",),
+        tests=(_TESTS + "restore_replaces_an_interrupted_restore_but_no_other_existing_directory",),
     ),
     Mutant(
         "who founds a directory too late writes over what is there",
@@ -86,7 +92,7 @@ MUTANTS = (
         "DirectoryStorage._create_journal",
         "if FILE_NAME in directory.parts():",
         "if False:",
-        tests=(_TESTS + "one_of_many_that_found_a_directory_at_once_has_it",),
+        tests=(_TESTS + "only_one_of_several_concurrent_bootstraps_gets_the_directory",),
     ),
     Mutant(
         "who founds a directory too late removes what is there",
@@ -94,7 +100,7 @@ MUTANTS = (
         "DirectoryStorage._create_journal",
         "            raise WrongDirectory(",
         "            directory.unmake()\n            raise WrongDirectory(",
-        tests=(_TESTS + "one_of_many_that_found_a_directory_at_once_has_it",),
+        tests=(_TESTS + "only_one_of_several_concurrent_bootstraps_gets_the_directory",),
     ),
     Mutant(
         "the files are not looked at before a commit",
@@ -102,7 +108,7 @@ MUTANTS = (
         "DirectoryStorage._apply",
         "self._run_check(self._watch.verify)",
         "pass",
-        tests=(_TESTS + "what_was_done_to_the_files_is_found_before_the_next_commit_ends",),
+        tests=(_TESTS + "commit_fails_if_another_process_changed_the_files_beforehand",),
     ),
     Mutant(
         "the files are not compared after a commit",
@@ -110,7 +116,7 @@ MUTANTS = (
         "Watch.note",
         "if name in states and states[name].identity != before.identity:",
         "if False:",
-        tests=(_TESTS + "what_is_done_to_the_files_during_a_commit_is_found_at_its_end",),
+        tests=(_TESTS + "commit_fails_if_another_process_removes_or_replaces_the_files_during_its_sync",),
     ),
     Mutant(
         "the size of a truncated file becomes the right one",
@@ -120,7 +126,7 @@ MUTANTS = (
         "if False:",
         tests=(
             "tests/storage/test_journal_damage.py::"
-            "test_a_truncated_file_is_damage_also_when_the_nodes_own_commits_extend_it",
+            "test_external_truncation_is_detected_even_if_later_commits_extend_the_file",
         ),
     ),
     Mutant(
@@ -129,7 +135,7 @@ MUTANTS = (
         "DirectoryStorage._open_rows",
         "if found and not _is_unfinished(directory.path, names):",
         "if False:",
-        tests=(_TESTS + "a_deleted_part_of_a_killed_nodes_directory_is_named_and_nothing_is_called_new",),
+        tests=(_TESTS + "file_deleted_after_a_crash_is_reported_as_missing_rather_than_as_a_new_directory",),
     ),
     Mutant(
         "the umask decides who reads a file",
@@ -137,7 +143,7 @@ MUTANTS = (
         "create",
         "        if system.IS_POSIX:\n            try_chmod(descriptor, 0o600)\n",
         "",
-        tests=(_TESTS + "no_other_user_reads_a_data_directory_whatever_the_umask",),
+        tests=(_TESTS + "data_directory_is_private_to_its_owner_under_any_umask",),
     ),
     Mutant(
         "a copy without room stays",
@@ -145,7 +151,7 @@ MUTANTS = (
         "Journal.begin",
         '                    self._files.remove(name + ".new")\n                    raise',
         "                    raise",
-        tests=(_TESTS + "a_copy_that_fails_in_the_middle_is_removed",),
+        tests=(_TESTS + "crash_recovery_removes_its_partial_copy_if_the_disk_quota_is_exceeded",),
     ),
     Mutant(
         "a child keeps the lock on its parent's directory",

@@ -9,23 +9,32 @@ _AFTER_REFUSAL = "tests/node/start/test_join_after_refusal.py::test_"
 _REMOVAL = (_TESTS + "a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node[python-False]",)
 _CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step[python-learner]",)
 _COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/last_location.py"
-_SQUATS = "the_original_returns_to_a_copy_that_started_while_it_was_stopped"
+_SQUATS = "returning_original_stops_a_copy_that_started_during_its_downtime"
 _RIVALRY, _LOOKOUT, _RETURNS = "identity/rivalry.py", "node/start/lookout.py", "tests/identity/test_returns.py::test_"
-_CUT_OFF = _RETURNS + "nodes_that_were_cut_off_give_way_before_they_acknowledge_a_write"
-_SUSPENDED = _RETURNS + "a_suspended_sole_voter_gives_way_before_it_acknowledges_a_write"
-_KEEPS_PLACE = _RETURNS + "a_recovered_cluster_keeps_its_place_against_old_nodes_that_served_while_it_was_down"
-_SLIP = _RETURNS + "a_slip_does_not_cost_a_recovered_cluster_its_place"
-_OLD_NODES_STOP = _RIVALS + "old_nodes_stop_before_a_recovered_one_serves[1]"
+_CUT_OFF = _RETURNS + "nodes_partitioned_during_a_recovery_stop_before_acknowledging_a_write"
+_SUSPENDED = _RETURNS + "suspended_sole_voter_yields_to_a_restored_cluster_before_acknowledging_a_write"
+_KEEPS_PLACE = _RETURNS + "recovered_cluster_displaces_old_nodes_that_served_while_it_was_down"
+_SLIP = _RETURNS + "recovered_cluster_still_keeps_old_nodes_out_after_briefly_using_a_wrong_prefix"
+_OLD_NODES_STOP = _RIVALS + "running_old_nodes_stop_when_a_recovered_node_starts[1]"
 
 # Each row of the table: its condition, and the test that fails without it.
 _ROWS = {
-    "an order": ("one.was_told", _COPIES + "a_takeover_lasts[recovered]"),
-    "a name": ("rival.is_copy and rival.has_other_name", _COPIES + "another_name_never_wins"),
+    "an order": (
+        "one.was_told",
+        _COPIES + "take_over_persists_across_restarts_until_the_other_cluster_takes_over[recovered]",
+    ),
+    "a name": (
+        "rival.is_copy and rival.has_other_name",
+        _COPIES + "copy_with_a_different_cluster_name_yields_to_the_returning_original",
+    ),
     "descent": ("one.is_copy and one.follows_loss and not one.was_abandoned", _OLD_NODES_STOP),
     "succession": ("one.follows_loss and one.has_taken_place", _KEEPS_PLACE + "[0]"),
     "being the original": ("rival.is_copy and not rival.wrote_last", _COPIES + _SQUATS + "[clone]"),
-    "data": ("rival.is_empty and", _RIVALS + "an_empty_majority_gives_way_to_one_node_with_data"),
-    "growth": ("rival.is_second_founding and", _RIVALS + "a_second_founding_with_writes_stops_and_keeps_them"),
+    "data": ("rival.is_empty and", _RIVALS + "rebootstrapped_empty_majority_yields_to_one_node_with_data"),
+    "growth": (
+        "rival.is_second_founding and",
+        _RIVALS + "rebootstrapped_node_with_writes_stops_for_its_returning_cluster_and_keeps_its_data",
+    ),
 }
 
 # The name, the module, the function, its text, the wrong text, and the test.
@@ -36,7 +45,7 @@ _OF_RIVALS = (
         "_decide_member",
         "seniority(ours) < seniority(running)",
         "True",
-        _RIVALS + "of_two_unrelated_clusters_the_senior_goes_on[n9]",
+        _RIVALS + "older_of_two_unrelated_clusters_keeps_running[n9]",
     ),
     (
         "a restore does not count",
@@ -60,7 +69,7 @@ _OF_RIVALS = (
         "follows_loss",
         "_has_removed(other, copy)",
         "False",
-        _RIVALS + "a_removed_node_does_not_replace_a_cluster_that_was_stopped_at_the_recovery",
+        _RIVALS + "recovered_removed_node_cannot_replace_its_cluster_even_if_that_was_stopped",
     ),
     (
         "a drill replaces a stopped cluster",
@@ -68,9 +77,16 @@ _OF_RIVALS = (
         "follows_loss",
         "node.run_history.origin",
         "False",
-        _COPIES + "a_drill_does_not_replace_a_stopped_cluster",
+        _COPIES + "copy_used_for_a_drill_elsewhere_yields_to_the_returning_original",
     ),
-    ("an undoing does not count", _LINEAGE, "was_abandoned", "not serving", "True", _COPIES + "a_restore_stays_undone"),
+    (
+        "an undoing does not count",
+        _LINEAGE,
+        "was_abandoned",
+        "not serving",
+        "True",
+        _COPIES + "restored_copy_is_refused_after_the_operator_goes_back_to_the_original",
+    ),
     ("the winner serves at once", _DECISION, "_decide_member", "Restart(has_rivals)", "Restart()", _OLD_NODES_STOP),
     (
         "a clean stop leaves no word",
@@ -78,7 +94,7 @@ _OF_RIVALS = (
         "_decide_member",
         "if is_replaced(",
         "if False and is_replaced(",
-        _RIVALS + "a_clean_stop_keeps_old_nodes_out_and_allows_starting_over",
+        _RIVALS + "stopped_recovered_node_keeps_old_nodes_out_but_allows_a_new_cluster",
     ),
     (
         "only the survivor knows of the recovery",
@@ -86,7 +102,7 @@ _OF_RIVALS = (
         "Joining._learn_lineage",
         "len(node.replaces) > len(stored.replaced)",
         "False",
-        _RIVALS + "later_members_keep_the_lineage",
+        _RIVALS + "node_that_joined_a_recovered_cluster_also_displaces_the_old_nodes",
     ),
     ("the original is a twin", _DECISION, "_check_twins", "_DISPLACES_TWIN", "()", _COPIES + _SQUATS + "[recovered]"),
     (
@@ -95,7 +111,7 @@ _OF_RIVALS = (
         "LastLocation.note",
         "if is_written:",
         "if False:",
-        _COPIES + "in_doubt_the_start_is_refused[False]",
+        _COPIES + "original_is_refused_if_a_copy_made_while_it_ran_has_newer_writes[False]",
     ),
     (
         "a refusal is forgotten",
@@ -103,7 +119,7 @@ _OF_RIVALS = (
         "_check_arrival",
         "disk.is_barred and not",
         "False and not",
-        _COPIES + "a_refusal_holds",
+        _COPIES + "refused_copy_stays_refused_until_it_is_started_with_take_over",
     ),
     (
         "a takeover is not seen",
@@ -111,7 +127,7 @@ _OF_RIVALS = (
         "_rival_clusters",
         "node.run_history.taken_ms",
         "False",
-        _COPIES + "a_takeover_lasts[clone]",
+        _COPIES + "take_over_persists_across_restarts_until_the_other_cluster_takes_over[clone]",
     ),
     (
         "a move is free",
@@ -119,7 +135,7 @@ _OF_RIVALS = (
         "_check_arrival",
         "and others and",
         "and False and",
-        _COPIES + "a_moved_directory_needs_a_free_prefix",
+        _COPIES + "directory_from_another_prefix_is_refused_where_a_different_cluster_was_killed",
     ),
     (
         "a fork returns",
@@ -127,7 +143,7 @@ _OF_RIVALS = (
         "_check_start",
         "if disk.away and",
         "if False and",
-        _COPIES + "copied_files_do_not_come_back",
+        _COPIES + "directory_copy_used_in_a_drill_cannot_rejoin_the_original_cluster",
     ),
     (
         "a slip is a fork",
@@ -135,7 +151,7 @@ _OF_RIVALS = (
         "_check_fork",
         "node.run_history.arrived_ms >",
         "0 >",
-        _RETURNS + "a_wrong_prefix_can_be_taken_back[once-2]",
+        _RETURNS + "nodes_can_return_after_being_restarted_with_a_wrong_prefix[once-2]",
     ),
     (
         "a slip ends the run history",
@@ -160,7 +176,7 @@ _OF_RIVALS = (
         "WriteActivity.count_writes",
         "min(raft.commit, log.last_index) + 1",
         "log.last_index + 1",
-        _RETURNS + "a_write_that_was_stored_but_not_committed_does_not_count",
+        _RETURNS + "uncommitted_write_is_not_recorded_in_the_run_history",
     ),
     (
         "catching up counts",
@@ -168,7 +184,7 @@ _OF_RIVALS = (
         "WriteActivity.count_writes",
         "min(self._first_term, raft.term)",
         "0",
-        _RETURNS + "catching_up_on_old_writes_does_not_count",
+        _RETURNS + "old_nodes_still_yield_to_a_recovered_node_after_replicating_old_writes",
     ),
     (
         "a node that was cut off acts at once",
@@ -208,7 +224,7 @@ _OF_RIVALS = (
         "Lookout.run",
         "passed_us >= _FETCH_US",
         "False",
-        _RETURNS + "a_quorum_returns_without_a_directory[unreadable]",
+        _RETURNS + "cluster_resumes_after_a_partition_even_if_discovery_is_empty_or_unreadable[unreadable]",
     ),
 )
 

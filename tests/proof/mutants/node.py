@@ -81,7 +81,9 @@ MUTANTS = (
         "open_frame",
         "elif compare_digest",
         "if compare_digest",
-        tests=("tests/wire/test_encryption.py::test_an_encrypting_key_accepts_only_what_it_encrypted",),
+        tests=(
+            "tests/wire/test_encryption.py::test_encrypted_and_signed_frames_are_rejected_without_the_matching_key",
+        ),
     ),
     Mutant(
         "a forged frame enters the cache of subkeys",
@@ -89,7 +91,7 @@ MUTANTS = (
         "FrameCipher.decrypt",
         "cached or self._derive(scope)",
         "self._subkeys.setdefault(scope, self._derive(scope))",
-        tests=("tests/wire/test_encryption.py::test_only_authentic_frames_enter_the_bounded_cache",),
+        tests=("tests/wire/test_encryption.py::test_subkey_cache_is_bounded_and_only_authentic_frames_add_to_it",),
     ),
     Mutant(
         "the IV follows from the header",
@@ -97,7 +99,7 @@ MUTANTS = (
         "FrameCipher.encrypt",
         "os.urandom(IV_BYTES)",
         "header[-IV_BYTES:]",
-        tests=("tests/wire/test_encryption.py::test_clones_of_a_sender_repeat_no_iv",),
+        tests=("tests/wire/test_encryption.py::test_senders_with_identical_state_never_reuse_an_iv",),
     ),
     Mutant(
         "an older boot is accepted",

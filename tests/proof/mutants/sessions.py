@@ -42,7 +42,7 @@ MUTANTS = (
         "Sessions.admit",
         "self._drop(session)\n            return SESSION_EXPIRED, None",
         "found.results.clear()",
-        tests=("tests/core/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",),
+        tests=("tests/core/test_sessions.py::test_idle_session_expires_by_logged_time_and_its_id_stays_expired",),
     ),
     Mutant(
         "calls under way unbounded",
@@ -76,7 +76,7 @@ MUTANTS = (
         "table.move_to_end(session)",
         "pass",
         tests=(
-            "tests/core/test_sessions.py::test_the_least_recently_used_session_makes_room_and_names_have_a_room_of_their_own",
+            "tests/core/test_sessions.py::test_max_sessions_evicts_the_least_recently_used_and_counts_named_sessions_separately",
         ),
     ),
     Mutant(
@@ -86,7 +86,7 @@ MUTANTS = (
         "if sequence < found.watermark:",
         "if sequence <= found.watermark:",
         tests=(
-            "tests/core/test_sessions.py::test_sequences_out_of_order_are_each_executed_once_and_each_retry_gets_its_own_result",
+            "tests/core/test_sessions.py::test_out_of_order_sequences_execute_once_and_each_retry_gets_its_cached_result",
         ),
     ),
     Mutant(
@@ -96,7 +96,7 @@ MUTANTS = (
         "found.size += len(value)",
         "pass",
         tests=(
-            "tests/core/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
+            "tests/core/test_sessions.py::test_result_beyond_max_result_bytes_is_not_cached_and_its_retry_gets_unknown",
         ),
     ),
     Mutant(
@@ -106,7 +106,7 @@ MUTANTS = (
         "found.size -= freed",
         "pass",
         tests=(
-            "tests/core/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
+            "tests/core/test_sessions.py::test_result_beyond_max_result_bytes_is_not_cached_and_its_retry_gets_unknown",
         ),
     ),
     Mutant(
@@ -115,7 +115,7 @@ MUTANTS = (
         "Sessions.open",
         "self._expire()",
         "pass",
-        tests=("tests/core/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
+        tests=("tests/core/test_sessions.py::test_open_removes_sessions_that_exceeded_the_idle_timeout",),
     ),
     Mutant(
         "a watermark is not restored",
@@ -123,7 +123,9 @@ MUTANTS = (
         "Sessions._load",
         "loaded.watermark = _number(watermark)",
         "loaded.watermark = 0",
-        tests=("tests/core/test_sessions.py::test_the_table_does_what_the_model_says",),
+        tests=(
+            "tests/core/test_sessions.py::test_session_table_matches_a_model_under_random_opens_transitions_and_restores",
+        ),
     ),
     Mutant(
         "a restored session is as if just used",
@@ -131,7 +133,9 @@ MUTANTS = (
         "Sessions._load",
         "loaded = _Session(name, used_us)",
         "loaded = _Session(name, self.now_us)",
-        tests=("tests/core/test_sessions.py::test_the_table_does_what_the_model_says",),
+        tests=(
+            "tests/core/test_sessions.py::test_session_table_matches_a_model_under_random_opens_transitions_and_restores",
+        ),
     ),
     Mutant(
         "a named session ends as soon as one without a name",
@@ -139,7 +143,7 @@ MUTANTS = (
         "Sessions.admit",
         "timeout_us = NAMED_SESSION_TIMEOUT_US",
         "timeout_us = SESSION_TIMEOUT_US",
-        tests=("tests/core/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",),
+        tests=("tests/core/test_sessions.py::test_idle_session_expires_by_logged_time_and_its_id_stays_expired",),
     ),
     Mutant(
         "results below a watermark that leaps stay",
@@ -147,7 +151,9 @@ MUTANTS = (
         "_Session.raise_watermark",
         "if sequence >= below}",
         "}",
-        tests=("tests/core/test_sessions.py::test_what_is_under_way_counts_as_if_it_had_its_result",),
+        tests=(
+            "tests/core/test_sessions.py::test_admit_decides_the_same_whether_results_are_recorded_immediately_or_later",
+        ),
     ),
     Mutant(
         "opening a session does not move time",
@@ -155,7 +161,7 @@ MUTANTS = (
         "Sessions.open",
         "self._advance(time_us)",
         "pass",
-        tests=("tests/core/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
+        tests=("tests/core/test_sessions.py::test_open_removes_sessions_that_exceeded_the_idle_timeout",),
     ),
     Mutant(
         "a named sequence is finished though it was not executed",
@@ -336,8 +342,8 @@ MUTANTS = (
         "self._later.append((self._admitted, found, freed))",
         "self._later.append((0, found, freed))",
         tests=(
-            "tests/core/test_session_bounds.py::test_what_a_later_request_frees_makes_no_room_for_an_earlier_result",
-            "tests/core/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
+            "tests/core/test_session_bounds.py::test_space_freed_by_a_later_request_in_a_batch_is_not_used_for_an_earlier_result",
+            "tests/core/test_session_bounds.py::test_session_table_is_independent_of_batch_boundaries_and_snapshot_restores",
         ),
     ),
     Mutant(
@@ -347,7 +353,7 @@ MUTANTS = (
         "return table if self._bounds is None else [*table, list(self._bounds)]",
         "return table",
         tests=(
-            "tests/core/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
+            "tests/core/test_session_bounds.py::test_session_table_is_independent_of_batch_boundaries_and_snapshot_restores",
         ),
     ),
     Mutant(

@@ -16,13 +16,11 @@ OPENING = "storage/opening.py"
 SEGMENT = "storage/segment.py"
 INDEX = "storage/index.py"
 FILES = "storage/files.py"
-_CRASH = (
-    "tests/storage/test_journal.py::test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way[1]"
-)
-_DAMAGE = "tests/storage/test_journal.py::test_a_damaged_directory_opens_as_it_was_or_is_refused"
-_FORGED = "tests/storage/test_journal.py::test_a_file_of_another_directory_is_refused"
-_SWAPPED = "tests/storage/test_journal.py::test_two_blocks_in_each_others_place_are_not_taken_for_a_torn_end"
-_NO_ROOM = "tests/storage/test_journal.py::test_what_found_no_room_is_not_there_after_a_restart"
+_CRASH = "tests/storage/test_journal.py::test_journal_after_a_crash_has_all_acknowledged_transactions_and_at_most_one_more[1]"
+_DAMAGE = "tests/storage/test_journal.py::test_corrupt_journal_opens_with_the_correct_state_or_is_rejected"
+_FORGED = "tests/storage/test_journal.py::test_journal_file_from_another_data_directory_raises_corrupt"
+_SWAPPED = "tests/storage/test_journal.py::test_two_swapped_disk_blocks_are_not_mistaken_for_a_torn_write"
+_NO_ROOM = "tests/storage/test_journal.py::test_transaction_that_failed_with_disk_full_is_absent_after_a_restart"
 
 MUTANTS = (
     Mutant(
@@ -75,7 +73,9 @@ MUTANTS = (
         "verify_log",
         "if index != state.last + 1 or before != state.checksum:",
         "if index != state.last + 1:",
-        tests=("tests/storage/test_storage.py::test_an_old_last_entry_in_the_place_of_the_newest_is_found[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_last_entry_reverted_to_an_overwritten_version_raises_corrupt[memory]",
+        ),
     ),
     Mutant(
         "load: the last index is not compared with the state row",
@@ -83,7 +83,7 @@ MUTANTS = (
         "verify_log",
         "if index != state.last + 1 or before != state.checksum:",
         "if before != state.checksum and rows:",
-        tests=("tests/storage/test_storage.py::test_a_log_that_is_gone_as_a_whole_is_found[memory]",),
+        tests=("tests/storage/test_storage.py::test_load_raises_corrupt_if_the_whole_log_is_missing[memory]",),
     ),
     Mutant(
         "load: the first row need not begin where the chain does",
@@ -91,7 +91,9 @@ MUTANTS = (
         "verify_log",
         "before = 0 if index == 1 else None",
         "before = None",
-        tests=("tests/storage/test_storage.py::test_each_flipped_bit_is_found[memory-log]",),
+        tests=(
+            "tests/storage/test_storage.py::test_flipped_bit_in_any_table_raises_corrupt_with_its_location[memory-log]",
+        ),
     ),
     Mutant(
         "load: terms above the current one are taken",
@@ -99,7 +101,9 @@ MUTANTS = (
         "verify_log",
         "if not lowest <= term <= state.term:",
         "if not lowest <= term:",
-        tests=("tests/storage/test_storage.py::test_a_log_whose_last_term_is_above_the_current_one_is_found[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_load_raises_corrupt_if_the_last_entrys_term_exceeds_the_current_term[memory]",
+        ),
     ),
     Mutant(
         "load: terms may fall along the log",
@@ -107,7 +111,7 @@ MUTANTS = (
         "verify_log",
         "            lowest = term\n",
         "",
-        tests=("tests/storage/test_storage.py::test_terms_that_fall_along_the_log_are_found[memory]",),
+        tests=("tests/storage/test_storage.py::test_load_raises_corrupt_if_entry_terms_decrease[memory]",),
     ),
     Mutant(
         "load: the entry at the snapshot's index is not compared with it",
@@ -116,7 +120,7 @@ MUTANTS = (
         "if index == state.base and (checksum, term) != (state.base_checksum, base_term):",
         "if False:",
         tests=(
-            "tests/storage/test_storage.py::test_a_snapshot_that_ends_with_another_entry_than_the_log_has_there_is_found[memory]",
+            "tests/storage/test_storage.py::test_load_raises_corrupt_if_the_snapshots_last_entry_differs_from_the_log[memory]",
         ),
     ),
     Mutant(
@@ -125,7 +129,9 @@ MUTANTS = (
         "verify_log",
         "if base_term > state.term:",
         "if False:",
-        tests=("tests/storage/test_storage.py::test_a_snapshot_whose_term_is_above_the_current_one_is_found[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_load_raises_corrupt_if_the_snapshots_term_exceeds_the_current_term[memory]",
+        ),
     ),
     Mutant(
         "load: a snapshot that lacks its last piece is taken",
@@ -134,7 +140,7 @@ MUTANTS = (
         "row_format.count_pieces(self._rows, group, snapshot.slot) != snapshot.count",
         "False",
         tests=(
-            "tests/storage/test_storage.py::test_a_snapshot_that_lacks_its_last_piece_is_found_before_it_is_read[memory]",
+            "tests/storage/test_storage.py::test_load_raises_corrupt_if_the_snapshots_last_piece_is_missing[memory]",
         ),
     ),
     Mutant(
@@ -143,7 +149,7 @@ MUTANTS = (
         "RecordStorage.load",
         "self._states.pop(group, None)  # Check the stored state, not the cached one.",
         "pass",
-        tests=("tests/storage/test_storage.py::test_what_is_loaded_is_what_is_stored_and_not_what_was_remembered",),
+        tests=("tests/storage/test_storage.py::test_load_reads_the_stored_rows_rather_than_cached_state",),
     ),
     Mutant(
         "load: a snapshot's check is not compared with the state row",
@@ -152,7 +158,7 @@ MUTANTS = (
         "(snapshot.index, snapshot.checksum) == (state.base, state.base_checksum)",
         "snapshot.index == state.base",
         tests=(
-            "tests/storage/test_storage.py::test_a_snapshot_of_the_same_index_that_is_not_the_committed_one_is_found[memory]",
+            "tests/storage/test_storage.py::test_load_raises_corrupt_if_the_snapshots_checksum_differs_from_the_state_row[memory]",
         ),
     ),
     Mutant(
@@ -161,7 +167,9 @@ MUTANTS = (
         "_seal_seed",
         'f"{table}/{name}/{number}"',
         'f"{table}/{number}"',
-        tests=("tests/storage/test_storage.py::test_a_directory_that_remembers_no_other_node_opens[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+        ),
     ),
     Mutant(
         "a row of another number is taken",
@@ -169,7 +177,9 @@ MUTANTS = (
         "_seal_seed",
         'f"{table}/{name}/{number}"',
         'f"{table}/{name}"',
-        tests=("tests/storage/test_storage.py::test_a_directory_that_remembers_no_other_node_opens[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+        ),
     ),
     Mutant(
         "groups: one with a lost row is gone",
@@ -177,7 +187,9 @@ MUTANTS = (
         "RecordStorage.groups",
         '{*self._rows.names("configuration"), *self._rows.names("state")}',
         'self._rows.names("state")',
-        tests=("tests/storage/test_storage.py::test_each_lost_row_is_found[memory-state]",),
+        tests=(
+            "tests/storage/test_storage.py::test_missing_row_raises_corrupt_unless_the_snapshot_covers_it[memory-state]",
+        ),
     ),
     Mutant(
         "commit: a second vote in a term is written",
@@ -186,7 +198,7 @@ MUTANTS = (
         "if write.term == term and vote is not None and write.vote != vote:",
         "if False:",
         tests=(
-            "tests/storage/test_storage.py::test_a_write_that_no_replica_may_make_is_refused_and_changes_nothing[memory-write1-a vote for 'n2']",
+            "tests/storage/test_storage.py::test_invalid_write_raises_invariant_violated_and_changes_nothing[memory-write1-a vote for 'n2']",
         ),
     ),
     Mutant(
@@ -195,7 +207,7 @@ MUTANTS = (
         "RecordStorage.fail",
         'self._failed = f"an earlier commit failed',
         '_ = f"an earlier commit failed',
-        tests=("tests/storage/test_storage.py::test_after_a_failed_write_every_commit_fails_at_once[memory]",),
+        tests=("tests/storage/test_storage.py::test_after_a_failed_write_later_commits_fail_without_writing[memory]",),
     ),
     Mutant(
         "commit: after a full disk nothing is written any more",
@@ -203,7 +215,7 @@ MUTANTS = (
         "RecordStorage.fail",
         "isinstance(error, DiskFull)",
         "False",
-        tests=("tests/storage/test_storage.py::test_a_full_disk_rolls_back_and_the_commit_may_be_tried_again",),
+        tests=("tests/storage/test_storage.py::test_full_disk_rolls_back_the_commit_and_a_retry_succeeds",),
     ),
     Mutant(
         "commit: the cached state is taken before it is durable",
@@ -211,7 +223,7 @@ MUTANTS = (
         "RecordStorage._commit_as_rows",
         "        self._apply(changes)\n",
         "        self._states.update(new_states)\n        self._apply(changes)\n",
-        tests=("tests/storage/test_storage.py::test_after_a_full_disk_another_write_may_take_the_place[memory]",),
+        tests=("tests/storage/test_storage.py::test_different_write_can_be_committed_after_disk_full[memory]",),
     ),
     Mutant(
         "commit: what was heard is not remembered",
@@ -220,7 +232,7 @@ MUTANTS = (
         "self.heard = heard",
         "pass",
         tests=(
-            "tests/storage/test_storage.py::test_the_lives_of_other_nodes_are_kept_until_others_take_their_place[memory]",
+            "tests/storage/test_storage.py::test_peer_incarnations_persist_until_a_successful_commit_replaces_them[memory]",
         ),
     ),
     Mutant(
@@ -230,7 +242,7 @@ MUTANTS = (
         "covered = min(write.compact, self._base)",
         "covered = write.compact",
         tests=(
-            "tests/storage/test_storage.py::test_compaction_keeps_the_straddling_row_and_what_no_snapshot_covers[memory]",
+            "tests/storage/test_storage.py::test_compaction_keeps_every_row_with_entries_beyond_the_snapshot[memory]",
         ),
     ),
     Mutant(
@@ -240,7 +252,7 @@ MUTANTS = (
         'self._rows.floor("log", self._group, covered + 1)',
         'self._rows.floor("log", self._group, covered + 2)',
         tests=(
-            "tests/storage/test_storage.py::test_compaction_keeps_the_straddling_row_and_what_no_snapshot_covers[memory]",
+            "tests/storage/test_storage.py::test_compaction_keeps_every_row_with_entries_beyond_the_snapshot[memory]",
         ),
     ),
     Mutant(
@@ -249,7 +261,7 @@ MUTANTS = (
         "WritePlan._compact",
         "at = bisect_right(self._new_rows, covered + 1)",
         "at = 0",
-        tests=("tests/storage/test_storage.py::test_compaction_drops_the_rows_that_the_same_write_brings[memory]",),
+        tests=("tests/storage/test_storage.py::test_compaction_also_drops_entries_appended_by_the_same_write[memory]",),
     ),
     Mutant(
         "truncation leaves the whole straddling row",
@@ -257,7 +269,9 @@ MUTANTS = (
         "WritePlan._truncate",
         "if end < len(block):",
         "if False:",
-        tests=("tests/storage/test_storage.py::test_truncation_rewrites_the_row_that_straddles_it[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_log_truncation_rewrites_the_row_that_contains_the_truncation_point[memory]",
+        ),
     ),
     Mutant(
         "an installed snapshot leaves the name of the one that was fetched",
@@ -265,7 +279,9 @@ MUTANTS = (
         "WritePlan._make_current",
         "if write.snapshot_resets_log:",
         "if False:",
-        tests=("tests/storage/test_storage.py::test_what_was_fetched_is_there_after_a_reopen[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_partially_fetched_snapshot_survives_a_reopen_and_can_be_completed[memory]",
+        ),
     ),
     Mutant(
         "leftovers: only one slot of pieces is found",
@@ -274,7 +290,7 @@ MUTANTS = (
         'last = rows.floor("piece", group, piece_row(slot, 0) - 1)',
         "last = None",
         tests=(
-            "tests/storage/test_storage.py::test_an_overtaken_snapshot_stays_until_it_is_discarded_from_its_end_on[memory]",
+            "tests/storage/test_storage.py::test_superseded_snapshot_pieces_remain_until_they_are_discarded[memory]",
         ),
     ),
     Mutant(
@@ -283,7 +299,9 @@ MUTANTS = (
         "_next_boot",
         "stored.boot + 1",
         "stored.boot",
-        tests=("tests/storage/test_storage.py::test_a_directory_that_remembers_no_other_node_opens[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_node_row_from_an_early_release_without_peer_incarnations_opens[memory]",
+        ),
     ),
     Mutant(
         "earlier incarnations are not remembered",
@@ -291,7 +309,9 @@ MUTANTS = (
         "_next_boot",
         "past = (*stored.past, stored.nonce)[-_KEPT_NONCES:]",
         "past = (stored.nonce,)",
-        tests=("tests/storage/test_storage.py::test_identity_is_durable_and_each_opening_is_another[memory]",),
+        tests=(
+            "tests/storage/test_storage.py::test_identity_persists_and_each_open_gets_a_new_boot_number_and_nonce[memory]",
+        ),
     ),
     Mutant(
         "a re-opening forgets the cluster's id",
@@ -310,7 +330,7 @@ MUTANTS = (
         "        sync_all(self._file.fileno())\n",
         "",
         tests=(
-            "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[backup]",
+            "tests/storage/test_directory.py::test_files_are_synced_before_a_rename_and_their_directory_after_a_rename_or_mkdir[backup]",
         ),
     ),
     Mutant(
@@ -320,7 +340,7 @@ MUTANTS = (
         "sync(os.path.dirname(os.path.abspath(self._path)))",
         "pass",
         tests=(
-            "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[backup]",
+            "tests/storage/test_directory.py::test_files_are_synced_before_a_rename_and_their_directory_after_a_rename_or_mkdir[backup]",
         ),
     ),
     Mutant(
@@ -330,7 +350,7 @@ MUTANTS = (
         "            sync(os.path.dirname(directory))\n",
         "",
         tests=(
-            "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[restore]",
+            "tests/storage/test_directory.py::test_files_are_synced_before_a_rename_and_their_directory_after_a_rename_or_mkdir[restore]",
         ),
     ),
     Mutant(
@@ -379,7 +399,7 @@ MUTANTS = (
         "Journal.begin",
         "            for (pair, lane), data in self._held.items():",
         "            for (pair, lane), data in ():",
-        tests=("tests/storage/test_storage.py::test_what_a_process_leaves_is_copied_before_it_is_believed",),
+        tests=("tests/storage/test_storage.py::test_startup_copies_the_journal_files_that_the_previous_process_left",),
     ),
     Mutant(
         "a copied file is named before it is synced",
@@ -388,7 +408,7 @@ MUTANTS = (
         "            sync_all(descriptor)\n",
         "",
         tests=(
-            "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards",
+            "tests/storage/test_directory.py::test_files_are_synced_before_a_rename_and_their_directory_after_a_rename_or_mkdir",
         ),
     ),
     Mutant(
@@ -421,7 +441,7 @@ MUTANTS = (
         "RecordStorage.load",
         "_repair_of(state)",
         "_repair_of(state)._replace(term=state.repair_term or state.term)",
-        tests=("tests/storage/test_storage.py::test_a_second_damage_raises_the_term_of_the_repair",),
+        tests=("tests/storage/test_storage.py::test_second_corruption_during_a_repair_raises_the_repairs_target_term",),
     ),
     Mutant(
         "a repair waits for the commit index",
@@ -455,7 +475,7 @@ MUTANTS = (
         "records",
         "at = data.find(RECORD_MAGIC[:1], at + 1)",
         "return",
-        tests=("tests/storage/test_journal.py::test_damage_of_a_record_that_nothing_needs_any_more_changes_nothing",),
+        tests=("tests/storage/test_journal.py::test_corruption_in_an_obsolete_record_is_harmless",),
     ),
     Mutant(
         "a journal may end before its newest identifier",
@@ -463,7 +483,7 @@ MUTANTS = (
         "Opened._check_end",
         "if highest_identified > self.last.sequence + 1:",
         "if False:",
-        tests=("tests/storage/test_journal.py::test_a_torn_end_does_not_hide_damage_of_the_record_before_it",),
+        tests=("tests/storage/test_journal.py::test_torn_last_record_does_not_hide_the_loss_of_the_previous_record",),
     ),
     Mutant(
         "a record of another history is taken",
@@ -519,7 +539,7 @@ MUTANTS = (
         "Journal.end_tail",
         "self._index_tail_rows()",
         "pass",
-        tests=("tests/storage/test_journal.py::test_usual_commits_are_found_after_one_that_is_not",),
+        tests=("tests/storage/test_journal.py::test_entries_from_fast_path_commits_are_loaded_after_a_general_commit",),
         core="cython",
     ),
     Mutant(
@@ -528,7 +548,7 @@ MUTANTS = (
         "Journal._reading",
         "self._index_tail_rows()",
         "pass",
-        tests=("tests/storage/test_journal.py::test_what_a_usual_commit_wrote_can_be_read_at_once",),
+        tests=("tests/storage/test_journal.py::test_entries_are_readable_immediately_after_a_fast_path_commit",),
         core="cython",
     ),
     Mutant(
