@@ -68,7 +68,7 @@ def tick(driven, wall_s):
     driven.machine.tick(driven.at)
 
 
-def test_in_a_unit_test_timers_of_both_kinds_run_in_their_order():
+def test_advance_runs_call_at_and_call_later_timers_in_time_order():
     renewal = Renewal()
     renewal.plan(20), renewal.wait(10), renewal.plan(5), renewal.plan(datetime.max.replace(tzinfo=UTC))
     assert renewal.cancel(renewal.plan(1))
@@ -80,13 +80,13 @@ def test_in_a_unit_test_timers_of_both_kinds_run_in_their_order():
 
 
 @pytest.mark.parametrize("when", [datetime(2030, 1, 1), PAST.date(), 1.5])
-def test_a_time_needs_a_zone(when):
+def test_call_at_requires_a_timezone_aware_datetime(when):
     with pytest.raises(errors.InvalidArgument, match="time zone"):
         Renewal().plan(when)
 
 
 @pytest.mark.slow
-def test_an_outage_does_not_move_it_and_a_past_time_runs_at_once(group):
+def test_call_at_is_not_shifted_by_an_outage_and_runs_immediately_for_a_past_time(group):
     cluster, renewal = group
     renewal.plan(60), renewal.plan(10), renewal.wait(60)
     cluster.client.snapshot()
@@ -105,7 +105,7 @@ def test_an_outage_does_not_move_it_and_a_past_time_runs_at_once(group):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step_s", [3_000, 3_600, -3_000])
-def test_a_resting_group_follows_a_step_of_the_clock(group, step_s):
+def test_call_at_in_an_idle_group_follows_a_wall_clock_jump(group, step_s):
     cluster, renewal = group
     renewal.plan(3_600)
     cluster.sleep(30)
@@ -117,7 +117,7 @@ def test_a_resting_group_follows_a_step_of_the_clock(group, step_s):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [Initial, Migrated])
-def test_init_and_migrate_set_one_that_outlasts_a_snapshot(directory, kind):
+def test_call_at_timer_set_in_init_or_migrate_survives_a_snapshot(directory, kind):
     driven = Driven(Initial if kind is Initial else Renewal, directory)
     driven.sleep(500)
     driven.call("a", "wait", 1_000)
@@ -135,7 +135,7 @@ def test_init_and_migrate_set_one_that_outlasts_a_snapshot(directory, kind):
     assert driven.read("a", "lateness") == [0, None]
 
 
-def test_objects_on_disk_wake_in_order_and_a_deleted_one_leaves_nothing(tmp_path):
+def test_call_at_timers_of_keyed_objects_run_in_order_and_skip_a_deleted_object(tmp_path):
     driven = Driven(Renewal, tmp_path, cache_objects=2)
     for number in range(1, 9):
         driven.apply(driven.addressed(str(number), {"raftplug.once": ["k", 1, ["plan", number]]}))
@@ -148,7 +148,7 @@ def test_objects_on_disk_wake_in_order_and_a_deleted_one_leaves_nothing(tmp_path
     assert driven.machine.ledger.plain() is None
 
 
-def test_calls_that_fail_together_leave_the_alarms_as_they_were(tmp_path):
+def test_failed_transaction_leaves_call_at_timers_unchanged(tmp_path):
     driven = Driven(Renewal, tmp_path)
     driven.call("a", "plan", 5)
     several = [{"raftplug.delete": "a"}, driven.addressed("b", ["plan", 1]), driven.addressed("b", ["plan", None])]
@@ -158,7 +158,7 @@ def test_calls_that_fail_together_leave_the_alarms_as_they_were(tmp_path):
 
 
 @pytest.mark.slow
-def test_before_protocol_4_it_is_refused_and_a_proxy_says_why_after_its_timeout(directory, monkeypatch):
+def test_call_at_is_rejected_before_protocol_4_and_the_proxy_names_the_required_release(directory, monkeypatch):
     driven = Driven(Renewal, directory)
     driven.machine.effects_for(True, 3)
     assert driven.outcome("call", "a", "plan", 1)[0] == "UpgradePending"

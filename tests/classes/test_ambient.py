@@ -1,4 +1,4 @@
-"""A class computes alike whatever context its thread has, and leaves that context alone."""
+"""A replicated method neither sees nor changes the calling thread's decimal context and context variables."""
 
 import contextvars
 import decimal
@@ -73,7 +73,7 @@ def results(till, sleep):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("default", "price"), [(decimal.ROUND_HALF_EVEN, "0.12"), (decimal.ROUND_CEILING, "0.13")])
-def test_a_unit_test_and_a_node_begin_each_call_with_the_default_context(monkeypatch, default, price):
+def test_calls_use_the_default_decimal_context_and_context_vars_in_tests_and_on_nodes(monkeypatch, default, price):
     monkeypatch.setattr(decimal.DefaultContext, "rounding", default)
     till = Till()
     assert results(till, lambda seconds: advance(till, seconds)) == ({"nobody", price}, "0.13")
@@ -81,7 +81,7 @@ def test_a_unit_test_and_a_node_begin_each_call_with_the_default_context(monkeyp
         assert results(raftplug.proxy(Till, cluster.client), cluster.sleep) == ({"nobody", price}, "0.13")
 
 
-def test_a_migration_has_it_too_and_entries_before_protocol_4_keep_that_of_their_thread():
+def test_migrate_uses_the_default_decimal_context_but_protocol_3_calls_do_not():
     till = Driven(Till)
     till.restart(Till2)
     till.upgrade()
@@ -96,7 +96,7 @@ def imported_with_rounding_up():
         return type("Till", (Till,), {})
 
 
-def test_the_constructor_gets_the_context_of_the_import_in_any_thread_and_a_warning(caplog):
+def test_init_uses_the_import_time_decimal_context_and_warns_if_it_is_not_the_default(caplog):
     kind = imported_with_rounding_up()
     assert kind().all() == ["0.13", "0.12"]
     with VirtualCluster(kind) as cluster:
@@ -105,7 +105,7 @@ def test_the_constructor_gets_the_context_of_the_import_in_any_thread_and_a_warn
 
 
 @pytest.mark.parametrize(("protocol", "price"), [(4, "0.12"), (5, "0.13")])
-def test_new_keyed_objects_start_as_on_release_0_5_0_until_protocol_5(tmp_path, protocol, price):
+def test_new_keyed_objects_use_the_import_time_decimal_context_only_from_protocol_5_on(tmp_path, protocol, price):
     till = Driven(imported_with_rounding_up(), tmp_path, logs_schemas=False)
     till.machine.effects_for(True, protocol)
     till.apply_schema(till.machine.own_schema())

@@ -60,7 +60,7 @@ def host_with_retired_zone(path):
 
 
 def failure_of(function, *arguments):
-    """Return the kind and message that a replica makes of the function's exception, or raise if it would stop."""
+    """Return the kind and message of the failed call's result, or raise if the exception would stop a replica."""
     with pytest.raises(Exception) as raised:  # noqa: PT011
         function(*arguments)
     failed = results.failure(raised.value)
@@ -68,7 +68,7 @@ def failure_of(function, *arguments):
 
 
 @pytest.mark.parametrize("call", BAD_CALLS.values(), ids=BAD_CALLS)
-def test_a_bad_time_fails_only_its_call_and_changes_nothing(call):
+def test_unknown_time_zone_or_bad_timestamp_fails_only_its_call_and_changes_nothing(call):
     with VirtualCluster(Profile) as cluster:
         with pytest.raises(TransitionFailed, match=r"time zone|OSError"):
             cluster.client.propose(call)
@@ -111,7 +111,7 @@ def test_a_bad_time_in_migrate_fails_only_the_migration(call, directory):
         profile.upgrade()
 
 
-def test_a_retry_with_an_idempotency_key_gets_the_first_failure_of_a_bad_time():
+def test_failure_from_an_unknown_time_zone_uses_up_the_idempotency_key():
     with VirtualCluster(Profile) as cluster:
         profile = raftplug.proxy(Profile, cluster.client)
         with pytest.raises(TransitionFailed, match="no such time zone"):
@@ -131,7 +131,7 @@ def test_a_zone_that_is_missing_for_a_stored_object_stops_the_replica(make, tmp_
 
 
 @pytest.mark.parametrize("make", [ZoneInfo, lambda name: datetime(2030, 1, 1, tzinfo=ZoneInfo(name))])
-def test_a_zone_that_is_missing_for_any_stored_value_never_becomes_a_result(make, tmp_path):
+def test_loading_a_snapshot_with_a_missing_time_zone_stops_the_replica(make, tmp_path):
     profile = Driven(Profile)
     with host_with_retired_zone(tmp_path):
         profile.call("ann", "keep", profile.machine.types.encode(make(RETIRED_ZONE)))

@@ -1,4 +1,4 @@
-"""A plain class with replicated methods is a state machine."""
+"""Tests for bare classes: state machines with `@replicated` methods that do not derive from `Replicated`."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ def example(random: Random) -> list[Any]:
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("check", checks(Stock, example, [["count", "a"], ["count", "b"]]), ids=str)
-def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
+def test_bare_class_passes_the_machine_contract_checks(check: Check) -> None:
     check()
 
 
-def test_a_proxy_calls_replicated_methods_on_every_node_and_reads_with_the_others(three: ThreeNodes) -> None:
+def test_proxy_of_a_bare_class_writes_and_reads_and_survives_a_leader_kill(three: ThreeNodes) -> None:
     stock = raftplug.proxy(Stock, three.client)
     assert [stock.add("apples", 3), stock.add(count=2, name="apples"), stock.add("pears")] == [3, 5, 1]
     assert stock.count("apples") == 5
@@ -123,7 +123,7 @@ def test_a_proxy_call_equals_the_plain_call_for_random_signatures() -> None:
     assert compared > 300
 
 
-def test_a_group_with_an_old_member_is_sent_only_lists() -> None:
+def test_proxy_sends_only_positional_calls_to_a_group_with_an_old_member() -> None:
     class Account:
         @raftplug.replicated
         def withdraw(self, amount, note="", dry_run=False, **tags):
@@ -137,7 +137,7 @@ def test_a_group_with_an_old_member_is_sent_only_lists() -> None:
     assert client.log == [["withdraw", 30, "", True]]
 
 
-def test_a_wrong_call_changes_nothing_and_says_why(three: ThreeNodes) -> None:
+def test_invalid_call_fails_with_the_reason_and_changes_nothing(three: ThreeNodes) -> None:
     stock = raftplug.proxy(Stock, three.client)
     with pytest.raises(TypeError, match="missing a required argument: 'name'"):
         stock.add()  # type: ignore[call-arg]
@@ -152,7 +152,7 @@ def test_a_wrong_call_changes_nothing_and_says_why(three: ThreeNodes) -> None:
     assert stock.count("plums") == 0
 
 
-def test_an_attribute_that_no_snapshot_holds_is_named_by_the_next_call() -> None:
+def test_attribute_that_is_not_plain_data_fails_the_next_call_with_its_name() -> None:
     machine: Any = Stock()
     machine.apply_transition(["spoil"])
     with pytest.raises(TypeError, match=r"Stock\.names is set: use plain data"):
@@ -160,7 +160,7 @@ def test_an_attribute_that_no_snapshot_holds_is_named_by_the_next_call() -> None
     assert machine.items == {}
 
 
-def test_what_cannot_be_replicated_is_refused_when_it_is_written() -> None:
+def test_replicated_rejects_a_non_function_and_proxy_rejects_an_ordinary_class() -> None:
     with pytest.raises(errors.InvalidArgument, match="replicated marks a method, not 7"):
         raftplug.replicated(7)  # type: ignore[type-var]
     with pytest.raises(errors.InvalidArgument, match="has no replicated method"):
@@ -218,7 +218,7 @@ def shelf(most, through_class):
 
 
 @pytest.mark.parametrize("through_class", [False, True])
-def test_containers_of_the_class_are_in_snapshots_and_constants_stay_editable(through_class):
+def test_snapshot_includes_mutated_class_level_containers_but_not_constants(through_class):
     old = Member(shelf(1, through_class))
     old.call("add", "a")
     new = Member(shelf(2, through_class), old)
@@ -227,7 +227,7 @@ def test_containers_of_the_class_are_in_snapshots_and_constants_stay_editable(th
 
 
 @pytest.mark.slow
-def test_a_method_named_query_gets_its_calls_and_the_requests_that_are_no_calls():
+def test_method_named_query_handles_both_method_calls_and_raw_queries():
     kind = shelf(1, False)
     one, other = Member(kind), Member(kind)
     one.call("add", "a")
@@ -240,7 +240,7 @@ def test_an_assignment_through_a_proxy_is_refused():
 
 
 @pytest.mark.slow
-def test_a_class_gets_one_warning_that_names_the_base_class(caplog):
+def test_bare_class_gets_one_warning_that_recommends_the_replicated_base_class(caplog):
     kind = counter(1)
     Member(kind), Member(kind)
     assert caplog.text.count("derive it from raftplug.Replicated") == 1
@@ -274,7 +274,7 @@ def test_a_snapshot_keeps_shared_objects(base):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("through_class", [False, True])
 @pytest.mark.parametrize("calls", [0, 1])
-def test_an_attribute_stays_shared_with_a_container_of_the_class(through_class, calls):
+def test_attribute_stays_an_alias_of_a_class_level_container_after_a_snapshot(through_class, calls):
     old = Member(shelf(1, through_class))
     old.subject.current = old.subject.items
     for _ in range(calls):
@@ -284,7 +284,7 @@ def test_an_attribute_stays_shared_with_a_container_of_the_class(through_class, 
     assert new.subject.current == {"a": calls + 1}
 
 
-def test_loading_a_snapshot_leaves_the_container_of_the_class_alone():
+def test_loading_a_snapshot_does_not_mutate_the_class_level_container():
     class Notes:
         notes = []  # noqa: RUF012
 

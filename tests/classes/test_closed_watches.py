@@ -20,7 +20,7 @@ class Quiet(raftplug.Replicated):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_local", [False, True])
-def test_closed_watches_end_and_leave_their_places_to_others(is_local):
+def test_closing_a_watch_ends_its_iteration_and_frees_its_max_waiting_slot(is_local):
     with VirtualCluster(Quiet, settings=raftplug.Settings(max_waiting=2)) as cluster:
         quiet = raftplug.proxy(Quiet, next(iter(cluster.nodes.values())) if is_local else cluster.client)
         lasting = raftplug.watch(quiet.value)

@@ -1,4 +1,4 @@
-"""Another decorator works on either side of `replicated`, or the error says what does."""
+"""Other decorators work above or below `@replicated`, or the error explains the right order."""
 
 import contextlib
 import functools
@@ -64,7 +64,7 @@ def section():
     yield
 
 
-# By name: the decorator, what it adds to the result, and whether it works above the mark.
+# By name: the decorator, what it adds to the result, and whether it works above `@replicated`.
 DECORATORS = {
     "wraps": (with_wraps, 100, True),
     "no wraps": (without_wraps, 100, False),
@@ -120,7 +120,7 @@ def assert_is_a_write(kind, more):
 
 @pytest.mark.slow_cases
 @each_decorator
-def test_every_decorator_works_below_the_mark(decorator, more, works_above):
+def test_every_decorator_works_below_replicated(decorator, more, works_above):
     assert_is_a_write(counter(below(decorator)), more)
     plain = counter(below(decorator), object)()
     assert plain.apply_transition(["add", 2]) == 2 + more
@@ -128,7 +128,7 @@ def test_every_decorator_works_below_the_mark(decorator, more, works_above):
 
 @pytest.mark.slow_cases
 @each_decorator
-def test_above_the_mark_a_decorator_works_or_the_error_gives_the_order(decorator, more, works_above):
+def test_decorator_above_replicated_works_or_the_error_explains_the_order(decorator, more, works_above):
     kind = counter(above(decorator))
     if works_above:
         return assert_is_a_write(kind, more)
@@ -143,7 +143,7 @@ def test_above_the_mark_a_decorator_works_or_the_error_gives_the_order(decorator
 
 
 @each_decorator
-def test_without_the_base_class_no_decorator_makes_a_query_change_the_state(decorator, more, works_above):
+def test_no_decorator_lets_a_query_change_the_state_of_a_bare_class(decorator, more, works_above):
     subject = counter(above(decorator), object)()
     if "add" in getattr(subject, bare.NAMES):
         assert subject.apply_transition(["add", 2]) == 2 + more
@@ -190,18 +190,18 @@ def test_no_decorator_hides_an_edit_from_the_fingerprint(decorator, more, works_
 
 @pytest.mark.parametrize("side", [above, below])
 @pytest.mark.parametrize("cache", [functools.cache, lambda function: with_wraps(functools.lru_cache(8)(function))])
-def test_a_cache_is_refused_in_either_order(side, cache):
+def test_caching_decorator_is_rejected_above_or_below_replicated(side, cache):
     with pytest.raises(InvalidArgument, match="cannot have a cache"):
         counter(side(cache))
 
 
 @pytest.mark.parametrize("decorator", [property, staticmethod, classmethod, functools.partialmethod])
-def test_what_is_no_method_is_refused_below_the_mark(decorator):
+def test_property_staticmethod_and_similar_descriptors_are_rejected_below_replicated(decorator):
     with pytest.raises(InvalidArgument, match="in either order"):
         counter(below(decorator))
 
 
-def test_what_is_no_method_is_no_silent_read_above_the_mark(caplog):
+def test_property_staticmethod_and_similar_descriptors_above_replicated_warn_or_raise(caplog):
     for decorator in (staticmethod, classmethod):
         caplog.clear()
         assert "add" not in definition_of(counter(above(decorator))).reads
@@ -212,7 +212,7 @@ def test_what_is_no_method_is_no_silent_read_above_the_mark(caplog):
         counter(above(functools.partialmethod))().add(1)
 
 
-def test_overloads_and_registered_variants_belong_to_the_method():
+def test_replicated_method_supports_typing_overload_and_singledispatchmethod():
     class Bag(Replicated):
         @typing.overload
         def put(self, item: int) -> int: ...

@@ -29,7 +29,7 @@ class Door(raftplug.Replicated):
 
 
 @pytest.mark.parametrize("freeze", [freeze_time, lambda at: time_machine.travel(at, tick=False)])
-def test_the_logged_time_is_frozen_and_can_be_stored(freeze):
+def test_logged_now_returns_the_frozen_time_and_the_value_can_be_stored(freeze):
     door = Door()
     with freeze(FROZEN):
         assert door.open() == FROZEN

@@ -1,4 +1,4 @@
-"""What one types at a prompt or in a notebook works, or says what to write."""
+"""Tests for use in a REPL or notebook: reprs, helpful errors, and classes that are patched or reloaded."""
 
 import importlib
 import sys
@@ -72,7 +72,7 @@ def new_node(machine, tmp_path):
     return raftplug.Node("a", peers=["a"], url=url, data_dir=tmp_path / "a", state_machine=machine, bootstrap=True)
 
 
-def test_proxies_describe_themselves_and_their_attributes_without_a_request(module, tmp_path):
+def test_proxy_repr_and_attribute_errors_are_helpful_without_a_running_node(module, tmp_path):
     kind = module.Counter
     node = new_node(kind(), tmp_path)
     objects = raftplug.objects(kind, node, group="g")
@@ -93,7 +93,7 @@ def test_proxies_describe_themselves_and_their_attributes_without_a_request(modu
         _ = objects.add
 
 
-def test_new_objects_follow_each_patch_and_are_checked(module):
+def test_new_instances_use_and_rescan_a_method_patched_by_autoreload(module):
     kind = module.Counter
     codes = {code_of(kind()).id}
     for new, result in ((module.doubled, 2), (module.tripled, 3)):
@@ -107,7 +107,7 @@ def test_new_objects_follow_each_patch_and_are_checked(module):
         kind()
 
 
-def test_added_methods_reach_new_keyed_objects(module):
+def test_methods_added_to_the_class_work_on_new_keyed_objects_but_not_on_old_instances(module):
     kind = module.Counter
     older = kind()
     kind.doubled = raftplug.replicated(module.doubled)
@@ -119,7 +119,7 @@ def test_added_methods_reach_new_keyed_objects(module):
         assert (counter.doubled(module.Step(1)), counter.twice()) == (2, 4)
 
 
-def test_a_mock_or_a_profiler_is_no_reload(module):
+def test_mocking_or_profiling_a_method_is_not_treated_as_a_class_reload(module):
     kind = module.Counter
     kind()
     kind.add.__code__ = kind.add.__code__.replace()
@@ -129,7 +129,7 @@ def test_a_mock_or_a_profiler_is_no_reload(module):
 
 
 @pytest.mark.slow
-def test_an_older_proxy_takes_the_members_of_a_redefined_class(module):
+def test_old_proxy_accepts_methods_of_a_reloaded_class_but_not_its_new_types_or_names(module):
     step = module.Step(1)
     with VirtualCluster(raftplug.keyed(module.Counter)) as cluster:
         objects = raftplug.objects(module.Counter, cluster.client)
@@ -143,7 +143,7 @@ def test_an_older_proxy_takes_the_members_of_a_redefined_class(module):
             objects["k"].twice()
 
 
-def test_a_node_shows_its_state_and_says_when_its_class_is_outdated(module, tmp_path, caplog):
+def test_node_repr_shows_its_status_and_the_node_warns_after_its_class_is_reloaded(module, tmp_path, caplog):
     node = new_node(module.Counter(), tmp_path)
     assert repr(node) == "<Node 'a' of group 'default': not started>"
     with node:

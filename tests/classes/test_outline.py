@@ -40,14 +40,14 @@ class Stub(raftplug.Replicated):
         ("Price", 1, "set", "cents", False),
     ],
 )
-def test_subclasses_edits_and_stubs_are_related(names, version, methods, attributes, is_related):
+def test_only_subclasses_edits_and_stubs_are_related_classes(names, version, methods, attributes, is_related):
     wallet = Outline(["Wallet", "Base"], 1, ["add", "clear"], ["cents"])
     other = Outline(names.split(), version, methods.split(), attributes.split())
     assert wallet.is_related_to(other) == other.is_related_to(wallet) == is_related
 
 
 @pytest.mark.slow
-def test_the_first_writes_of_a_client_keep_their_order():
+def test_first_concurrent_writes_of_an_async_proxy_keep_their_order():
     async def add_all(wallet):
         return await asyncio.gather(*(wallet.add(1) for _ in range(200)))
 
@@ -56,7 +56,7 @@ def test_the_first_writes_of_a_client_keep_their_order():
 
 
 class SlowReads:
-    """A client whose reads the test ends."""
+    """A client whose reads stay pending until the test completes them."""
 
     status = None
 
@@ -77,7 +77,7 @@ class SlowReads:
         return done
 
 
-def test_no_write_overtakes_a_held_one_and_each_gets_its_own_outcome():
+def test_writes_waiting_for_the_class_check_keep_their_order_and_fail_independently():
     client = SlowReads()
 
     async def write():
@@ -109,7 +109,7 @@ class Alarm(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_a_failed_timer_is_discarded_by_its_id_through_any_class():
+def test_discard_timer_works_through_the_outbox_of_an_unrelated_class():
     with raftplug.testing.VirtualCluster(raftplug.keyed(Alarm)) as cluster:
         raftplug.objects(Alarm, cluster.client)["a"].set()
         outbox = raftplug.outbox(raftplug.objects(Cart, cluster.client))
@@ -118,7 +118,7 @@ def test_a_failed_timer_is_discarded_by_its_id_through_any_class():
 
 
 @pytest.mark.slow
-def test_the_objects_of_an_unrelated_class_change_nothing():
+def test_writes_through_objects_of_an_unrelated_class_are_rejected_and_change_nothing():
     with ThreeNodes(raftplug.keyed(Wallet)) as three:
         raftplug.objects(Stub, three.client)["a"].add(5)
         carts = raftplug.objects(Cart, three.client)

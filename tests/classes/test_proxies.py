@@ -1,4 +1,4 @@
-"""A `Replicated` class on three nodes, through its proxies."""
+"""Tests for calling a `Replicated` class on three nodes through `proxy` and `async_proxy`."""
 
 import asyncio
 import copy
@@ -103,14 +103,14 @@ class OpenStore(Store):
 
 @pytest.mark.slow
 @pytest.mark.sim
-@pytest.mark.filterwarnings("ignore:method (forget|sneak)")  # They lack their marks on purpose.
+@pytest.mark.filterwarnings("ignore:method (forget|sneak)")  # They lack `@replicated` on purpose.
 @pytest.mark.parametrize("check", checks(OpenStore), ids=str)
-def test_it_keeps_the_contract_of_a_state_machine_without_examples(check):
+def test_replicated_class_passes_the_machine_contract_checks_without_examples(check):
     check()
 
 
 @pytest.mark.slow_cases
-def test_calls_carry_values_and_any_method_name(store):
+def test_proxy_round_trips_typed_values_and_allows_methods_named_query_or_digest(store):
     tea = Item("tea", Decimal("1.50"), [(1, 2)])
     assert store.add(tea, color=Color.BLUE)[1] == store.query("tea") == tea
     assert "tea" in store.digest() and store.take("tea") == tea and store.query("tea") is None
@@ -143,7 +143,7 @@ def test_a_failed_call_changes_nothing(store, how, kind):
     assert raised.value.kind == kind and store.query("closed") is None
 
 
-def test_a_bug_shows_its_place_to_the_caller_and_once_in_the_log(store, caplog):
+def test_unexpected_exception_reports_its_source_line_and_is_logged_once_per_node(store, caplog):
     failures._logged.clear()
     for _ in range(2):
         with pytest.raises(errors.TransitionFailed, match=r"^KeyError: 9 \(at test_proxies\.py:\d+ in close\)$") as bug:
@@ -172,8 +172,8 @@ def test_only_a_replicated_call_changes_the_state(store, three):
     assert store.query("tea") == Item("tea") and Store.colors == {}
 
 
-def test_waiting_and_watching_follow_changes(store):
-    assert store.query("milk") is None  # It outlasts the first election, unlike a wait for no time.
+def test_wait_and_watch_follow_the_result_of_a_read_method(store):
+    assert store.query("milk") is None  # Waits for the first election, which `timeout=0` would not.
     assert raftplug.wait(store.query, "milk", timeout=0) is None
     changes = raftplug.watch(store.query, "milk", timeout=60)
     assert next(changes) is None
@@ -216,7 +216,7 @@ def test_an_invalid_class_is_refused_with_the_reason():
 
 
 @pytest.mark.slow
-def test_a_class_gets_its_options_and_is_never_closed():
+def test_class_receives_machine_options_and_its_close_method_is_not_called_at_shutdown():
     class Limited(raftplug.Replicated):
         def __init__(self, options):
             self.limit = options["limit"]
@@ -238,7 +238,7 @@ class Rejected(Exception):
 
 
 @pytest.mark.slow
-def test_an_exception_arrives_whose_field_message_is_no_text():
+def test_declared_exception_keeps_a_non_string_field_named_message():
     class Strict(raftplug.Replicated):
         @raftplug.replicated
         def check(self):
@@ -281,7 +281,7 @@ class Shelf(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_a_proxy_has_the_operators_of_its_class_and_no_others(three):
+def test_proxy_supports_only_the_container_operators_that_its_class_defines(three):
     with ThreeNodes(Shelf) as nodes:
         shelf = raftplug.proxy(Shelf, nodes.client, 60)
         assert shelf and len(shelf) == 0
@@ -295,7 +295,7 @@ def test_a_proxy_has_the_operators_of_its_class_and_no_others(three):
     assert not hasattr(raftplug.proxy(Store, three.client), "__len__")
 
 
-def test_an_invalid_argument_is_named_as_the_caller_wrote_it(store):
+def test_invalid_argument_or_ttl_of_an_idempotent_call_is_named_in_the_error(store):
     with pytest.raises(errors.InvalidTransition, match=r"^argument 1 of take: at \[0\]: "):
         raftplug.idempotent(store, "key").take(["\ud800"])
     with pytest.raises(errors.InvalidArgument, match="at most 1,000,000,000"):
@@ -308,7 +308,7 @@ class Account(raftplug.Replicated):
         self.amount = amount
 
 
-def test_the_objects_of_a_single_instance_point_to_its_proxy():
+def test_using_objects_on_a_single_instance_group_fails_and_recommends_proxy():
     with VirtualCluster(Account) as cluster:
         objects = raftplug.objects(Account, cluster.client)
         call = raftplug.Call("a", Account.put, "1")

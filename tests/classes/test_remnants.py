@@ -1,4 +1,4 @@
-"""An erasure finds a text in each part of a state, and a number in each form, and says what it has not searched."""
+"""Tests for `Remnants`, which searches a snapshot for strings and numbers that remain after an erasure."""
 
 from decimal import Decimal
 
@@ -47,7 +47,7 @@ def places_with(text, driven):
     return searched(text, driven).count
 
 
-def test_each_part_of_keyed_objects_that_holds_a_text_is_named(tmp_path):
+def test_search_reports_which_part_of_a_keyed_state_contains_the_string(tmp_path):
     driven = Driven(Box, tmp_path)
     driven.call("secret key", "put", 1)
     driven.call("a", "put", "secret value")
@@ -63,13 +63,13 @@ def test_each_part_of_keyed_objects_that_holds_a_text_is_named(tmp_path):
     assert Remnant(Part.METADATA) in searched("value", driven).first
 
 
-def test_a_text_that_spans_pieces_of_a_snapshot_is_found():
+def test_search_finds_a_string_that_spans_snapshot_pieces():
     remnants = Remnants([b"secret"])
     remnants.search(iter([b"a long beginning, se", b"cr", b"et, and an end"]), now_us=0)
     assert remnants.first == [Remnant(Part.INSTANCE)]
 
 
-def test_all_places_are_counted_and_twenty_are_listed(tmp_path):
+def test_search_counts_all_matches_but_lists_only_the_first_twenty(tmp_path):
     driven = Driven(Box, tmp_path)
     for number in range(25):
         driven.call(str(number), "put", "secret")
@@ -77,12 +77,12 @@ def test_all_places_are_counted_and_twenty_are_listed(tmp_path):
     assert (remnants.count, len(remnants.first)) == (25, 20)
 
 
-def test_what_is_overdue_expires_at_once():
+def test_seconds_until_returns_zero_for_a_past_deadline():
     assert seconds_until(end_us=0, now_us=5_000_000) == 0
 
 
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_number_is_found_in_its_stored_forms(tmp_path, is_keyed):
+def test_search_finds_a_number_stored_as_int_float_or_decimal(tmp_path, is_keyed):
     driven = Driven(Box, tmp_path if is_keyed else None)
     for text, value in [
         ("4111111111111111", 4111111111111111),
@@ -98,11 +98,11 @@ def test_a_number_is_found_in_its_stored_forms(tmp_path, is_keyed):
         assert places_with(text, driven) == 1, text
 
 
-def test_a_fraction_does_not_stand_for_its_whole_part():
+def test_search_for_a_decimal_fraction_does_not_match_its_integer_part():
     assert not Remnants([b"70000.5"]).are_in(codec.encode(70000))
 
 
-def test_a_short_number_raises_no_false_alarm_and_is_explained(capsys):
+def test_short_number_is_searched_only_as_text_and_the_report_says_so(capsys):
     remnants = Remnants([b"65"])
     assert not remnants.are_in(b"Alice")  # As an int, 65 is stored as the byte of "A".
     _show_erasure(Report(1, remnants, {}), ("65", "65536", "alice"), "wallets", as_json=False)

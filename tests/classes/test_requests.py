@@ -1,4 +1,7 @@
-"""Which classes and which requests a machine accepts, before and after an upgrade."""
+"""Tests for which classes and requests a machine accepts, before and after an upgrade.
+
+A bare class has `@replicated` methods but does not derive from `Replicated`.
+"""
 
 import threading
 from collections import defaultdict
@@ -74,7 +77,7 @@ def test_a_call_cannot_change_an_object_that_another_replica_drives():
         box(put=lambda self: other.put(1)).call("", "put")
 
 
-def test_keywords_and_large_results_are_converted_and_only_a_change_wakes_readers():
+def test_typed_keywords_and_results_round_trip_and_only_a_change_wakes_readers():
     one = box(idle=replicated(lambda self: None))
     for value in (Decimal(1), 1 << 64):
         plain = one.machine.types.encode(value)
@@ -83,7 +86,7 @@ def test_keywords_and_large_results_are_converted_and_only_a_change_wakes_reader
     assert one.call("", "idle") is None and not one.at.take_touched()
 
 
-def test_a_request_that_is_no_call_is_refused_as_by_every_release():
+def test_malformed_request_raises_the_same_value_error_as_in_every_release():
     one, call = box(), ["put", [1], {}]
     for request in (7, [], [[]], "put", {"other": call}, {calls.CALL: call, calls.RECEIVE: 1, calls.SEALED: None}):
         for send in (one.apply, one.machine.query):
@@ -91,14 +94,14 @@ def test_a_request_that_is_no_call_is_refused_as_by_every_release():
                 send(request)
 
 
-def test_a_worker_finds_no_message_in_a_new_group_and_a_caller_can_wait_for_seals():
+def test_new_group_has_no_message_and_the_sealed_query_waits_for_seals():
     one = box()
     assert (one.apply({calls.RECEIVE: 1}), one.machine.query({calls.SEALED: None})) == (None, True)
     one.machine.effects_for(False)
     assert type(one.machine.query({calls.SEALED: None})) is Wait
 
 
-def test_a_new_parameter_waits_for_the_upgrade():
+def test_call_that_uses_a_new_parameter_raises_upgrade_pending_until_the_upgrade():
     members = {"put": lambda self, value, more=0: more, "twice": staticmethod(lambda a: 2 * a), "rest": lambda *a: a[1]}
     one = box(**members | {"put": Box.put})
     one.restart(type("Box", (Box,), {**members, "version": 2}))
@@ -109,7 +112,7 @@ def test_a_new_parameter_waits_for_the_upgrade():
     assert (one.call("", "put", 1, 2), one.machine.query({calls.VERSION: 2})) == (2, True)
 
 
-def test_beside_members_without_the_base_class_only_their_requests_are_served():
+def test_state_from_a_bare_class_serves_only_requests_that_bare_members_understand():
     one = box(spoil=replicated(lambda self: self.put({1}) and None), size=lambda self: len(self.value))
     for data in (["a"], {1: 2}):
         with pytest.raises(ValueError, match="not that of a plain class"):
@@ -124,19 +127,19 @@ def test_beside_members_without_the_base_class_only_their_requests_are_served():
     assert (one.machine.digest(), one.machine.state_sizes()) == (b"", {})
 
 
-def test_entries_without_a_logged_time_build_on_each_other():
+def test_calls_before_the_first_tick_see_each_others_changes():
     one = box(add=replicated(lambda self: self.put(self.value + 1)))
     one.at = type(one.at)()
     assert [one.call("", "add") for _ in "12"] == [1, 2]
 
 
-def test_a_bare_class_keeps_its_own_snapshots_and_no_replicated_method_is_taken_for_a_hook():
+def test_bare_class_keeps_its_create_snapshot_and_a_replicated_close_is_not_a_hook():
     members = {"close": replicated(lambda self: None), "create_snapshot": lambda self, index, term: "own"}
     machine = attached(type("Bare", (), members)())
     assert machine.create_snapshot(1, 1) == "own" and not hasattr(machine, "close")
 
 
-def test_a_snapshot_of_a_bare_class_restores_deletions_and_the_list_of_a_class_method():
+def test_bare_class_snapshot_restores_deleted_attributes_and_class_level_lists():
     def bare():
         class Bare:
             shared, own = [], []
@@ -165,43 +168,43 @@ def bare_machine(**members):
     return attached(type("Bare", (), {"put": replicated(lambda self, value: value), **members})())
 
 
-def test_a_bare_class_stores_no_constant_and_may_mark_a_method_named_create_snapshot():
+def test_bare_class_snapshot_omits_constants_and_works_with_a_replicated_create_snapshot():
     share = replicated(lambda self: setattr(self, "own", self.NAMES))
     machine = bare_machine(__tags__=[], opaque=[object()], NAMES=["a"], create_snapshot=share)
     machine.apply_transition(["create_snapshot"])
     assert machine.create_snapshot(1, 1).data == {"own": ["a"]} and "__tags__" not in vars(machine.subject)
 
 
-def test_an_initial_attribute_of_a_bare_class_that_cannot_be_copied_is_named_by_a_call():
+def test_uncopyable_initial_attribute_of_a_bare_class_fails_a_call_with_its_name():
     machine = bare_machine(__init__=lambda self: setattr(self, "lock", threading.Lock()))
     with pytest.raises(TypeError, match=r"Bare\.lock is"):
         machine.apply_transition(["put", 1])
 
 
-def test_a_subclass_that_adds_types_or_marks_keeps_the_adapter_of_its_base():
+def test_subclass_that_adds_types_or_replicated_methods_keeps_the_adapter_of_its_base():
     typed = attached(type("Typed", (raftplug.StateMachine,), {"types": raftplug.Types()})())
     for base, members in (bare_machine(), {"types": raftplug.Types()}), (typed, {"put": replicated(lambda self: 0)}):
         assert type(attached(type("Derived", (type(base.subject),), members)())).__bases__ == type(base).__bases__
 
 
-def test_a_result_may_reach_its_limits(monkeypatch):
+def test_result_exactly_at_the_size_and_item_limits_is_accepted(monkeypatch):
     for name in ("LARGEST_RESULT", "_MAX_ITEMS"):
         monkeypatch.setattr(running(execution), name, 3)
     one = box(items=lambda self: iter("abc"))
     assert (one.call("", "put", "ab"), one.read("", "items")) == ("ab", [*"abc"])
 
 
-def test_an_attribute_of_another_type_hides_a_container_of_a_bare_class_after_a_snapshot():
+def test_snapshot_value_of_another_type_shadows_a_class_level_container_of_a_bare_class():
     machine = bare_machine(shared=[1], kind=classmethod(lambda cls: cls))
     machine.set_snapshot(Snapshot(1, 1, {"shared": "text"}))
     assert (machine.subject.shared, type(machine.subject).shared) == ("text", [1])
 
 
-def test_a_decorator_above_the_mark_is_a_part_of_the_call():
+def test_decorator_above_replicated_runs_as_part_of_the_call():
     assert box(put=wraps(Box.put)(lambda self, value: Box.put(self, value + 1))).call("", "put", 1) == 2
 
 
-def test_only_a_call_is_kept_from_assigning_to_the_class_and_not_for_special_names():
+def test_init_may_assign_class_attributes_and_a_call_may_assign_dunder_names():
     one = box(
         __init__=lambda self: setattr(type(self), "made", 1), put=lambda self: setattr(type(self), "__doc__", "a")
     )
@@ -209,26 +212,26 @@ def test_only_a_call_is_kept_from_assigning_to_the_class_and_not_for_special_nam
     assert (one.machine.subject.made, one.machine.subject.__doc__) == (1, "a")
 
 
-def test_no_read_reaches_a_replicated_operator_or_the_hooks_of_a_bare_base():
+def test_reads_exclude_replicated_operators_and_the_hooks_of_a_bare_base_class():
     members = {"__len__": replicated(lambda self: 0), "unbound": lambda: 0}
     one = Driven(type("Box", (type(bare_machine().subject), raftplug.Replicated), members))
     assert [*one.machine.state.definition.reads] == ["unbound"]
 
 
-def test_the_version_of_the_class_is_no_attribute_even_if_a_method_assigns_that_name():
+def test_class_version_is_not_stored_even_if_a_method_assigns_an_attribute_named_version():
     def put(self, document):
         document.version = 5
 
     assert vars(box(put=put, version=2).machine.subject) == {"value": 0}
 
 
-def test_a_method_of_a_declared_class_declares_the_classes_that_it_names_but_no_base():
+def test_classes_named_in_a_method_of_a_declared_class_are_declared_except_for_exception():
     helper = type("Helper", (), {"make": lambda self: (Pair(1), Exception)})
     one = box(types=raftplug.Types(helper), put=lambda self: self.value.make())
     assert [*one.machine.types.classes()] == ["Helper", "Pair"]
 
 
-def test_a_read_needs_no_seals_and_returns_a_declared_iterator_as_it_is():
+def test_read_without_seals_returns_a_declared_iterable_object_without_iterating_it():
     @dataclass
     class Cursor:
         at: Fraction
@@ -239,14 +242,14 @@ def test_a_read_needs_no_seals_and_returns_a_declared_iterator_as_it_is():
     assert one.read("", "cursor", one.machine.types.encode(Fraction(1))) == Cursor(1)
 
 
-def test_a_function_that_a_local_read_calls_sees_the_key():
+def test_logged_key_works_in_a_function_called_by_a_local_read():
     def labeled(text):
         return text + raftplug.logged.key()
 
     assert with_key(type("Box", (Box,), {"label": lambda self: labeled("of ")})(), "a").label() == "of a"
 
 
-def test_a_default_factory_may_refer_to_itself_and_to_new_objects():
+def test_recursive_defaultdict_factory_with_a_closure_survives_a_restart():
     def reset(self):
         def tree():
             return marks and defaultdict(tree)
@@ -265,7 +268,7 @@ def test_a_method_may_wrap_a_built_in_function_or_a_class(caplog):
     assert one.call("", "put") == 1 and not caplog.text
 
 
-def test_a_logged_wall_clock_of_zero_leaves_the_state_tracked():
+def test_typed_call_works_when_the_logged_wall_clock_is_zero():
     (one := box()).at.set_tick(Tick(0, 0, b"12345678", 2))
     assert one.apply({calls.TYPED: ["put", [1], {}]}) == 1
 

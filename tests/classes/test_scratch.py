@@ -1,4 +1,4 @@
-"""A decorator of wrapt may keep a lock or a helper on the object or its class, and none of it becomes state."""
+"""A wrapt decorator may keep a lock or a helper on the object or its class, and neither becomes replicated state."""
 
 import logging
 import threading
@@ -81,7 +81,7 @@ def counter(decorate, base=Replicated):
 @each_side
 @each_lock
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_lock_is_no_state_and_a_restart_changes_no_checksum(side, decorator, is_keyed, tmp_path):
+def test_lock_added_by_a_decorator_is_not_stored_and_a_restart_changes_no_checksum(side, decorator, is_keyed, tmp_path):
     kind = counter(side(decorator))
     running, restarted = (Driven(kind, tmp_path / name if is_keyed else None) for name in "ab")
     for replica in (running, restarted):
@@ -98,14 +98,14 @@ def test_a_lock_is_no_state_and_a_restart_changes_no_checksum(side, decorator, i
 
 @each_side
 @each_lock
-def test_without_the_base_class_a_lock_is_in_no_snapshot(side, decorator):
+def test_lock_added_by_a_decorator_is_not_in_the_snapshot_of_a_bare_class(side, decorator):
     subject = counter(side(decorator), object)()
     assert [subject.apply_transition(["twice", 1]) for _ in range(2)] == [2, 4]
     assert subject.create_snapshot(2, 1).data == bare.BareMachine(subject).create_snapshot(2, 1).data == {"count": 4}
 
 
 @each_side
-def test_the_method_itself_keeps_the_usual_rules(side):
+def test_decorated_method_still_cannot_store_functions_or_assign_to_the_class(side):
     subject = counter(side(own_lock))()
     with pytest.raises(InvalidTransition, match="cannot be stored"):
         subject.keep_function()
@@ -114,7 +114,7 @@ def test_the_method_itself_keeps_the_usual_rules(side):
 
 
 @each_side
-def test_data_that_a_decorator_assigns_is_state(side):
+def test_plain_data_that_a_decorator_assigns_is_stored(side):
     subject = counter(side(counted))()
     subject.twice(1)
     assert vars(subject) == {"count": 2, "calls": 3}
@@ -123,7 +123,7 @@ def test_data_that_a_decorator_assigns_is_state(side):
 @pytest.mark.parametrize(
     ("side", "protocol", "works"), [(above, 3, True), (above, 4, False), (below, 3, False), (below, 4, False)]
 )
-def test_the_entries_of_earlier_releases_keep_their_outcomes(side, protocol, works):
+def test_synchronized_keeps_its_old_outcome_under_protocols_3_and_4(side, protocol, works):
     driven = Driven(counter(side(wrapt.synchronized)))
     driven.machine.effects_for(True, protocol)
     assert (driven.outcome("call", "", "add", 1) == 1) == works

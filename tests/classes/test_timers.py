@@ -68,7 +68,7 @@ def test_a_timer_runs_at_its_microsecond_and_wakes_the_readers(clock):
     assert (clock.read("a", "times"), clock.machine.due()) == ([1], 2 * 10**6) and clock.at.take_touched()
 
 
-def test_a_timer_does_not_inherit_the_time_of_an_undone_one_with_its_id(clock):
+def test_timer_that_reuses_the_id_of_a_rolled_back_timer_runs_at_its_own_time(clock):
     clock.call("a", "set", 9)
     assert clock.outcome("call", "a", "set", 1, None, True)[0] == "ValueError"
     clock.call("a", "set", 5)
@@ -76,7 +76,7 @@ def test_a_timer_does_not_inherit_the_time_of_an_undone_one_with_its_id(clock):
     assert clock.read("a", "times") == [5, 9]
 
 
-def test_only_a_pending_timer_is_cancelled_and_no_id_is_given_twice(clock):
+def test_cancel_returns_true_only_for_a_pending_timer_and_ids_are_not_reused(clock):
     first = clock.call("a", "set", 1)
     assert [clock.call("a", "cancel", each) for each in (0, None, first, first)] == [False, False, True, False]
     clock.restart()
@@ -85,7 +85,7 @@ def test_only_a_pending_timer_is_cancelled_and_no_id_is_given_twice(clock):
     assert (clock.read("a", "times"), clock.machine.due()) == ([2], None)
 
 
-def test_cancelled_timers_are_forgotten_in_batches_before_their_time():
+def test_cancelled_timers_are_purged_from_the_heap_in_batches():
     clock = Driven(Clock)
     clock.call("", "set", 1)
     for count, kept in (10, 11), (1_000, 1):
@@ -93,19 +93,19 @@ def test_cancelled_timers_are_forgotten_in_batches_before_their_time():
         assert (clock.machine.due(), len(clock.machine.state.timers._heap)) == (10**6, kept)
 
 
-def test_a_failure_of_the_host_in_a_timer_stops_the_replica(clock):
+def test_memory_error_in_a_timer_stops_the_replica(clock):
     clock.call("a", "set", 1, "host")
     with pytest.raises(MemoryError):
         clock.sleep(1)
 
 
-def test_a_unit_test_sees_the_exception_of_a_timer_at_its_time():
+def test_advance_raises_the_exception_of_a_timer():
     (clock := Clock()).set(1, "bug")
     with pytest.raises(KeyError):
         advance(clock, 1)
 
 
-def test_beside_release_0_5_0_a_failed_timer_is_dropped_and_is_a_problem_for_ten_minutes(clock, monkeypatch):
+def test_under_protocol_4_a_failed_timer_is_dropped_and_reported_for_ten_minutes(clock, monkeypatch):
     def reports(seconds):
         monkeypatch.setattr("time.time", lambda: clock.at.wall_us / 1e6 + seconds)
         gauges = {each.name: each.value for each in clock.machine.state_gauges() if "objects" not in each.name}
@@ -121,7 +121,7 @@ def test_beside_release_0_5_0_a_failed_timer_is_dropped_and_is_a_problem_for_ten
 
 
 @pytest.mark.parametrize(("has_seals", "first", "due"), [(True, "", 12e6), (False, "emit", 12e6), (False, "", None)])
-def test_a_timer_without_room_is_postponed_unless_release_0_3_0_may_drop_it(has_seals, first, due):
+def test_timer_that_exceeds_the_quota_is_postponed_if_the_group_has_seals_or_messages(has_seals, first, due):
     clock = Driven(Clock)
     clock.machine.effects_for(has_seals)
     clock.call("", "set", 1, first)
@@ -131,7 +131,7 @@ def test_a_timer_without_room_is_postponed_unless_release_0_3_0_may_drop_it(has_
 
 
 @pytest.mark.slow
-def test_the_earliest_timer_of_all_objects_is_due_and_loading_moves_none(tmp_path):
+def test_timers_of_objects_evicted_from_the_cache_run_on_time(tmp_path):
     clocks = Driven(Wound, tmp_path, cache_objects=1)
     for key in "abab":
         clocks.sleep(1)

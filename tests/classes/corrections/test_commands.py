@@ -1,4 +1,4 @@
-"""`raftplug objects set` and `timers` on running nodes, and the manual's page about them."""
+"""Tests for `raftplug objects set` and `timers` on running nodes, and for their examples in the manual."""
 
 import json
 import re
@@ -60,7 +60,7 @@ class Bare:
 
 
 class Lent:
-    """Lends a client to a command, which would close one of its own."""
+    """Lends a client to a command, and keeps the command from closing it."""
 
     def __init__(self, client):
         self.client = client
@@ -104,7 +104,7 @@ def group(request, monkeypatch):
 
 
 @pytest.mark.slow_cases
-def test_set_changes_only_what_was_confirmed(group, monkeypatch):
+def test_objects_set_changes_the_object_only_if_confirmed_and_its_revision_is_current(group, monkeypatch):
     refused(group.run("set", '{"cents": 5}', "--yes"), 2, "--reason")
     refused(group.set('{"cents": 5}'), 2, "--yes")
     refused(group.set('{"cents": "5"}', "--yes"), 2, "cents must be an integer")
@@ -121,7 +121,7 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
     assert group.account.balance() == 2
     agreed = CliRunner().invoke(main, words, input="y\n")
     assert agreed.stdout.startswith('- cents: 2\n+ cents: 5\n- token: "**********"\n+ token: "**********"\n')
-    assert agreed.stderr.startswith("- cents: 2\n+ cents: 5\n")  # Standard output is no terminal here.
+    assert agreed.stderr.startswith("- cents: 2\n+ cents: 5\n")  # Standard output is not a terminal here.
     assert group.account.balance() == 5
     retyped = group.set('{"cents": {"~float": 5}}', "--dry-run")
     assert "! cents changes its type from int to float\n" in retyped.stdout
@@ -133,7 +133,7 @@ def test_set_changes_only_what_was_confirmed(group, monkeypatch):
 
 
 @pytest.mark.slow_cases
-def test_a_rerun_after_a_lost_answer_reports_no_conflict(group, monkeypatch):
+def test_objects_set_rerun_after_outcome_unknown_succeeds_without_a_conflict(group, monkeypatch):
     correct = corrections.correct
 
     def lose_answer(*arguments):
@@ -146,7 +146,7 @@ def test_a_rerun_after_a_lost_answer_reports_no_conflict(group, monkeypatch):
 
 
 @pytest.mark.slow
-def test_timers_are_listed_retried_and_discarded(group):
+def test_objects_timers_lists_retries_and_discards_timers(group):
     for seconds in (0, 0, 0, 3600):
         group.account.plan(seconds)
     wait_until(lambda: len(group.timers("--failed")["timers"]) == 3, "three failures")
@@ -167,21 +167,21 @@ def test_timers_are_listed_retried_and_discarded(group):
     assert [timer["status"] for timer in group.timers()["timers"]] == ["pending"]
 
 
-def test_a_long_key_does_not_widen_the_table_of_timers(capsys):
+def test_objects_timers_table_stays_narrow_with_a_long_key(capsys):
     row = {"key": "k" * 1000, "status": "pending", "id": None, "time": None, "method": "m", "args": None, "error": None}
     timers._print([row], has_more=False, has_keys=True, as_json=False)
     assert max(map(len, capsys.readouterr().out.splitlines())) < 150
 
 
 @pytest.mark.slow
-def test_a_bare_class_is_refused(monkeypatch):
+def test_objects_set_and_timers_reject_a_class_that_is_not_a_replicated_subclass(monkeypatch):
     with ThreeNodes(Bare) as three:
         monkeypatch.setattr(options.Target, "connect", lambda target: Lent(three.client))
         refused(invoke("objects", "set", "--redis", REFUSED_URL, '{"cents": 5}', "--dry-run"), 2, "raftplug.Replicated")
         refused(invoke("objects", "timers", "--redis", REFUSED_URL), 2, "raftplug.Replicated")
 
 
-def test_the_log_hides_the_secrets_of_a_correction():
+def test_log_command_masks_secret_values_in_a_correction_entry():
     values = {"token": raftplug.Types().encode(SecretStr("swordfish"))}
     kind, shown = _shown_transition({calls.CORRECT: {"reason": "why", "revision": "1-0", "set": values}})
     assert (kind, shown["reason"], shown["set"]) == ("correction", "why", {"token": "**********"})
@@ -190,7 +190,7 @@ def test_the_log_hides_the_secrets_of_a_correction():
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(tmp_path, monkeypatch):
+def test_commands_in_the_manual_for_fixing_a_balance_print_the_documented_output(tmp_path, monkeypatch):
     page = section("inspecting.md", "A balance looks wrong") + section("inspecting.md", "Timers")
     (source,) = re.findall(r"(?ms)^```python\n(.*?)^```$", page)
     plugin = f"{source}\n@raftplug.hookimpl\ndef raftplug_state_machines(): return {{'w': raftplug.keyed(Wallet)}}"
@@ -209,8 +209,8 @@ def test_the_manual_leads_from_a_wrong_balance_to_the_corrected_object(tmp_path,
                 wallets[key].book(Decimal(amount), what)
             wait_until(lambda: has_protocol_5(client), "protocol 5")
         commands = re.findall(r"(?ms)^\$ raftplug (.*?)\n(.*?)(?=^\$|^```)", page.replace("\\\n", ""))
-        commands.sort(key=lambda command: command[0].startswith("log"))  # It needs a stopped node.
-        actual = {"wallets": "g"}  # What this run has in place of the page's words.
+        commands.sort(key=lambda command: command[0].startswith("log"))  # `log` needs a stopped node, so it runs last.
+        actual = {"wallets": "g"}  # Maps the manual's example values to those of this run.
         for line, expected in commands:
             words = [actual.get(word, word) for word in shlex.split(line)]
             if words[0] == "log":

@@ -1,4 +1,7 @@
-"""A correction converts JSON to the attributes' types, and then takes effect like a call, or not at all."""
+"""Tests for corrections, the edits of stored attributes that `raftplug objects set` makes.
+
+A preview converts JSON to the attributes' types.  The logged correction then applies atomically, like a call.
+"""
 
 import enum
 import json
@@ -175,7 +178,7 @@ CONVERSIONS = [
 
 
 @pytest.mark.slow_cases
-def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
+def test_correction_converts_json_to_the_annotated_or_stored_type(driven):
     for name, text, expected in CONVERSIONS:
         correct(driven, f'{{"{name}": {text}}}')
         assert repr(encoded(driven, name)) == repr(driven.machine.types.encode(expected)), name
@@ -219,13 +222,13 @@ def test_json_gets_the_type_of_its_annotation_or_of_the_stored_value(driven):
         pytest.param("[" * 100_000, "nested", id="deeper"),
     ],
 )
-def test_a_value_that_does_not_fit_is_refused(single, text, error):
+def test_correction_preview_rejects_an_invalid_value_with_the_reason(single, text, error):
     with pytest.raises(errors.InvalidArgument, match=error):
         preview(single, text)
 
 
 @pytest.mark.slow
-def test_any_json_is_either_refused_or_can_be_stored(single):
+def test_correction_with_arbitrary_json_is_rejected_by_the_preview_or_applies_cleanly(single):
     names = [name for name, *_ in CONVERSIONS]
     texts = st.sampled_from(["", "1", "NaN", "amount", "tags", "base64", "daily", "x", "y", "2030-01-31", "~set"])
     texts |= st.sampled_from(["~str", "~float", "~list", "~dict", "~object", "~enum"])
@@ -244,17 +247,17 @@ def test_any_json_is_either_refused_or_can_be_stored(single):
     check()
 
 
-def test_what_show_prints_is_accepted_and_changes_nothing(driven):
+def test_correction_with_the_json_of_the_current_state_changes_nothing(driven):
     shown = {name: plain_to_json(encoded(driven, name), secrets=True) for name in vars(Wallet())}
     assert preview(driven, shown)["set"] == {}
 
 
-def test_an_unchanged_part_keeps_what_json_omits(single):
+def test_correction_keeps_the_time_zone_of_an_unchanged_list_item(single):
     correct(single, {"times": ["2030-01-01T00:00:00+00:00", "2029-01-01T00:00:00+01:00"]})
     assert single.read("a", "get", "times")[1].tzinfo == ZoneInfo("Europe/Paris")
 
 
-def test_items_with_equal_json_keep_their_classes(single):
+def test_correction_keeps_the_classes_of_list_items_with_identical_json(single):
     item = {"amount": "1", "tags": [], "card": "visa"}
     correct(single, {"holds": [item, {"~object": ["CashHold", item]}]})
     correct(single, {"holds": [{"amount": 2, "tags": []}, item, item]})
@@ -263,7 +266,7 @@ def test_items_with_equal_json_keep_their_classes(single):
         preview(single, {"holds": [item]})
 
 
-def test_as_is_applies_only_where_nothing_tells_the_type(single):
+def test_correction_with_as_is_keeps_raw_json_only_where_the_type_is_unknown(single):
     correct(single, {"memo": {"~decimal": "1"}})
     attributes = {"balance": "25.00", "by_year": {"2030": "2"}, "memo": "2", "empty": [{"k": "v", "n": {"~float": 1}}]}
     correct(single, attributes, as_is=True)
@@ -284,13 +287,13 @@ def test_as_is_applies_only_where_nothing_tells_the_type(single):
         {"token": {"~str": HIDDEN}},
     ],
 )
-def test_as_is_is_neither_a_way_nor_the_advice_for_a_wrong_value(single, attributes, as_is):
+def test_as_is_neither_admits_an_invalid_value_nor_is_suggested_in_the_error(single, attributes, as_is):
     with pytest.raises(errors.InvalidArgument) as refusal:
         preview(single, attributes, as_is)
     assert "as_is" not in str(refusal.value)
 
 
-def test_a_tag_changes_a_type_and_the_preview_says_so(single):
+def test_correction_preview_reports_the_type_changes_made_by_tagged_values(single):
     for name, value, expected in [
         ("balance", {"~decimal": "NaN"}, []),
         ("balance", {"~str": "1.50"}, [("balance", "Decimal", "str")]),
@@ -311,7 +314,7 @@ def test_a_tag_changes_a_type_and_the_preview_says_so(single):
         single.apply(entry(single, seen))
 
 
-def test_the_difference_lists_a_changed_secret_without_its_values(single):
+def test_correction_diff_masks_a_changed_secret_unless_secrets_are_requested(single):
     attributes = {"owner": {"age": 31, "password": "other", "site": None}, "cents": 0}
     assert preview(single, attributes)["differences"] == [
         {"path": "owner.age", "before": "30", "after": "31"},
@@ -320,7 +323,7 @@ def test_the_difference_lists_a_changed_secret_without_its_values(single):
     assert preview(single, attributes, secrets=True)["differences"][1]["before"] == '"hunter2"'
 
 
-def test_a_correction_fails_if_the_object_has_changed_even_back(driven):
+def test_correction_raises_object_changed_even_if_the_change_was_reverted(driven):
     seen = preview(driven, {"cents": 100})
     driven.call("a", "add", 1)
     driven.call("a", "add", -1)
@@ -329,7 +332,7 @@ def test_a_correction_fails_if_the_object_has_changed_even_back(driven):
     assert driven.read("a", "get", "cents") == 1
 
 
-def test_a_correction_outlasts_other_objects_changes_and_a_restart(tmp_path):
+def test_correction_applies_after_a_restart_and_changes_to_other_objects(tmp_path):
     driven = Driven(Wallet, tmp_path, cache_objects=1)
     driven.call("a", "add", 1)
     seen = preview(driven, {"cents": 100})
@@ -340,7 +343,7 @@ def test_a_correction_outlasts_other_objects_changes_and_a_restart(tmp_path):
     assert driven.read("a", "get", "cents") == 100
 
 
-def test_a_correction_creates_no_object(tmp_path):
+def test_correction_of_a_missing_key_fails_and_creates_no_object(tmp_path):
     driven = Driven(Cart, tmp_path)
     driven.read("a", "count", "tea")
     revision_of_new_object = f"1-{driven.machine.state.chain:010x}"
@@ -351,14 +354,14 @@ def test_a_correction_creates_no_object(tmp_path):
     assert list(driven.machine.keys()) == []
 
 
-def test_a_correction_wakes_watchers_and_counts_in_the_checksum(driven):
+def test_correction_wakes_watchers_and_contributes_to_the_change_checksum(driven):
     driven.at.take_touched()
     driven.machine.take_changes()
     assert correct(driven, {"cents": 100}) == driven.at.index
     assert driven.at.take_touched() and driven.machine.take_changes()
 
 
-def test_the_quota_refuses_a_correction_wholly(driven):
+def test_correction_over_the_quota_fails_and_changes_nothing(driven):
     driven.at.max_state_bytes = 50_000
     digest = driven.machine.digest()
     with pytest.raises(errors.QuotaExceeded):
@@ -367,7 +370,7 @@ def test_the_quota_refuses_a_correction_wholly(driven):
 
 
 @pytest.mark.parametrize("wrong", [{"other": 1}, {"level": {"~enum": ["Level", "NONE"]}}])
-def test_an_invalid_entry_changes_nothing(driven, wrong):
+def test_correction_entry_with_an_unknown_attribute_or_enum_member_changes_nothing(driven, wrong):
     seen = preview(driven, {"cents": 100})
     seen["set"] |= wrong
     with pytest.raises((errors.InvalidArgument, errors.InvalidTransition)):
@@ -375,7 +378,7 @@ def test_an_invalid_entry_changes_nothing(driven, wrong):
     assert driven.read("a", "get", "cents") == 1
 
 
-def test_before_protocol_5_a_correction_is_an_unknown_request(driven):
+def test_correction_is_rejected_before_protocol_5(driven):
     seen = preview(driven, {"cents": 100})
     driven.machine.effects_for(True, 4)
     with pytest.raises(errors.UpgradePending):
@@ -386,7 +389,7 @@ def test_before_protocol_5_a_correction_is_an_unknown_request(driven):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_value_that_holds_up_a_migration_can_be_corrected(tmp_path, is_keyed):
+def test_upgrade_succeeds_after_correcting_the_value_that_made_migrate_fail(tmp_path, is_keyed):
     driven = Driven(Cart, tmp_path if is_keyed else None)
     driven.call("a", "annotate", "bad")
     driven.restart(Cart2)
@@ -396,7 +399,7 @@ def test_a_value_that_holds_up_a_migration_can_be_corrected(tmp_path, is_keyed):
     assert driven.read("a", "whole")["note"] == "good"
 
 
-def test_an_object_that_awaits_its_migration_is_corrected_as_migrated(tmp_path):
+def test_correction_of_an_object_awaiting_migration_applies_to_its_migrated_state(tmp_path):
     driven = Driven(Cart, tmp_path)
     driven.call("a", "add", "tea", 2)
     before_upgrade = preview(driven, {"note": "x"})
@@ -406,6 +409,6 @@ def test_an_object_that_awaits_its_migration_is_corrected_as_migrated(tmp_path):
         driven.apply(entry(driven, before_upgrade))
     seen = preview(driven, {"total": 3})
     assert seen["differences"] == [{"path": "total", "before": "2", "after": "3"}]
-    driven.sleep(60)  # The sweep rewrites the row, which is no change of the object.
+    driven.sleep(60)  # The sweep rewrites the row, which does not change the object's revision.
     driven.apply(entry(driven, seen))
     assert driven.read("a", "whole")["total"] == 3

@@ -1,4 +1,4 @@
-"""A correction changes what its difference shows, and no more; also in an object whose migration fails."""
+"""A correction changes only what its diff shows, even in shared objects and in objects whose migration fails."""
 
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -88,7 +88,7 @@ def shown(shop, name):
 
 
 def correct(shop, **attributes):
-    """Make a correction, and return the paths that it has shown."""
+    """Make a correction, and return the paths in its diff."""
     before = shop.snapshot()
     seen = shop.machine.query(shop.addressed("s", {calls.PREVIEW: [as_json(attributes), False, False]}))
     assert shop.snapshot() == before
@@ -97,7 +97,7 @@ def correct(shop, **attributes):
 
 
 @pytest.mark.slow_cases
-def test_every_place_of_a_shared_object_is_shown_and_goes_on_sharing_it(shop):
+def test_correcting_a_shared_object_lists_every_path_to_it_and_keeps_it_shared(shop):
     shop.call("s", "pack", "a")
     queue = shown(shop, "queue")
     queue[0]["count"] = 5
@@ -109,7 +109,7 @@ def test_every_place_of_a_shared_object_is_shown_and_goes_on_sharing_it(shop):
 
 
 @pytest.mark.slow_cases
-def test_edits_moves_and_renames_keep_sharing_zones_and_the_size(shop):
+def test_corrections_that_edit_reorder_and_rekey_items_keep_sharing_time_zones_and_size(shop):
     random = Random(1)
     for step in range(12):
         queue = shown(shop, "queue")
@@ -128,7 +128,7 @@ def test_edits_moves_and_renames_keep_sharing_zones_and_the_size(shop):
         assert shop.machine.state.measured().settle() == size
 
 
-def test_the_order_of_keys_and_the_other_fields_of_a_model_stay(shop):
+def test_correction_keeps_dict_order_and_the_untouched_fields_of_a_pydantic_model(shop):
     by_id = dict(reversed(shown(shop, "by_id").items()))
     by_id["b"]["count"] = 2
     correct(shop, by_id=by_id)
@@ -137,7 +137,7 @@ def test_the_order_of_keys_and_the_other_fields_of_a_model_stay(shop):
     assert shop.read("s", "get", "owner").model_dump(exclude_unset=True) == {"name": "Dr A", "age": 3}
 
 
-def test_a_correction_of_a_shared_object_with_two_meanings_is_refused(shop):
+def test_ambiguous_or_conflicting_correction_of_a_shared_object_is_rejected(shop):
     first, *others = shown(shop, "queue")
     with pytest.raises(errors.InvalidArgument, match="separate corrections"):
         correct(shop, queue=[*others, first | {"count": 2}])
@@ -147,20 +147,20 @@ def test_a_correction_of_a_shared_object_with_two_meanings_is_refused(shop):
 
 
 @pytest.mark.slow
-def test_the_validators_of_a_later_version_do_not_convert_an_unmigrated_value(shop):
+def test_correction_skips_pydantic_validators_while_a_new_version_is_pending(shop):
     shop.restart(type("Shop", (Shop,), {"version": 2}))
     correct(shop, owner=shown(shop, "owner") | {"name": "B"})
     assert shown(shop, "owner")["name"] == "B"
 
 
-def test_an_entry_of_protocol_5_still_replaces_the_attribute(shop):
+def test_correction_under_protocol_5_replaces_the_attribute_and_breaks_sharing(shop):
     shop.machine.effects_for(True, 5)
     correct(shop, queue=shown(shop, "queue")[1:])
     assert not shop.read("s", "is_shared")
 
 
 @pytest.mark.slow
-def test_an_object_whose_migration_fails_is_corrected_as_stored(tmp_path, monkeypatch):
+def test_correction_of_an_object_whose_migration_fails_applies_to_its_unmigrated_state(tmp_path, monkeypatch):
     def entry(note):
         seen = carts.machine.query({"key": "b", calls.UNMIGRATED: {calls.PREVIEW: [as_json(note), False, False]}})
         return {"key": "b", calls.UNMIGRATED: {calls.CORRECT: seen | {"reason": "why"}}}

@@ -1,4 +1,4 @@
-"""`raftplug propose` and `read` give a method the types of its annotations."""
+"""`raftplug propose` and `read` convert JSON arguments to the types in the method's annotations."""
 
 import enum
 import json
@@ -71,13 +71,13 @@ def by_keyword(**kwargs):
         (["loose", {"~dict": [[{"~tuple": [1]}, 2]]}, {"~tuple": []}], [{(1,): 2}, ()]),
     ],
 )
-def test_json_and_tagged_arguments_get_their_types(call, expected):
+def test_json_and_tagged_arguments_are_converted_to_the_annotated_types(call, expected):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
     assert repr(machine.types.decode(machine.query(codec.decode(answer["request"])))) == repr(expected)
 
 
-def test_the_commands_convert_or_refuse_and_print_tags_only_for_programs(tmp_path, monkeypatch):
+def test_propose_and_read_convert_arguments_and_print_type_tags_only_when_piped(tmp_path, monkeypatch):
     def run(*words, lines=None):
         return CliRunner().invoke(main, [*words, "--redis", url, "--group", "g"], input=lines)
 
@@ -100,7 +100,7 @@ def test_the_commands_convert_or_refuse_and_print_tags_only_for_programs(tmp_pat
 
 
 @pytest.mark.parametrize("value", [1.5, 8, "a", True, None, [1], {"a": [1.5]}])
-def test_a_refusal_tells_how_to_send_the_argument_as_it_is(value):
+def test_conversion_error_suggests_a_tag_that_sends_the_argument_unconverted(value):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(["strict", value])]})[calls.CONVERTED]
     tagged = re.search("write (.*)", answer["error"])[1].replace("VALUE", json.dumps(value))
@@ -116,7 +116,7 @@ def test_a_refusal_tells_how_to_send_the_argument_as_it_is(value):
         (by_keyword(fill={"price": "2", "count": 5.0}), [Fill(Decimal(2), 5.0)]),
     ],
 )
-def test_a_misfit_stays_as_it_is_and_the_rest_is_converted(call, expected):
+def test_mismatched_json_value_is_reported_and_kept_while_the_rest_is_converted(call, expected):
     machine = Driven(Book).machine
     (answer,) = machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
     assert "must be" in answer["misfit"]
@@ -124,6 +124,6 @@ def test_a_misfit_stays_as_it_is_and_the_rest_is_converted(call, expected):
 
 
 @pytest.mark.parametrize("call", [["prices", ["1,5"]], ["echo", "2030-02-30"], by_keyword(side="BYU")])
-def test_a_mistyped_value_of_a_class_is_not_sent_as_text(call):
+def test_malformed_decimal_date_or_enum_argument_is_rejected_instead_of_sent_as_a_string(call):
     (answer,) = Driven(Book).machine.query({calls.CONVERT: [json.dumps(call)]})[calls.CONVERTED]
     assert answer.keys() == {"error"}

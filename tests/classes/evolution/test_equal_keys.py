@@ -1,4 +1,4 @@
-"""An edit for which two stored keys are equal loses no entry."""
+"""A code change that makes two stored dict or set keys equal must not lose an entry."""
 
 import enum
 from dataclasses import dataclass, field
@@ -48,7 +48,7 @@ def shelf(key_kind, container, are_equal):
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("container", CONTAINERS)
 @pytest.mark.parametrize("key_kind", ["enum", "record"])
-def test_keys_that_become_equal_are_refused_and_stay_stored(tmp_path, key_kind, container, is_keyed):
+def test_edit_that_makes_two_stored_keys_equal_fails_and_keeps_both_entries(tmp_path, key_kind, container, is_keyed):
     driven = Driven(shelf(key_kind, container, False), tmp_path if is_keyed else None)
     driven.call("a", "fill")
     pieces = driven.snapshot()

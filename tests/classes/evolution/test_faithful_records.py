@@ -1,4 +1,4 @@
-"""Stored objects compare as ordinary ones, share no default, and show `migrate` and exports their true values."""
+"""Stored records compare like ordinary objects, share no mutable default, and keep their values when migrated."""
 
 import sys
 import types
@@ -88,7 +88,7 @@ def test_migrate_sees_the_stored_value_of_a_newly_declared_field(start, row, old
 
 
 @pytest.mark.slow_cases
-def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
+def test_migrate_sees_a_new_field_value_that_was_written_during_the_rollout(start):
     change = "if logged.version() == 1: self.rows[0].cents = 100"  # Other calls would await the migration.
     driven = start(app(DATACLASS, change=change))
     row = DATACLASS + "    cents: int = 0\n"
@@ -103,7 +103,7 @@ def test_migrate_sees_a_value_that_is_first_stored_during_the_rollout(start):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS])
 @pytest.mark.parametrize(("default", "path"), [("[]", ""), ("([],)", "[0]"), ("collections.defaultdict(list)", "[0]")])
-def test_each_object_gets_its_own_copy_of_a_default_in_the_class_body(start, row, default, path):
+def test_each_stored_object_gets_a_separate_copy_of_a_mutable_class_body_default(start, row, default, path):
     driven = start(app(row))
     parts = {
         "change": f"operator.iadd(self.rows[0].notes{path}, [3])",
@@ -132,7 +132,7 @@ MEMO = """
 @pytest.mark.parametrize("row", [PLAIN, FROZEN])
 @pytest.mark.parametrize("name", ["_memo", "memo"])
 @pytest.mark.parametrize(("empty", "add"), [("{}", "update({size: size**2})"), ("[]", "append(size**2)")])
-def test_the_caches_and_tables_of_a_class_stay_shared(start, row, name, empty, add):
+def test_class_level_caches_and_lookup_tables_stay_shared_and_are_not_stored(start, row, name, empty, add):
     use = "[self.rows[0].square({}), Row(n=1).square({}), self.rows[0].table is Row.table]"
     row += MEMO.format(name=name, empty=empty, add=add)
     driven = start(app(row, change="return " + use.format(2, 3), read=use.format(4, 5)))
@@ -145,7 +145,7 @@ def test_the_caches_and_tables_of_a_class_stay_shared(start, row, name, empty, a
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("migrate", [None, "pass"])
 @pytest.mark.parametrize("row", [ATTRS, ATTRS.replace("False", "True")])
-def test_a_mutable_attrs_class_gains_fields_with_defaults(start, row, migrate):
+def test_mutable_attrs_class_gains_fields_with_defaults_that_survive_a_rollback(start, row, migrate):
     driven = start(app(row))
     edited = row + "    fee: int = 4\n    notes: list = attrs.Factory(list)\n"
     parts = {
@@ -163,7 +163,7 @@ def test_a_mutable_attrs_class_gains_fields_with_defaults(start, row, migrate):
 
 
 @pytest.mark.slow
-def test_a_large_default_that_the_constructor_assigns_is_copied(start):
+def test_large_class_body_default_is_copied_per_object_if_init_also_assigns_it(start):
     driven = start(app(PLAIN))
     row = PLAIN.rstrip() + "; self.days = [0] * 2000\n    days = [0] * 2000\n"
     driven.restart(app(row, change="self.rows[0].days[7] = 3", read="[sum(row.days) for row in self.rows]"))
@@ -172,7 +172,7 @@ def test_a_large_default_that_the_constructor_assigns_is_copied(start):
     assert driven.read("a", "read") == [3, 0]
 
 
-def test_a_failed_call_keeps_no_copy_of_a_default(start):
+def test_failed_call_discards_its_changes_to_a_copied_class_body_default(start):
     driven = start(
         app(
             with_notes(PLAIN, "[]"),
@@ -184,7 +184,7 @@ def test_a_failed_call_keeps_no_copy_of_a_default(start):
     assert driven.read("a", "read") == []
 
 
-def test_a_table_that_calls_only_read_stays_a_part_of_the_code(start):
+def test_class_level_table_that_calls_only_read_follows_code_edits(start):
     change = "return self.rows[0].rates['tea']"
     driven = start(app(PLAIN + "    rates = {'tea': 7}\n", change=change))
     assert driven.call("a", "change") == 7
@@ -195,7 +195,7 @@ def test_a_table_that_calls_only_read_stays_a_part_of_the_code(start):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("target", ["Row(n=1)", "self.rows[0]"])
 @pytest.mark.parametrize("row", [PLAIN, FROZEN])
-def test_a_call_cannot_change_a_list_that_objects_share(start, row, target):
+def test_mutating_a_shared_class_level_list_raises_read_only_state(start, row, target):
     change = f"operator.iadd({target}.notes, [3])"
     driven = start(app(row + "    notes = []\n", change=change, read="self.rows[1].notes"))
     with pytest.raises(ReadOnlyState, match="notes"):
@@ -203,7 +203,7 @@ def test_a_call_cannot_change_a_list_that_objects_share(start, row, target):
     assert driven.read("a", "read") == []
 
 
-def test_a_copy_of_an_old_object_cannot_change_the_default_of_its_class(start):
+def test_mutating_a_class_default_through_a_copied_old_object_raises_read_only_state(start):
     driven = start(app(PLAIN))
     change = "copy.copy(self.rows[0]).notes.append(3)"
     driven.restart(app(with_notes(PLAIN, "[]"), change=change, read="self.rows[1].notes"))
@@ -215,7 +215,7 @@ def test_a_copy_of_an_old_object_cannot_change_the_default_of_its_class(start):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("last_version", [2, 3])
 @pytest.mark.parametrize("row", [PLAIN, DATACLASS, ATTRS, MODEL])
-def test_an_export_lacks_the_old_names_of_a_rename(start, row, last_version):
+def test_export_omits_the_old_names_of_renamed_attributes(start, row, last_version):
     def having(*names):
         if row == PLAIN:
             return row.rstrip() + "".join(f"; self.{name} = 5" for name in names)
@@ -241,12 +241,12 @@ def test_an_export_lacks_the_old_names_of_a_rename(start, row, last_version):
 @pytest.mark.parametrize(
     ("getter", "exported"), [("self.n", {"n": 1}), ("vars(self).get('total')", {"n": 1, "total": 5})]
 )
-def test_an_export_lacks_a_value_that_a_property_has_replaced(start, getter, exported):
+def test_export_omits_a_value_replaced_by_a_property_unless_the_property_reads_it(start, getter, exported):
     driven = start(app(PLAIN.rstrip() + "; self.total = 5"))
     row = f"{PLAIN}    @property\n    def total(self): return {getter}\n"
     driven.restart(app(row, "pass", read="self.rows[0].total"))
     driven.upgrade()
-    driven.sleep(10)  # An export takes no keyed object before the sweep has migrated it.
+    driven.sleep(10)  # A keyed object cannot be exported until the sweep has migrated it.
     (stored,) = Contents(iter(driven.snapshot())).objects()
     assert stored.without_superseded().state(False) == {"rows": [exported] * 2}
 
@@ -269,7 +269,7 @@ def compared(rows):
 @pytest.mark.parametrize(
     "test", ["type(self) is type(other)", "isinstance(other, type(self))", "type(other) == self.__class__"]
 )
-def test_stored_objects_compare_as_ordinary_ones(start, row, test):
+def test_stored_objects_compare_and_hash_like_untracked_objects(start, row, test):
     driven = start(
         app(row + COMPARED.format(test=test), change="return compared(self.rows)", read="compared(self.rows)")
     )
@@ -281,7 +281,7 @@ def test_stored_objects_compare_as_ordinary_ones(start, row, test):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("test", ["type(self) is type(other)", "isinstance(other, type(self))"])
-def test_an_entry_of_protocol_5_compares_as_it_did(start, test):
+def test_under_protocol_5_a_stored_object_fails_a_type_based_equality_check(start, test):
     driven = start(app(PLAIN + COMPARED.format(test=test), change="return Row(n=1) in self.rows"))
     driven.machine.effects_for(True, 5)
     assert driven.call("a", "change") is False

@@ -1,4 +1,4 @@
-"""A timer of `__init__` keeps its identity through any series of edits: it runs once, and its id names no other."""
+"""A timer set in `__init__` keeps its identity across code changes: it runs once, and its id cancels no other timer."""
 
 from random import Random
 
@@ -48,7 +48,7 @@ def bank(request, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_delays(bank, seed):
+def test_each_init_timer_runs_once_despite_random_edits_of_the_timers(bank, seed):
     chance, names, had = Random(seed), ["fee"], {"fee"}
     for _ in range(6):
         names = sorted({*names, *chance.sample("abcdefg", 2)}) if chance.random() < 0.6 else names[1:]
@@ -61,7 +61,7 @@ def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_d
 
 
 @pytest.mark.slow_cases
-def test_a_second_timer_with_the_same_arguments_is_set(bank):
+def test_added_init_timer_with_identical_arguments_is_started(bank):
     bank.restart(edition(("fee", 20), ("fee", 10)))
     bank.restart(edition(("fee", 30), ("fee", 20), ("fee", 10)))
     bank.sleep(40)
@@ -69,7 +69,7 @@ def test_a_second_timer_with_the_same_arguments_is_set(bank):
 
 
 @pytest.mark.slow_cases
-def test_a_timer_in_the_place_of_another_is_reported_and_does_not_get_its_id(bank, caplog):
+def test_init_timer_that_replaces_another_is_reported_and_cannot_cancel_the_old_timer(bank, caplog):
     bank.restart(edition(("tax", 10), kept=["tax"]))
     assert bank.call("a", "waive", "tax") is False
     bank.sleep(20)
@@ -79,7 +79,7 @@ def test_a_timer_in_the_place_of_another_is_reported_and_does_not_get_its_id(ban
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("passed", [0, 15])
 @pytest.mark.parametrize("name", ["fee", "tax"])
-def test_a_stored_id_never_names_the_equal_timer_of_a_call(bank, name, passed):
+def test_stored_id_of_an_init_timer_never_cancels_an_identical_timer_set_by_a_call(bank, name, passed):
     bank.restart(edition(("tax", 10), ("fee", 10)))
     bank.call("a", "schedule", name)
     bank.sleep(passed)

@@ -1,4 +1,7 @@
-"""An edit keeps every stored value within reach and equal, or is refused with a remedy that works."""
+"""A code change (edit) keeps every stored value reachable and unchanged, or is rejected with advice that works.
+
+`group` is a single or keyed machine to which tests deploy source code.  `group.start` deposits 100.
+"""
 
 import re
 import sys
@@ -37,7 +40,7 @@ BOTH = "self.balance = self.total = 0"
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [4, 5])
 @pytest.mark.parametrize("stand_in", STAND_INS)
-def test_a_member_of_the_same_name_is_not_the_stored_attribute(group, stand_in, protocol):
+def test_renaming_an_attribute_is_rejected_even_if_a_class_member_takes_the_old_name(group, stand_in, protocol):
     group.start(wallet(), protocol)
     group.refuses(wallet("_balance", STAND_INS[stand_in]), r"the state has App\.balance")
     group.refuses(wallet("_balance", STAND_INS[stand_in], version=2), r"the state has App\.balance")
@@ -46,12 +49,12 @@ def test_a_member_of_the_same_name_is_not_the_stored_attribute(group, stand_in, 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("member", ["@property\ndef balance(self): return 0", "def balance(self): return 0"])
 @pytest.mark.parametrize("stored", [wallet(init="self.balance, self.owner = 0, None"), lazy("balance")])
-def test_a_property_or_method_cannot_take_the_name_of_a_stored_attribute(group, stored, member):
+def test_replacing_a_stored_attribute_with_a_property_or_method_is_rejected(group, stored, member):
     group.start(stored)
     group.refuses(wallet(more=member, init="self.owner = None", deposit="pass"), "a property or method of that name")
 
 
-def test_an_attribute_may_become_a_constant_since_its_stored_value_prevails(group):
+def test_attribute_that_becomes_a_class_constant_keeps_its_stored_value(group):
     group.start(wallet())
     group.deploy(wallet(more="balance = 0", init="self.fee = 1", deposit="pass"))
     assert group.read() == 100
@@ -68,19 +71,19 @@ def test_a_property_that_became_an_attribute_can_be_rolled_back(group):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("new", [lazy("total"), wallet("total", init="self.owner, self.total = None, 0")])
-def test_an_attribute_that_only_a_method_assigns_cannot_be_renamed(group, new):
+def test_renaming_an_attribute_that_only_a_method_assigns_is_rejected(group, new):
     group.start(lazy("balance"))
     group.refuses(new, r"the state has App\.balance, .* has gained total")
 
 
-def test_such_an_attribute_does_not_keep_an_edit_from_adding_another(group):
+def test_adding_an_attribute_is_allowed_alongside_an_attribute_that_only_a_method_assigns(group):
     group.start(lazy("balance"))
     group.deploy(lazy("balance", init="self.owner = self.fee = None"))
     assert group.read() == 100
 
 
 @pytest.mark.slow
-def test_an_attribute_that_only_migrate_assigned_cannot_be_renamed(group):
+def test_renaming_an_attribute_that_only_migrate_assigned_is_rejected(group):
     group.start(wallet())
     group.deploy(wallet(version=2, more=migrate("self.opening = self.balance"), read="self.opening"))
     group.deploy(wallet(version=2, init="self.balance = self.fee = 0", read="self.opening"))
@@ -88,7 +91,7 @@ def test_an_attribute_that_only_migrate_assigned_cannot_be_renamed(group):
 
 
 @pytest.mark.slow_cases
-def test_a_mangled_name_cannot_move_to_a_base_class(group):
+def test_moving_a_name_mangled_attribute_to_a_base_class_is_rejected(group):
     group.start(lazy("balance", deposit="self.__sum = amount", read="self.__sum"))
     base = "class Base(Replicated):\n    def _keep(self, amount): self.__sum = amount"
     moved = lazy("balance", above=base, deposit="self._keep(amount)", read="0").replace("App(Replicated)", "App(Base)")
@@ -96,7 +99,7 @@ def test_a_mangled_name_cannot_move_to_a_base_class(group):
 
 
 @pytest.mark.slow_cases
-def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
+def test_rename_split_into_a_drop_and_a_later_add_is_rejected_without_migrate(group):
     group.start(wallet(init="self.balance, self.owner = 0, None"))
     group.deploy(wallet(init="self.owner = None", deposit="pass", read="0"))
     added = {"name": "total", "init": "self.total, self.owner = 0, None"}
@@ -107,7 +110,7 @@ def test_a_rename_is_refused_if_it_drops_first_and_adds_later(group):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
+def test_rename_split_into_an_add_and_a_later_drop_is_rejected_without_migrate(group, version):
     group.start(wallet())
     group.deploy(wallet(init=BOTH, version=version))
     group.refuses(wallet("total", version=version), "leaves behind")
@@ -117,7 +120,7 @@ def test_a_rename_is_refused_if_it_adds_first_and_drops_later(group, version):
 
 
 @pytest.mark.slow_cases
-def test_an_edit_after_a_rollback_may_add_another_attribute(group):
+def test_edit_after_a_rollback_may_add_a_different_attribute(group):
     group.start(wallet())
     for source in (wallet(init=BOTH), wallet(), wallet(init="self.balance = self.fee = 0")):
         group.deploy(source)
@@ -133,7 +136,7 @@ SWITCHING = {
 
 
 @pytest.mark.slow
-def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
+def test_switching_to_a_new_attribute_without_migrate_is_rejected_even_if_the_old_one_stays(group):
     group.start(wallet())
     group.refuses(wallet("total", init=BOTH), "move the values in migrate")
     group.refuses(wallet("total", init=BOTH, version=2), "move the values in migrate")
@@ -144,7 +147,7 @@ def test_keeping_the_old_name_does_not_replace_moving_its_values(group):
 @pytest.mark.parametrize(
     "last", [wallet("total", version=3), wallet("total", PROPERTY.replace("_balance", "total"), 3)]
 )
-def test_the_recipe_for_a_rename_gives_the_right_sum_at_every_step(group, last):
+def test_staged_attribute_rename_keeps_the_balance_at_every_step(group, last):
     group.start(wallet())
     second = wallet(**SWITCHING, more=migrate("self.total = self.balance"))
     steps = [(second, False), (wallet(), False), (second, False), (second, True), (last, False), (last, True)]
@@ -154,7 +157,7 @@ def test_the_recipe_for_a_rename_gives_the_right_sum_at_every_step(group, last):
         group.driven.call("a", "deposit", 1)
 
 
-def test_methods_that_use_only_the_new_name_wait_for_the_migration(group):
+def test_methods_that_use_only_the_new_attribute_raise_upgrade_pending_until_migrated(group):
     group.start(wallet())
     group.deploy(wallet("total", init=BOTH, version=2, more=migrate("self.total = self.balance")), upgrades=False)
     with pytest.raises(errors.UpgradePending):
@@ -166,7 +169,7 @@ def test_methods_that_use_only_the_new_name_wait_for_the_migration(group):
 
 
 @pytest.mark.slow
-def test_the_version_is_known_in_reads_and_properties():
+def test_logged_version_works_in_reads_and_properties_but_not_outside_methods():
     kind = class_in(wallet(version=3, read="logged.version()", more="@property\ndef level(self): return self.read()"))
     assert (kind().read(), kind().level) == (3, 3)
     with VirtualCluster(kind) as cluster:
@@ -177,7 +180,7 @@ def test_the_version_is_known_in_reads_and_properties():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", RECORDS)
-def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
+def test_changing_the_kind_of_a_record_class_keeps_its_values_or_is_rejected(group, old):
     group.start(rows(old))
     pieces = group.driven.snapshot()
     for new in RECORDS:
@@ -193,13 +196,13 @@ def test_a_record_of_another_kind_keeps_its_values_or_is_refused(group, old):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", RECORDS)
-def test_a_field_cannot_become_a_property(group, form):
+def test_replacing_a_record_field_with_a_property_is_rejected(group, form):
     group.start(rows(form, "id: int = 0\namount: int = 0"))
     group.refuses(rows(form, "id: int = 0\n@property\ndef amount(self): return 0", "Row()"), r"Row\.amount")
 
 
 @pytest.mark.slow
-def test_the_private_attribute_of_a_model_cannot_be_renamed_or_left_behind(group):
+def test_renaming_or_dropping_a_private_pydantic_attribute_is_rejected(group):
     def model(name, form="model"):
         deposit = f"self.rows.append(Row()); self.rows[0].{name} = amount"
         return rows(form, f"id: int = 0\n{name}: int = 0", read=f"self.rows[0].{name}", deposit=deposit)
@@ -213,14 +216,14 @@ NESTED = "class Row(Replicated):"
 
 
 @pytest.mark.slow
-def test_the_attribute_of_a_nested_object_cannot_move_behind_a_property(group):
+def test_renaming_a_nested_attribute_behind_a_property_is_rejected(group):
     group.start(rows(NESTED, "def __init__(self, amount): self.amount = amount", more="rows: list[Row]"))
     body = "def __init__(self, amount): self._amount = amount\n@property\ndef amount(self): return self._amount"
     group.refuses(rows(NESTED, body, more="rows: list[Row]"), r"Row\.amount")
 
 
 @pytest.mark.slow
-def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
+def test_moving_an_attribute_into_a_nested_object_requires_migrate(group):
     group.start(wallet(above="@dataclass\nclass Purse:\n    id: int = 0", init="self.balance, self.purse = 0, Purse()"))
     parts = {"above": "@dataclass\nclass Purse:\n    id: int = 0\n    cash: int = 0", "init": "self.purse = Purse()"}
     group.refuses(wallet("purse.cash", **parts), r"App\.balance, .* has gained Purse\.cash")
@@ -233,7 +236,7 @@ def test_an_attribute_moves_into_a_nested_object_only_by_migrate(group):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [5, 6])
-def test_the_numbers_of_a_flag_cannot_move(group, protocol):
+def test_renumbering_flag_members_is_rejected_but_appending_a_member_is_allowed(group, protocol):
     def rights(members):
         above = f"Right = enum.Flag('Right', '{members}')"
         return wallet(above=above, deposit="self.balance = Right.WRITE", read="self.balance.name")
@@ -245,7 +248,7 @@ def test_the_numbers_of_a_flag_cannot_move(group, protocol):
 
 
 @pytest.mark.slow
-def test_a_group_that_reaches_protocol_5_records_the_usage_of_its_code(group):
+def test_group_that_reaches_protocol_5_records_attribute_usage_and_detects_renames(group):
     group.start(lazy("balance"), protocol=4)
     assert b"usage" not in b"".join(group.driven.snapshot())
     group.deploy(lazy("balance"))
@@ -270,7 +273,7 @@ def nested(statements, signature="amount", body="", read="getattr(self.rows[0], 
         (["other = Exception()", "other.new = amount"], "absent"),
     ],
 )
-def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_every_object(group, statements, default):
+def test_new_nested_attribute_defaults_to_the_constant_value_that_init_computes(group, statements, default):
     group.start(nested([line for line in statements if "self.made" in line]))
     group.deploy(nested(statements))
     assert group.read() == default
@@ -288,7 +291,7 @@ def test_the_default_of_a_nested_attribute_is_what_the_constructor_gives_to_ever
         ["self.new = logged.key() == 'a'"],
     ],
 )
-def test_a_nested_attribute_that_differs_between_objects_needs_a_default_or_a_migration(group, statements):
+def test_new_nested_attribute_that_varies_per_object_is_rejected_without_migrate(group, statements):
     group.start(nested([]))
     group.refuses(nested(statements), r"lack Row\.new.*default in the class body")
     group.deploy(nested(statements, version=2, more=migrate("for row in self.rows: row.new = 7")))
@@ -320,19 +323,19 @@ AS_PROPERTY = "\n@property\ndef amount(self): return self._amount\n"
         ("", plain("amount"), plain("_amount", body="_amount = 0" + AS_PROPERTY)),
     ],
 )
-def test_the_renamed_attribute_of_a_plain_class_is_refused(group, decorator, old, new):
+def test_renaming_an_attribute_of_a_plain_or_attrs_class_is_rejected(group, decorator, old, new):
     group.start(listed(decorator, old))
     group.refuses(listed(decorator, new, read="None"), r"Row\.amount.*leaves behind")
 
 
 @pytest.mark.slow
-def test_a_property_cannot_replace_the_stored_slot_of_an_attrs_class(group):
+def test_replacing_a_stored_attrs_slot_with_a_property_is_rejected(group):
     group.start(listed("@attrs.define", "amount: int"))
     group.refuses(listed("@attrs.define", "@property\ndef amount(self): return 0"), r"Row\.amount.*property")
 
 
 @pytest.mark.slow
-def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(group):
+def test_renaming_a_plain_class_attribute_that_an_earlier_edit_added_is_rejected(group):
     group.start(listed("", plain("amount")))
     group.deploy(listed("", plain("amount", "fee", body="fee = 0")))
     group.driven.call("a", "deposit", 5)
@@ -349,7 +352,7 @@ def test_a_plain_class_cannot_rename_an_attribute_that_an_earlier_edit_added(gro
         ("", plain("amount"), plain("amount", "fee")),
     ],
 )
-def test_an_attribute_that_plain_objects_lack_needs_a_migration(group, decorator, old, new):
+def test_new_attribute_without_a_usable_default_on_a_plain_or_attrs_class_needs_migrate(group, decorator, old, new):
     group.start(listed(decorator, old))
     group.refuses(listed(decorator, new), r"lack Row\.fee.*assign it in migrate")
     source = listed(decorator, new, "self.rows[0].fee", migrate("for row in self.rows: row.fee = 43"), 2)
@@ -360,7 +363,7 @@ def test_an_attribute_that_plain_objects_lack_needs_a_migration(group, decorator
 
 
 @pytest.mark.slow
-def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(group):
+def test_plain_class_with_a_conditional_attribute_loads_objects_stored_under_protocol_4(group):
     source = listed("", plain("amount") + "    if value < 0: self.debt = True")
     group.start(source, protocol=4)
     for _ in range(2):
@@ -371,7 +374,7 @@ def test_a_plain_class_runs_on_the_objects_that_it_made_under_earlier_rules(grou
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("other", [{"decorator": "@dataclass"}, {"decorator": "", "base": "(pydantic.BaseModel)"}])
-def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
+def test_dataclass_or_model_can_become_a_mutable_attrs_class_and_back(group, other, version):
     parts = {"body": "amount: int\nfee: int = 0", "read": "[(row.amount, row.fee) for row in self.rows]"}
     parts["more"] = "@replicated\ndef charge(self): self.rows[0].fee += 1\n"
     group.start(listed(**other, **parts))
@@ -386,7 +389,7 @@ def test_a_record_becomes_a_mutable_attrs_class_and_back(group, other, version):
 
 
 @pytest.mark.slow
-def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_tell(group):
+def test_new_nested_attribute_needs_a_class_body_default_if_init_cannot_be_evaluated(group):
     group.start(nested(["self.exact = Decimal(amount)"]))
     statements = ["self.exact = Decimal(amount)", "self.new = 0"]
     group.refuses(nested(statements), r"lack Row\.new.*default in the class body")
@@ -395,7 +398,7 @@ def test_the_user_is_asked_for_a_default_that_running_the_constructor_does_not_t
 
 
 @pytest.mark.slow
-def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
+def test_new_nested_attribute_is_not_derived_from_the_default_of_an_init_argument(group):
     group.start(nested([], "amount=5"))
     group.refuses(nested(["self.new = 2 * amount"], "amount=5"), "the argument amount")
     more = migrate("for row in self.rows: row.new = 2 * row.amount")
@@ -403,7 +406,7 @@ def test_a_default_argument_does_not_stand_for_the_one_that_was_passed(group):
     assert group.read() == 200
 
 
-def test_a_timer_of_such_methods_waits_too(group):
+def test_timer_that_uses_only_the_new_attribute_waits_for_the_migration(group):
     later = "@replicated\ndef later(self): logged.call_later(1, self.deposit, 5)\n"
     group.start(wallet(more=later))
     group.driven.call("a", "later")
@@ -415,7 +418,7 @@ def test_a_timer_of_such_methods_waits_too(group):
 
 
 @pytest.mark.slow
-def test_a_later_version_must_keep_the_step_for_which_the_state_waits(group):
+def test_later_version_that_drops_a_pending_migrate_step_is_rejected(group):
     group.start(wallet())
     step = migrate("if old_version == 1: self.total = self.balance")
     group.deploy(wallet(init=BOTH, version=2, more=step), upgrades=False)
@@ -424,13 +427,13 @@ def test_a_later_version_must_keep_the_step_for_which_the_state_waits(group):
     assert group.read() == 100
 
 
-def test_a_state_that_skips_a_version_warns_of_what_no_step_assigns(caplog):
+def test_skipping_a_version_warns_about_new_attributes_that_migrate_does_not_assign(caplog):
     Driven(class_in(wallet())).restart(class_in(wallet(init=BOTH, version=3)))
     assert "skips from version 1 to 3, and App.migrate does not assign total" in caplog.text
 
 
 @pytest.mark.slow_cases
-def test_the_rename_in_the_manual_keeps_every_balance(group):
+def test_rename_example_in_the_manual_keeps_the_balance_at_every_step(group):
     page = (Path(__file__).parents[3] / "docs" / "migrations.md").read_text()
     second = re.search(r"```python\n(class Bank.*?)```", page, re.DOTALL)[1].replace("Bank", "App")
     second = "import raftplug\n" + second.replace("name, amount", "amount, name='a'")
@@ -447,7 +450,7 @@ def test_the_rename_in_the_manual_keeps_every_balance(group):
 
 
 @pytest.mark.slow_cases
-def test_an_attribute_goes_behind_a_method_once_migrate_has_deleted_it(group):
+def test_method_can_take_the_name_of_an_attribute_only_if_migrate_deletes_the_attribute(group):
     group.start(wallet())
     both = "self.balance = self._balance = 0"
     group.deploy(wallet("_balance", migrate("self._balance = self.balance"), 2, both))
@@ -539,7 +542,7 @@ RECIPES = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_takes_effect(group, recipe):
+def test_each_documented_edit_gives_the_same_results_before_and_after_the_upgrade(group, recipe):
     first, *edits = RECIPES[recipe]
     group.start(first)
     for source in edits:
@@ -550,7 +553,7 @@ def test_each_recipe_of_the_manual_answers_alike_before_and_after_its_version_ta
 
 
 @pytest.mark.slow_cases
-def test_a_named_tuple_without_a_field_is_stored_only_once_its_version_is_in_effect(group):
+def test_storing_a_named_tuple_that_lost_a_field_raises_upgrade_pending_until_upgraded(group):
     old = rows("tuple", "amount: int = 0\nnote: str = ''")
     group.start(old)
     for _ in range(2):
@@ -583,7 +586,7 @@ def test_calls_wait_until_migrate_has_deleted_a_nested_attribute_that_hides_a_me
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [5, 6])
-def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
+def test_flag_with_over_64_members_can_be_extended_but_not_renumbered(group, protocol):
     def rights(members):
         above = f"Right = enum.Flag('Right', {members})"
         return wallet(above=above, deposit="self.balance = Right.P1", read="self.balance.name")
@@ -605,7 +608,7 @@ def test_a_flag_may_have_more_members_than_plain_data_has_bits(group, protocol):
         "if not amount: raise FileNotFoundError(2, 'no amount')",
     ],
 )
-def test_a_path_of_a_nested_constructor_that_no_call_takes_stops_nothing(group, statement):
+def test_looping_or_exiting_path_in_a_nested_init_does_not_block_a_deployment(group, statement):
     source = nested([statement], "amount, parent=None")
     group.start(source)
     group.deploy(source)
@@ -613,12 +616,12 @@ def test_a_path_of_a_nested_constructor_that_no_call_takes_stops_nothing(group, 
 
 
 @pytest.mark.slow
-def test_a_bare_except_in_a_nested_constructor_gives_no_default(group):
+def test_value_assigned_in_a_bare_except_of_a_nested_init_is_not_used_as_a_default(group):
     group.start(nested([]))
     group.refuses(nested(["try: self.new = int(amount)", "except: self.new = 0"]), r"lack Row\.new")
 
 
-def test_a_lazy_proxy_that_a_method_names_is_not_evaluated(group):
+def test_usage_analysis_does_not_evaluate_a_lazy_proxy_that_a_method_references(group):
     above = """
     class Lazy:
         __class__ = property(lambda self: 1 / 0)
@@ -631,7 +634,7 @@ def test_a_lazy_proxy_that_a_method_names_is_not_evaluated(group):
 
 
 @pytest.mark.slow_cases
-def test_a_withdrawn_version_with_a_property_does_not_excuse_a_method_of_that_name(group):
+def test_method_that_hides_a_field_is_rejected_after_a_rolled_back_version_with_a_property(group):
     def dropping(member):
         return rows("frozen", f"note: str = ''\n{member}", made="Row()", read="0", version=2)
 

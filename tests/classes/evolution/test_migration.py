@@ -1,4 +1,9 @@
-"""An upgrade gives a group all that a new one has, or changes nothing; an edit can be rolled back."""
+"""Tests for upgrades (a higher `version`), edits (a code change with the same `version`) and rollbacks.
+
+An upgrade gives the state everything that a new group has, or changes nothing.  Most tests run twice: with logged
+schemas ("shapes"), and with the older rules that fill in defaults on load ("filling").  A seal is a log entry with
+agreed checksums; a group without seals behaves like release 0.3.0.
+"""
 
 import enum
 import uuid
@@ -23,7 +28,7 @@ from support import plain_classes
 from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph
 
 EARLIER = pytest.mark.parametrize("rules", ["filling"], indirect=True)
-"""For what only a state without shapes does."""
+"""Marks a test of behavior that only a state without a logged schema has."""
 _logs_shapes = [False]
 
 
@@ -43,7 +48,7 @@ def snapshot_of(subject):
 
 
 def body_of(subject):
-    """A rollback changes the checksum of a state with shapes, since it is an entry."""
+    """Return the bytes to compare.  With schemas, omit the checksum: a rollback is a log entry, and changes it."""
     return driven(subject).state.dump() if _logs_shapes[0] else snapshot_of(subject)
 
 
@@ -102,7 +107,7 @@ def observed(subject):
     ("fault", "text"),
     [("(", r"SyntaxError.*\(at test_migration.py:\d+ in migrate\)"), ("object()", "object cannot be stored")],
 )
-def test_a_failed_step_undoes_the_whole_upgrade_and_a_later_one_succeeds(has_field, fault, text):
+def test_failed_migrate_step_undoes_the_whole_upgrade_and_a_retry_succeeds(has_field, fault, text):
     first = ledger(1)()
     first.add("a")
     tried, untried = (restored(ledger(3, has_field), snapshot_of(first)) for _ in range(2))
@@ -117,7 +122,7 @@ def test_a_failed_step_undoes_the_whole_upgrade_and_a_later_one_succeeds(has_fie
     assert observed(upgrade(tried)) == observed(upgrade(untried)) and tried.steps == [1, 2]
 
 
-def test_a_failed_upgrade_keeps_the_state_of_a_class_without_the_base_class():
+def test_failed_upgrade_keeps_a_state_that_was_stored_without_the_replicated_base_class():
     subject, stored = ledger(3)(), Snapshot(1, 1, {"entries": {"a": 1, "b": 2}, "fault": "1 / 0"})
     driven(subject).set_snapshot(stored)
     with pytest.raises(MigrationFailed, match="ZeroDivisionError"):
@@ -126,7 +131,7 @@ def test_a_failed_upgrade_keeps_the_state_of_a_class_without_the_base_class():
     assert graph(driven(subject).create_snapshot(1, 1).data) == graph(stored.data)
 
 
-def test_a_failure_of_the_host_in_a_migration_is_no_failed_migration():
+def test_oserror_in_migrate_propagates_instead_of_becoming_migration_failed():
     first = ledger(1)()
     first.add("a", "open('')")
     with pytest.raises(FileNotFoundError):
@@ -134,7 +139,7 @@ def test_a_failure_of_the_host_in_a_migration_is_no_failed_migration():
 
 
 def edition(initial="", *kinds, number=1, migration=None, methods=()):
-    """A class whose `__init__`, calls and `migrate` are statements."""
+    """Return a class whose `__init__`, calls and `migrate` execute the given statements, with `s` as `self`."""
 
     @raftplug.unchecked
     def execute(s, code):
@@ -174,7 +179,7 @@ def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
 
 @pytest.mark.slow
 @DEPLOYMENTS
-def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how):
+def test_deployment_starts_only_the_new_init_timers_and_their_ids_can_be_cancelled(how):
     initial, methods = "logged.call_later(1, s._old)", ("_old", "_new", "_other")
     old = edition(initial, methods=methods)()
     advance(old, 2)
@@ -190,7 +195,7 @@ def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how)
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("migration", ["", "logged.call_later(5, s._new)"])
-def test_a_new_timer_runs_once_and_counts_from_the_upgrade(migration):
+def test_new_init_timer_runs_once_and_its_delay_starts_at_the_upgrade(migration):
     kind = edition("logged.call_later(5, s._new)", methods=["_new"], number=2, migration=migration)
     subject = restored(kind, snapshot_of(edition()()))
     assert driven(subject).due() is None and driven(upgrade(subject, 100)).due() == 105 * 10**6
@@ -199,7 +204,7 @@ def test_a_new_timer_runs_once_and_counts_from_the_upgrade(migration):
 
 
 @pytest.mark.slow_cases
-def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
+def test_new_init_timer_runs_only_once_across_rollbacks_and_redeployments():
     kind = edition("logged.call_later(5, s._new)", methods=["_new"])
     subject = kind()
     for _ in range(2):
@@ -211,7 +216,7 @@ def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
 @pytest.mark.slow
 @DEPLOYMENTS
 @pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}], ids=str)
-def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, options):
+def test_new_field_from_a_default_factory_is_rolled_back_when_a_call_fails(how, options):
     more = field(default_factory=lambda: ([Color.RED], Point(1, []), Plain([]), Item("a")))
     row = make_dataclass("Row", ["id", ("more", object, more)], **options)
     subject = deployed(with_row(make_dataclass("Row", ["id"], **options)), edition("", row, **how))
@@ -221,7 +226,7 @@ def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, op
 
 
 @pytest.mark.slow
-def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(caplog):
+def test_upgrade_calls_logged_default_factories_and_warns_about_nondeterministic_factories(caplog):
     fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
     kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
     one, other = (deployed(with_row(make_dataclass("Row", ["id"])), kind) for _ in range(2))
@@ -232,7 +237,7 @@ def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(c
 @pytest.mark.slow
 @DEPLOYMENTS
 @pytest.mark.parametrize("had_one", [False, True])
-def test_stored_models_get_new_private_attributes(how, had_one):
+def test_stored_pydantic_models_get_newly_declared_private_attributes(how, had_one):
     def model(is_new):
         class Row(pydantic.BaseModel):
             id: int
@@ -274,7 +279,7 @@ def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, cap
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("note", "options"), [("note", {}), (("note", str, ""), {"frozen": True, "slots": True})])
-def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note, options):
+def test_removing_a_required_or_frozen_slots_field_is_rejected_and_keeps_the_state(note, options):
     subject = with_row(make_dataclass("Row", ["id"], **options))
     before = snapshot_of(subject)
     other = snapshot_of(edition("s.rows += [Row(1, '')]", make_dataclass("Row", ["id", note], **options))())
@@ -286,7 +291,7 @@ def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note
 @pytest.mark.slow
 @pytest.mark.parametrize("held", [0, 1, 2])
 @pytest.mark.parametrize("loaded", [1, 2])
-def test_a_used_machine_loads_a_snapshot_as_a_fresh_one_does(held, loaded):
+def test_load_snapshot_gives_the_same_state_on_a_used_machine_as_on_a_fresh_machine(held, loaded):
     kind = edition("s.since = [logged.version()]", row_class("eq", "note"), number=2, migration="s.since.append(0)")
     first = with_row(row_class("eq"))
     snapshots = {1: snapshot_of(first), 2: snapshot_of(deployed(first, kind))}
@@ -313,7 +318,7 @@ def sealed(old, kind):
     ("migration", "expected"),
     [(None, (2, [1])), ("", (2, [1])), ("s.seq += 7", (7, [1])), ("s.seq = 0; s.seen['a'].append(5)", (0, [5]))],
 )
-def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves_alone(migration, expected):
+def test_writes_to_a_new_attribute_survive_the_upgrade_unless_migrate_changes_it(migration, expected):
     new = edition("s.seq, s.seen = 0, {'a': []}", number=2, migration=migration)
     subject = sealed(edition()(), new)
     subject.run("s.seq += 2; s.seen['a'].append(1)")
@@ -324,7 +329,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
-def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_its_own(number):
+def test_old_code_preserves_unknown_classes_in_new_attributes_but_rejects_them_in_old_ones(number):
     kinds = row_class("eq"), make_dataclass("Key", ["id"], frozen=True), enum.Enum("Kind", "A B")
     new = edition("s.more = []", *kinds, number=number)
     subject = sealed(edition()(), new)
@@ -337,7 +342,7 @@ def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_
 
 
 @pytest.mark.slow
-def test_a_timer_of_a_later_version_waits_through_a_rollback():
+def test_timer_of_a_newer_version_stays_pending_through_a_rollback():
     new = edition(number=2, methods=["_new"])
     subject = sealed(edition()(), new)
     subject.run("logged.call_later(1, s._new)")
@@ -359,7 +364,7 @@ def counted(form, is_new):
 @pytest.mark.slow
 @pytest.mark.parametrize("migration", [None, ""])
 @pytest.mark.parametrize("form", ["eq", "slots", "frozen", "frozen slots", "tuple", "forbid", "allow"])
-def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_until_then(form, migration):
+def test_new_fields_survive_rollback_and_upgrade_but_are_not_encoded_before_the_upgrade(form, migration):
     row, kind = counted(form, False), enum.Enum("Kind", "A")
     old, new = edition("", row), edition("", counted(form, True), kind, number=2, migration=migration)
     subject = sealed(with_row(row), new)
@@ -386,13 +391,13 @@ def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_unt
         ("s.rows[0].seq = 9; 1 / 0", [(2, [1]), (2, [1])]),
     ],
 )
-def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alone(migration, expected):
+def test_writes_to_a_new_field_survive_the_upgrade_unless_migrate_changes_it(migration, expected):
     row = make_dataclass("Row", ["id", ("seq", int, 0), ("seen", list, field(default_factory=list))])
     new = edition("", row, number=2, migration=migration)
     subject = sealed(with_row(row_class("eq")), new)
     if not _logs_shapes[0]:
         driven(subject).effects_for(False)
-        subject.run("s.rows[0].seq = 50")  # Without seals, replicas differ in it.
+        subject.run("s.rows[0].seq = 50")  # Without seals, this value differs between replicas.
     changes = driven(subject).effects_for(True)
     for code in ("each.seq += 2", "each.seen.append(1)"):
         subject.run(f"for each in s.rows: {code}")
@@ -405,7 +410,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("holder", ["set", "frozenset", "dict.fromkeys"])
-def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
+def test_rollback_is_rejected_if_stored_keys_differ_only_in_a_new_field(holder):
     old = edition("", row_class("frozen"))
     subject = sealed(old(), edition("", row_class("frozen", "seq"), number=2))
     subject.run(f"s.rows = {holder}([Row(1, 1), Row(1, 2)])")
@@ -416,7 +421,7 @@ def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", ["1", "what=1"])
-def test_a_rollback_withdraws_no_timer_with_arguments(arguments):
+def test_rollback_that_removes_the_method_of_an_init_timer_with_arguments_is_rejected(arguments):
     kind = type("App", (edition(f"logged.call_later(5, s._new, {arguments})"),), {"_new": lambda s, what: None})
     with pytest.raises(errors.InvalidArgument, match="pending timers call"):
         deployed(kind(), edition())
@@ -430,7 +435,7 @@ def test_a_rollback_keeps_the_timers_of_methods_that_remain():
 
 
 @pytest.mark.slow
-def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_not_set(caplog):
+def test_init_timer_that_may_be_a_renamed_timer_is_skipped_with_a_warning(caplog):
     old, new = (edition(f"logged.call_later(1, s.{name})", methods="ab") for name in "ab")
     advance(subject := deployed(old(), new), 9)
     assert subject.rows == ["a"] and "App.b, which the group may have had" in caplog.text
@@ -450,7 +455,7 @@ def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
 @pytest.mark.parametrize("has_seals", [False, True])
 @pytest.mark.parametrize("by_timer", [False, True])
 @EARLIER
-def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_seals, by_timer):
+def test_write_to_a_new_attribute_survives_the_upgrade_only_with_seals(has_seals, by_timer):
     (old := edition()()).run("logged.call_later(1, s.run, 's.seq += 1')")
     driven(subject := sealed(old, edition("s.seq = 0", number=2))).effects_for(has_seals)
     advance(subject, 1) if by_timer else subject.run("s.seq += 1")
@@ -459,7 +464,7 @@ def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_se
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_seals):
+def test_with_seals_storing_a_new_class_or_enum_member_raises_upgrade_pending_until_upgraded(has_seals):
     kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
     subject = sealed(edition("", enum.Enum("Kind", "A"))(), edition("", *kinds, number=2))
     driven(subject).effects_for(has_seals)
@@ -481,7 +486,7 @@ def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migra
 
 @pytest.mark.slow
 @pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])
-def test_an_edit_calls_no_default_factory_that_replicas_may_differ_in(factory):
+def test_new_field_with_a_nondeterministic_default_factory_is_rejected_without_a_new_version(factory):
     row = make_dataclass("Row", ["id", ("more", object, field(default_factory=factory))])
     with pytest.raises(errors.InvalidArgument, match="lack the new field"):
         deployed(with_row(row_class("eq")), edition("", row))
@@ -494,7 +499,7 @@ def test_a_later_version_may_drop_a_required_field_and_an_unused_class():
 
 
 @pytest.mark.slow
-def test_stored_values_need_their_class_frozen_and_their_default_factory():
+def test_unfreezing_a_stored_class_or_dropping_a_defaultdict_factory_is_rejected():
     with pytest.raises(errors.InvalidTransition, match="must stay frozen"):
         deployed(with_row(row_class("frozen")), edition("", row_class("eq")))
     for kind in (edition("s.counts = {}"), edition(number=2)):
@@ -502,7 +507,7 @@ def test_stored_values_need_their_class_frozen_and_their_default_factory():
             deployed(edition("s.counts = defaultdict(lambda: 7)")(), kind)
 
 
-def test_a_new_attribute_shares_only_what_is_still_at_its_initial_place():
+def test_new_attribute_shares_only_stored_objects_that_are_still_at_their_initial_path():
     initial = "s.old = {'gone': [], 'other': [], 'frozen': Point([]), 'set': {1}, 'pair': (1,), 'text': 'a'}"
     (old := edition(initial)()).run("del s.old['gone']; s.old.update(other={}, pair=(2,), text='b')")
     subject = deployed(old, edition(f"{initial}; s.new = [*s.old.values()]; s.old['cycle'] = s.old"))
@@ -510,7 +515,7 @@ def test_a_new_attribute_shares_only_what_is_still_at_its_initial_place():
     assert subject.new == [[], [], Point([1]), {1, 2}, (1,), "a"]
 
 
-def test_a_model_that_begins_to_allow_extra_fields_tracks_them():
+def test_model_that_starts_to_allow_extra_fields_rolls_them_back_when_a_call_fails():
     subject = deployed(with_row(row_class("forbid")), edition("", row_class("allow")))
     with pytest.raises(ZeroDivisionError):
         subject.run("s.rows[0].model_extra[0] = 1; 1 / 0")
@@ -518,7 +523,7 @@ def test_a_model_that_begins_to_allow_extra_fields_tracks_them():
 
 
 @pytest.mark.parametrize("has_seals", [False, True])
-def test_an_attribute_that_comes_with_the_base_class_starts_at_the_upgrade(has_seals):
+def test_attribute_added_with_the_replicated_base_class_is_reset_at_the_upgrade(has_seals):
     machine = driven(subject := edition("s.view, s.count = [s.rows], 0")())
     machine.effects_for(has_seals)
     machine.set_snapshot(Snapshot(1, 1, {"rows": [1]}))
@@ -536,7 +541,7 @@ def test_a_new_private_attribute_without_a_deterministic_default_stays_absent():
     assert deployed(with_row(row_class("ignore")), edition("", Row)).rows[0].__pydantic_private__ == {}
 
 
-def test_migrate_leaves_a_new_attribute_alone_if_it_changes_only_an_old_one_in_it():
+def test_new_attribute_keeps_its_writes_if_migrate_changes_only_an_old_object_inside_it():
     subject = sealed(
         edition()(), edition("s.view = [s.rows]; s.view.append(s.view)", number=2, migration="s.rows += [1]")
     )
@@ -544,7 +549,7 @@ def test_migrate_leaves_a_new_attribute_alone_if_it_changes_only_an_old_one_in_i
     assert upgrade(subject).view[::2] == [[1], 5]
 
 
-def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
+def test_default_of_a_new_field_keeps_shared_references_and_sorts_its_sets():
     more = field(default_factory=lambda: (parts := [], parts, frozenset([8, 1])))
     subject = deployed(with_row(row_class("eq")), edition("", make_dataclass("Row", ["id", ("more", object, more)])))
     one, other, numbers = subject.rows[0].more
@@ -552,7 +557,7 @@ def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
 
 
 @pytest.mark.slow
-def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
+def test_init_timer_added_one_deployment_after_another_was_removed_is_started():
     subject = edition("logged.call_later(1, s.a)", methods="ab")()
     for initial in ("", "logged.call_later(2, s.b)"):
         subject = deployed(subject, edition(initial, methods="ab"))
@@ -562,7 +567,7 @@ def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
 
 @pytest.mark.parametrize(("number", "rows"), [(1, []), (2, ["a"])])
 @EARLIER
-def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_upgrade(number, rows):
+def test_state_from_release_0_3_0_gets_new_init_timers_only_with_a_new_version(number, rows):
     del driven(old := edition()()).state.interface["timers"]
     advance(subject := deployed(old, edition("logged.call_later(1, s.a)", methods="a", number=number)), 9)
     assert subject.rows == rows
@@ -570,7 +575,7 @@ def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_
 
 @pytest.mark.parametrize("has_seals", [False, True])
 @EARLIER
-def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
+def test_snapshot_lists_the_fields_of_an_attrs_class_only_with_seals(has_seals):
     row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
     driven(subject := edition("", row)()).effects_for(has_seals)
     assert (b"named" in snapshot_of(subject)) == has_seals
@@ -583,7 +588,7 @@ def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constan
 
 
 @pytest.mark.slow
-def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_migration():
+def test_dropping_a_required_or_tuple_field_or_adding_a_required_field_needs_a_new_version():
     short, long = row_class("eq"), make_dataclass("Row", ["id", "more"])
     tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
     for rows, text in ((long, short), "is gone"), (tuples, "is gone"), ((short, long), "lack the new field"):
@@ -609,7 +614,7 @@ def test_a_deleted_private_attribute_stays_deleted_when_the_model_gains_another(
     assert deployed(subject, edition("", new)).rows[0].__pydantic_private__ == {"_b": 2}
 
 
-def test_an_upgrade_calls_a_bound_factory_and_none_that_needs_an_argument():
+def test_upgrade_calls_a_classmethod_default_factory_but_skips_one_that_takes_an_argument():
     class Source:
         @classmethod
         def make(cls):
@@ -628,21 +633,21 @@ def test_a_field_that_is_deleted_during_a_rollback_stays_deleted():
     assert vars(upgrade(sealed(subject, new)).rows[0]) == {"seq": 1}
 
 
-def test_migrate_replaces_a_new_field_only_in_the_class_where_it_assigns_it():
+def test_migrate_resets_a_new_field_only_in_the_class_where_it_assigns_the_field():
     old, new = ([make_dataclass(name, fields) for name in "AB"] for fields in ([], [("seq", int, 0)]))
     subject = sealed(edition("s.rows = [A(), B()]", *old)(), edition("", *new, number=2, migration="s.rows[0].seq = 7"))
     subject.run("for each in s.rows: each.seq = 1")
     assert [each.seq for each in upgrade(subject).rows] == [7, 1]
 
 
-def test_an_upgrade_passes_over_new_attributes_and_fields_that_are_gone_again():
+def test_upgrade_succeeds_if_new_attributes_and_fields_were_removed_again_beforehand():
     subject = sealed(edition("", row_class("eq"))(), edition("s.a = s.b = 0", row_class("eq", "seq"), number=2))
     subject.run("s.b = 1; del s.a")
     assert upgrade(sealed(subject, edition("s.a = 0", number=2, migration="s.rows += [s.a]"))).rows == [0]
 
 
 @EARLIER
-def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_have():
+def test_without_seals_change_checksums_of_two_versions_cover_only_their_common_fields():
     old, sums = with_row(row_class("eq")), []
     for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
         take = driven(subject).effects_for(False)
@@ -652,7 +657,7 @@ def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_hav
 
 
 @pytest.mark.slow
-def test_a_new_stored_class_waits_for_the_upgrade_and_a_standard_one_does_not():
+def test_storing_a_new_stored_as_class_waits_for_the_upgrade_but_a_fraction_does_not():
     types = raftplug.Types(*CLASSES, raftplug.StoredAs(complex, str, complex))
     subject = sealed(edition()(), type("App", (edition("", Fraction, number=2),), {"types": types}))
     subject.run("s.rows.append(Fraction(1))")
@@ -670,7 +675,7 @@ def test_a_deleted_field_stays_deleted_when_its_class_gains_another():
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "migration"), [("frozen", ""), ("eq", None)])
 @EARLIER
-def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign(form, migration):
+def test_state_from_release_0_3_0_gets_field_defaults_on_load_if_migrate_cannot_assign_them(form, migration):
     del driven(old := with_row(row_class(form))).state.interface["timers"]
     row = make_dataclass("Row", ["id", ("more", object, field(default_factory=lambda: Color.RED))], **{form: True})
     assert restored(edition("", row, number=2, migration=migration), snapshot_of(old)).rows[0].more is Color.RED
@@ -686,32 +691,32 @@ def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
 
 
 @EARLIER
-def test_without_seals_the_constructor_may_store_a_class_that_calls_may_not():
+def test_init_may_store_a_fraction_in_a_state_from_release_0_3_0_without_seals():
     del driven(old := edition()()).state.interface["timers"]
     assert deployed(old, edition("s.share = Fraction(1, 2)", Fraction)).share == 0.5
 
 
-def test_a_failed_move_to_the_base_class_is_named():
+def test_failed_conversion_to_the_replicated_base_class_raises_migration_failed():
     driven(subject := edition()()).set_snapshot(Snapshot(1, 1, {"rows": [1j]}))
     with pytest.raises(MigrationFailed, match=r"to the base class failed.*an attribute of App"):
         upgrade(subject)
 
 
 @pytest.mark.slow
-def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
+def test_new_model_field_adopts_the_extra_field_of_that_name_only_without_a_new_version():
     (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
     kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]
     assert [sealed(old, kind).rows[0].model_extra for kind in kinds] == [{}, {"note": 1}]
 
 
-def test_a_failed_migration_names_the_line_in_another_package_of_the_application():
+def test_migration_failed_names_the_failing_line_in_another_application_package():
     kind = type("App", (edition(number=2, migration="1 / 0"),), {"__module__": "elsewhere"})
     with pytest.raises(MigrationFailed, match="at <string>:1 "):
         deployed(edition()(), kind)
 
 
 @EARLIER
-def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(caplog):
+def test_restart_from_a_release_0_3_0_state_does_not_warn_about_a_finished_init_timer(caplog):
     advance(old := edition("logged.call_later(1, s.a)", methods="a")(), 2)
     del driven(old).state.interface["timers"]
     sealed(old, type(old))
@@ -719,11 +724,11 @@ def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(c
 
 
 @pytest.mark.parametrize(("second", "expected"), [(1, True), (2, False)])
-def test_a_factory_that_the_scan_accepts_is_pure_only_if_it_repeats_its_value(second, expected):
+def test_is_pure_requires_a_factory_to_return_the_same_value_twice(second, expected):
     values = [second, 1]
     assert is_pure(raftplug.unchecked(lambda: values.pop())) is expected
 
 
-def test_a_value_inside_a_frozen_object_counts_as_used():
+def test_reached_finds_a_container_inside_a_frozen_object():
     inner = []
     assert id(inner) in reached([Point(1, inner)], ())

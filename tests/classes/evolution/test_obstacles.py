@@ -1,4 +1,4 @@
-"""An edit is refused only for what is stored, with all obstacles at once, and each remedy works as it is printed."""
+"""A code change is rejected only if it conflicts with stored data.  The error lists all obstacles; its advice works."""
 
 import sys
 
@@ -57,13 +57,13 @@ def test_stored_values_must_fit_a_changed_annotation_unless_it_is_a_rollback(gro
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("form", [*RECORDS, "class Row:"])
-def test_the_annotations_of_every_kind_of_record_count(group, form):
+def test_incompatible_annotation_change_is_rejected_for_every_kind_of_record(group, form):
     body = "amount: {}" if form in RECORDS else "def __init__(self, amount: {}): self.amount = amount"
     group.start(rows(form, body.format("int"), more="types = Types(Row)"), protocol=6)
     group.refuses(rows(form, body.format("str"), more="types = Types(Row)"), r"Row\.amount .* str, .* stored int")
 
 
-def test_a_loose_annotation_of_pydantic_starts_while_it_is_unchanged(group):
+def test_unchanged_pydantic_annotation_that_stored_values_violate_does_not_block_an_edit(group):
     group.start(annotated("pydantic.SecretStr"), protocol=6)
     group.deploy(annotated("pydantic.SecretStr", more="def new(self): pass"))
     assert group.read() == 100
@@ -80,7 +80,7 @@ def test_a_loose_annotation_of_pydantic_starts_while_it_is_unchanged(group):
         ("frozen", "replace each object", "self.rows = [Row(row.amount) for row in self.rows]"),
     ],
 )
-def test_a_required_field_goes_only_with_a_version_and_the_remedy_erases_it(group, form, words, step):
+def test_dropping_a_required_field_needs_a_new_version_and_the_advised_migrate_erases_it(group, form, words, step):
     declared = "types = Types(Row)\n"
     group.start(rows(form, "amount: int\nnote: str", "Row(amount=amount, note='gone')", more=declared), protocol=6)
     group.refuses(rows(form, "amount: int", more=declared), words)
@@ -91,7 +91,7 @@ def test_a_required_field_goes_only_with_a_version_and_the_remedy_erases_it(grou
     assert stored.state(secrets=False) == {"rows": [{"amount": 100}]}
 
 
-def test_an_export_has_the_member_for_which_an_alias_stands(group):
+def test_export_uses_the_new_name_of_an_enum_member_renamed_with_an_alias(group):
     group.start(colors("RED = 1"), protocol=6)
     group.deploy(colors("ROSE = 1; RED = ROSE", "ROSE"))
     (stored,) = Contents(iter(group.driven.snapshot())).objects()
@@ -99,7 +99,7 @@ def test_an_export_has_the_member_for_which_an_alias_stands(group):
 
 
 @pytest.mark.slow_cases
-def test_calls_wait_for_a_conversion_which_must_be_complete(group):
+def test_annotation_change_blocks_reads_until_migrate_converts_every_value(group):
     group.start(annotated("int"), protocol=6)
     group.deploy(annotated("str", version=2, more=migrate("self.balance += 0")), upgrades=False)
     with pytest.raises(errors.UpgradePending):
@@ -111,7 +111,7 @@ def test_calls_wait_for_a_conversion_which_must_be_complete(group):
         assert group.read() == "100"
 
 
-def test_one_refusal_has_all_obstacles(group):
+def test_rejected_edit_reports_all_obstacles_in_one_error(group):
     group.start(rows("dataclass", init="self.rows = []; self.a = self.b = 1"), protocol=6)
     with pytest.raises(errors.InvalidArgument) as raised:
         group.driven.restart(class_in(rows("dataclass", "amount: str\nfee: int", init="self.rows = []; self.c = 1")))
@@ -125,7 +125,7 @@ SENT.append(("Row = enum.Flag('Row', 'A B')", "A B", "B A"))
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("above", "old", "new"), SENT)
-def test_a_class_can_be_edited_freely_until_a_value_of_it_is_kept(group, above, old, new):
+def test_record_or_flag_can_be_edited_freely_until_a_pending_message_contains_it(group, above, old, new):
     source = wallet(above=above, more="@replicated\ndef send(self): logged.emit(Row(1))")
     group.start(source, protocol=6)
     group.deploy(source.replace(old, new))
@@ -133,7 +133,7 @@ def test_a_class_can_be_edited_freely_until_a_value_of_it_is_kept(group, above, 
     group.refuses(source, "in a waiting message")
 
 
-def test_a_flag_that_callers_send_keeps_its_numbers(group):
+def test_renumbering_a_flag_used_only_as_an_argument_is_rejected(group):
     source = wallet(above="Right = enum.Flag('Right', 'A B')", more="def allows(self, right: Right): return True")
     group.start(source, protocol=6)
     group.refuses(source.replace("A B", "B A"), r"Right\.A was stored as 1")
@@ -141,7 +141,7 @@ def test_a_flag_that_callers_send_keeps_its_numbers(group):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("value", ["None", "{}", "'code'", "5"])
-def test_a_dropped_value_that_cannot_belong_in_a_later_attribute_is_no_obstacle(group, value):
+def test_new_attribute_is_not_taken_for_a_rename_of_a_dropped_attribute_of_another_type(group, value):
     group.start(wallet(init=f"self.balance = 0; self.coupon = {value}"), protocol=6)
     group.deploy(wallet())
     group.deploy(wallet(init="self.balance = 0; self.notes = []"))
@@ -176,7 +176,7 @@ def flag_class(members):
     ],
     ids=["auto", "names", "inserted"],
 )
-def test_a_state_of_release_050_refuses_a_renumbered_flag(group, old, new):
+def test_renumbering_a_flag_is_rejected_for_a_state_from_release_050(group, old, new):
     group.start(old, protocol=4)
     group.refuses(new, r"Right\.B was stored as")
     group.deploy(old)
@@ -200,7 +200,7 @@ METHOD = "def total(self): return self.balance\n"
     ],
     ids=["sorted flag", "sorted lines", "filled gap", "property", "nested constant"],
 )
-def test_a_state_of_release_050_takes_the_edits_that_it_accepted(group, old, new):
+def test_edits_that_release_050_accepted_are_still_accepted_for_its_states(group, old, new):
     group.start(old, protocol=4)
     for _ in range(2):
         group.deploy(new)
@@ -246,7 +246,7 @@ RING = "def _ring(self, a, b): pass\n"
 PRIVATE = "amount: int = 0\n_seen: list = []"
 NOTED = "amount: int = 0\nnote: str = ''"
 MERGE = migrate("self.sums[Color.RED] += self.sums.pop(Color.ROSE)")
-# The words of the remedy, the stored code, the refused edit, and the deployments that follow the remedy.
+# Each case has the error's advice, the original code, the rejected edit, and the deployments that follow the advice.
 REMEDIES = [
     ("move the values in migrate", listing("old"), listing("new"), MOVED, listing("new", version=3)),
     (
@@ -352,7 +352,7 @@ REMEDIES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", REMEDIES, ids=lambda remedy: remedy[0])
-def test_a_remedy_works_as_printed_and_after_a_restart(group, remedy):
+def test_each_remedy_in_a_rejection_message_works_and_survives_a_restart(group, remedy):
     words, stored, refused, *deployments = remedy
     group.start(stored, protocol=6)
     group.driven.call("a", "deposit", 0)

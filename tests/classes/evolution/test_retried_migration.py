@@ -1,4 +1,4 @@
-"""A migration that has failed for the whole group is tried again after a correction, without a restart."""
+"""A migration that failed for the whole group is retried after a correction of the data, without a restart."""
 
 import pytest
 
@@ -26,7 +26,7 @@ class Converted(Account):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("key", "deletes"), [(None, False), ("a", False), ("a", True)])
-def test_each_correction_is_followed_by_another_try(key, deletes):
+def test_failed_migration_is_retried_after_each_correction_or_deletion(key, deletes):
     def machine(kind):
         named = type("App", (kind,), {})
         return raftplug.keyed(named) if key else named

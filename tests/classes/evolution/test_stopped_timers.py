@@ -86,17 +86,17 @@ def redeploy(request, tmp_path, monkeypatch, caplog):
     ],
     ids=["old method", "two timers", "helper", "alias", "another method", "computed name"],
 )
-def test_a_periodic_timer_that_stays_off_causes_a_warning(old, new, redeploy):
+def test_redeployment_warns_about_a_periodic_timer_that_a_rollback_stopped(old, new, redeploy):
     assert redeploy(old, new) == (False, True)
 
 
 @pytest.mark.slow_cases
-def test_a_periodic_timer_that_stays_off_after_a_migration_causes_a_warning(redeploy):
+def test_upgrade_warns_about_a_periodic_timer_that_a_rollback_stopped(redeploy):
     assert redeploy(edition(sweep=""), edition(TIMER, TIMER), is_upgrade=True) == (False, True)
 
 
 @pytest.mark.parametrize("redeploy", ["single"], indirect=True)
-def test_a_periodic_timer_that_stays_off_in_a_state_with_only_timer_keys_causes_a_warning(redeploy):
+def test_stopped_timer_warning_also_works_for_a_state_without_recorded_timer_arguments(redeploy):
     assert redeploy(edition(sweep=""), edition(TIMER, TIMER), only_keys=True) == (False, True)
 
 
@@ -120,11 +120,11 @@ def test_a_stopped_timer_causes_a_warning_while_another_timer_of_its_method_runs
     ],
     ids=["runs once", "is started again", "is still pending", "old code repeats it", "never left __init__"],
 )
-def test_any_other_timer_causes_no_warning(old, new, seconds, runs, redeploy):
+def test_redeployment_does_not_warn_about_one_shot_or_still_running_timers(old, new, seconds, runs, redeploy):
     assert redeploy(old, new, seconds) == (runs, False)
 
 
 @pytest.mark.slow_cases
-def test_a_failure_of_the_check_does_not_affect_the_deployment(redeploy, monkeypatch):
+def test_exception_in_the_stopped_timer_check_does_not_fail_the_deployment(redeploy, monkeypatch):
     monkeypatch.setattr(stopped_timers, "_may_repeat", lambda *_: 1 / 0)
     assert redeploy(edition(sweep=""), edition(TIMER, TIMER)) == (False, False)

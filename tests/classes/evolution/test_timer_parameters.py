@@ -1,4 +1,4 @@
-"""A stored timer passes its arguments to the parameters that it was set for, or the edit is refused."""
+"""A stored timer's arguments still reach the same parameters after a code change, or the change is rejected."""
 
 import importlib.util
 import sys
@@ -91,7 +91,7 @@ def node(request, edition, tmp_path):
 
 
 def refuse(node, edited, present, text="pending timers call"):
-    """Fail to start the edited class, and return to the present one."""
+    """Assert that the `edited` class is rejected at startup, and restart with the `present` class."""
     pieces = node.snapshot()
     with pytest.raises(errors.InvalidArgument, match=text):
         node.restart(edited, pieces)
@@ -109,7 +109,7 @@ def payments(node):
     "edit",
     [REORDERED, INSERTED, REORDERED | {"version": 2}, RENAMED | {"parameters": "src, dst, fee=0, cents=0"}],
 )
-def test_parameters_can_move_only_once_their_timers_have_run(edition, node, method, edit):
+def test_moving_parameters_is_rejected_until_the_pending_timers_have_run(edition, node, method, edit):
     node.call("a", method)
     refuse(node, edition(**edit), edition(), r"pending timers call \w+\._pay\(src, dst, amount\), and their argument")
     assert payments(node) == [PAYMENT]
@@ -118,13 +118,13 @@ def test_parameters_can_move_only_once_their_timers_have_run(edition, node, meth
 
 
 @pytest.mark.slow_cases
-def test_a_timer_on_the_wall_clock_keeps_its_parameters(edition, node):
+def test_reordering_parameters_is_rejected_while_a_call_at_timer_is_pending(edition, node):
     node.call("a", "at")
     refuse(node, edition(**REORDERED), edition())
 
 
 @pytest.mark.slow_cases
-def test_a_failed_timer_keeps_its_parameters_until_it_is_retried(edition, node):
+def test_reordering_parameters_is_rejected_until_a_failed_timer_is_retried(edition, node):
     node.restart(edition(paid="1 / 0"))
     node.call("a", "later")
     assert payments(node) == []
@@ -154,7 +154,7 @@ def test_a_parameter_can_be_renamed_or_appended_and_rolled_back(edition, node, e
 
 
 @pytest.mark.slow
-def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
+def test_moving_a_parameter_is_still_rejected_after_an_earlier_deployment_renamed_it(edition, node):
     node.call("a", "later")
     node.restart(edition(**RENAMED))
     refuse(node, edition(**RENAMED | {"parameters": "src, cents, dst"}), edition(**RENAMED))
@@ -162,7 +162,7 @@ def test_a_renamed_parameter_cannot_move_in_the_next_deployment(edition, node):
 
 
 @pytest.mark.slow
-def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, node):
+def test_timer_keyword_survives_reordering_but_must_not_be_swallowed_by_kwargs(edition, node):
     keywords = {"arguments": "src='alice', dst='bob', amount=50"}
     node.restart(edition(**keywords))
     node.call("a", "later")
@@ -173,7 +173,7 @@ def test_a_keyword_follows_its_parameter_and_cannot_vanish_in_kwargs(edition, no
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("logs_schemas", "version"), [(True, 1), (False, 1), (True, 2)])
-def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edition, node, logs_schemas, version):
+def test_timer_set_by_edited_code_survives_a_restart_and_blocks_a_rollback(edition, node, logs_schemas, version):
     node.logs_schemas = logs_schemas
     edited = REORDERED | {"version": version}
     node.restart(edition(**edited))
@@ -183,7 +183,7 @@ def test_the_timers_of_edited_code_survive_its_restart_and_refuse_a_rollback(edi
 
 
 @pytest.mark.slow
-def test_a_new_version_must_fit_the_timers_that_new_objects_get_until_it_takes_effect(edition, tmp_path):
+def test_new_keyed_version_must_keep_the_parameter_order_of_the_old_init_timers(edition, tmp_path):
     initial = "logged.call_later(10, self._pay, 'alice', 'bob', 50)"
     node = Driven(edition(initial=initial), tmp_path / "objects")
     refuse(node, edition(**REORDERED, version=2), edition(initial=initial))
@@ -191,7 +191,7 @@ def test_a_new_version_must_fit_the_timers_that_new_objects_get_until_it_takes_e
 
 
 @pytest.mark.slow
-def test_a_snapshot_without_parameters_still_tells_those_of_public_methods(edition, node, monkeypatch):
+def test_reordering_a_public_timer_method_is_rejected_even_without_recorded_parameters(edition, node, monkeypatch):
     for module in (state, machine):
         monkeypatch.setattr(module, "PARAMETERS", "ignored")
     node.call("a", "public")

@@ -1,4 +1,4 @@
-"""A later version of a class takes the state over without a difference between replicas."""
+"""A newer version of a class takes over the stored state without making replicas diverge."""
 
 import logging
 from dataclasses import dataclass, field, make_dataclass
@@ -13,7 +13,7 @@ from support.plain_classes import Member
 
 
 def shop(number, declared=None):
-    """The class in its first or second form; `declared` is its `version`."""
+    """Return the first or second form of the class.  `declared` overrides its `version`."""
     if number == 1:
 
         @dataclass
@@ -75,7 +75,7 @@ def started(kind, version=2):
     return member
 
 
-def test_replicas_of_two_versions_without_seals_agree_until_the_upgrade_and_after_it():
+def test_replicas_of_two_versions_agree_before_and_after_the_upgrade_without_seals():
     old, new = shop(1), shop(2)
     first = Member(old, started(old))
     first.applier.set_sealed(False)
@@ -83,7 +83,7 @@ def test_replicas_of_two_versions_without_seals_agree_until_the_upgrade_and_afte
     early = Member(new, first)
     early.applier.set_sealed(False)
     assert first.call("place", Decimal(2)) == early.call("place", Decimal(2))
-    back = Member(old, early)  # A member that lags gets the snapshot of an upgraded one.
+    back = Member(old, early)  # A lagging member gets the snapshot of a member with the new code.
     assert vars(back.subject).keys() == {"orders"} and vars(back.subject.orders[1]) == {"total": 2}
     assert first.machine.digest() == early.machine.digest() == back.machine.digest()
 
@@ -127,7 +127,7 @@ def test_attributes_and_fields_added_without_a_new_version_exist_and_need_no_war
     assert not caplog.text
 
 
-def test_an_earlier_class_refuses_the_state_of_a_later_one():
+def test_older_class_rejects_the_state_of_a_newer_version():
     with pytest.raises(errors.MachineFailed, match="the state has version 2, and Shop has version 1"):
         Member(shop(1), started(shop(2)))
 
@@ -186,7 +186,7 @@ def test_an_edit_that_would_lose_stored_data_is_refused(edit, text):
     assert Member(notebook(version=2, fields=[]), first).subject.count == 1
 
 
-def test_a_value_in_the_class_body_that_methods_assign_is_stored():
+def test_class_body_value_that_methods_assign_is_stored_and_ignores_later_edits():
     assert Member(notebook(start=7), started(notebook())).subject.count == 0
 
 
@@ -208,7 +208,7 @@ def bank(base):
     return Bank
 
 
-def test_a_class_that_gains_the_base_class_keeps_its_old_entries_and_agrees_with_old_members():
+def test_class_that_gains_the_replicated_base_is_atomic_only_after_all_members_upgrade():
     old, replayed = Member(bank(object)), Member(bank(raftplug.Replicated))
     for each in (old, replayed):
         assert each.call("transfer", "a", "x", 10) == "KeyError"
@@ -272,7 +272,7 @@ def test_timers_fire_once_in_order_and_follow_rollbacks_and_snapshots(caplog):
     ] * 2
 
 
-def test_time_ids_and_random_numbers_are_those_of_the_log():
+def test_logged_time_uuids_and_random_numbers_are_identical_on_all_replicas():
     one, other = started(Reminders), started(Reminders)
     first = one.call("stamp")
     assert first == other.call("stamp") != one.call("stamp")
@@ -280,7 +280,7 @@ def test_time_ids_and_random_numbers_are_those_of_the_log():
     assert now.timestamp() == 10**9 and id != next_id and id.version == 4
 
 
-def test_time_passes_in_a_unit_test_only_by_advance():
+def test_in_a_unit_test_only_advance_moves_logged_time_and_fires_timers():
     reminders = Reminders()
     began = reminders.stamp()[0]
     reminders.remind(30, "tea")
@@ -291,7 +291,7 @@ def test_time_passes_in_a_unit_test_only_by_advance():
     assert (reminders.stamp()[0] - began).total_seconds() == 29 + 3 * 3600
 
 
-def test_the_constructor_has_no_time():
+def test_logged_now_in_init_raises_invalid_argument():
     class Stamped(raftplug.Replicated):
         def __init__(self):
             self.created = logged.now()
@@ -300,7 +300,7 @@ def test_the_constructor_has_no_time():
         Stamped()
 
 
-def test_replicas_are_compared_in_every_second_with_a_tick():
+def test_digest_is_recorded_at_the_first_tick_of_each_new_second():
     member = started(Reminders)
     member.applier.digests.clear()
     for seconds in (0, 1, 1, 1, 7):

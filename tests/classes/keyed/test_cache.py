@@ -11,7 +11,7 @@ from support.carts import Cart, Driven
 
 
 def fill(cache, count, size):
-    """Add so many objects, and return how many of them stay."""
+    """Add `count` objects, and return how many of them stay cached."""
     keys = [str(number) for number in range(count)]
     for key in keys:
         cache.add(key, Loaded((), 0, 0, None, size))
@@ -23,7 +23,7 @@ def fill(cache, count, size):
     ("options", "size", "kept"),
     [({}, 1, 65_536), ({}, 1024, 16_384), ({"cache_objects": 70}, 1, 70), ({"cache_bytes": 2560}, 1, 10)],
 )
-def test_bytes_alone_bound_the_cache_unless_a_number_is_given(tmp_path, monkeypatch, options, size, kept):
+def test_cache_is_bounded_only_by_bytes_unless_cache_objects_is_set(tmp_path, monkeypatch, options, size, kept):
     monkeypatch.setattr(collector, "note", Mock())
     made = Mock(wraps=Cache)
     monkeypatch.setattr("raftplug.classes.keyed.machine.Cache", made)
@@ -31,7 +31,7 @@ def test_bytes_alone_bound_the_cache_unless_a_number_is_given(tmp_path, monkeypa
     assert fill(Cache(*made.call_args.args), kept + 5, size) == kept
 
 
-def test_an_object_that_grows_and_shrinks_leaves_the_room_that_it_took():
+def test_removing_an_object_that_changed_size_frees_all_its_cache_bytes():
     cache = Cache(99, 2560, Mock())
     loaded = Loaded((), 0, 0, None, 100)
     cache.add("changing", loaded)
@@ -50,7 +50,7 @@ def test_a_large_cache_counts_as_a_large_state_for_the_garbage_collector(monkeyp
     assert state is cache and objects >= collector.LARGE and is_exact
 
 
-def test_writing_the_changes_of_earlier_calls_is_overhead(monkeypatch):
+def test_save_all_time_is_counted_as_overhead(monkeypatch):
     monkeypatch.setattr(overhead, "perf_counter_ns", Mock(side_effect=[100, 170]))
     before = overhead.total.ns
     cache = Cache(9, 9_000, Mock())

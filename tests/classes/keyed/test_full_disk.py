@@ -24,7 +24,7 @@ def files_limited_to(size):
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_keyed_objects_wait_until_their_file_can_grow_again(tmp_path):
+def test_file_size_limit_raises_out_of_space_and_reset_succeeds_once_it_is_lifted(tmp_path):
     carts = Driven(Cart, tmp_path)
     carts.call("a", "add", "tea")
     pieces = carts.snapshot()
@@ -39,7 +39,7 @@ def test_keyed_objects_wait_until_their_file_can_grow_again(tmp_path):
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO])
-def test_an_io_error_is_a_full_disk_only_if_a_write_finds_no_space(number, tmp_path, monkeypatch):
+def test_sqlite_io_error_counts_as_a_full_disk_only_if_a_probe_write_lacks_space(number, tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError(number, os.strerror(number))
 
@@ -50,6 +50,6 @@ def test_an_io_error_is_a_full_disk_only_if_a_write_finds_no_space(number, tmp_p
     assert not any(tmp_path.iterdir())
 
 
-def test_the_store_syncs_through_the_cache_of_a_drive_on_macos(tmp_path):
+def test_row_file_enables_fullfsync_for_macos(tmp_path):
     with closing(RowFile(tmp_path / "rows.db")) as store:
         assert store.run("PRAGMA fullfsync") == store.run("PRAGMA checkpoint_fullfsync") == [(1,)]

@@ -1,4 +1,4 @@
-"""The file of keyed objects: its size, and its record of changes."""
+"""Tests for the file of keyed objects: its size, and the record of changed keys from which patches are built."""
 
 import sqlite3
 from contextlib import closing
@@ -52,14 +52,14 @@ def blobs(tmp_path):
     blobs.machine.close()
 
 
-def test_the_space_of_deleted_objects_returns_with_the_next_checkpoint(blobs, tmp_path):
+def test_file_shrinks_at_the_next_checkpoint_after_objects_are_deleted(blobs, tmp_path):
     empty_out(blobs)
     assert size(tmp_path) < MB
     assert blobs.read("0", "get") == Random(0).randbytes(MB // 2)
 
 
 @pytest.mark.slow
-def test_a_snapshot_in_the_making_delays_that_and_stays_whole(blobs, tmp_path):
+def test_open_snapshot_stream_stays_complete_and_the_file_shrinks_afterwards(blobs, tmp_path):
     stream = blobs.machine.stream_snapshot(blobs.at.index, 1)
     empty_out(blobs)
     pieces = list(stream)
@@ -85,17 +85,17 @@ def test_a_file_of_an_earlier_release_shrinks_and_keeps_its_rows(blobs, tmp_path
     assert damage_of(tmp_path / FILE) is None
 
 
-def test_edited_code_does_not_look_at_every_row(tmp_path):
+def test_table_tags_does_not_scan_every_row(tmp_path):
     carts, steps = Driven(Cart, tmp_path), []
     for number in range(300):
         carts.call(str(number), "add", "tea")
-    carts.machine.store.run("SELECT 1")  # Writes the rows that wait.
+    carts.machine.store.run("SELECT 1")  # Writes the buffered rows to the file.
     carts.machine.store.file._db.set_progress_handler(lambda: steps.append(1), 1)
     assert len(carts.machine._table.tags()) == 1
     assert len(steps) < 100
 
 
-def test_the_record_of_changes_is_bounded_and_says_how_far_it_reaches(tmp_path, monkeypatch):
+def test_changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "_MAX_BYTES", 1_000)
     blobs, saved = Driven(Blob, tmp_path), []
     for number in range(100):
@@ -105,7 +105,7 @@ def test_the_record_of_changes_is_bounded_and_says_how_far_it_reaches(tmp_path, 
     assert blobs.machine.patches.doubtful(saved[-3]).keys == {"objects": {b"98", b"99"}}
 
 
-def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_path):
+def test_patch_base_is_unavailable_until_the_rows_from_before_the_first_schema_are_swept(tmp_path):
     blobs = Driven(Blob, tmp_path, logs_schemas=False)
     blobs.call("a", "put", b"x")
     early = [save(blobs)]
@@ -120,7 +120,7 @@ def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, seed):
+def test_patch_makes_a_randomly_diverged_replica_equal_to_the_donor(tmp_path, seed):
     chance, keys = Random(seed), [f"key {number}" for number in range(12)]
     one, donor = Driven(Cart, tmp_path / "one", cache_objects=2), Driven(Cart, tmp_path / "donor")
 
@@ -156,7 +156,7 @@ def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, see
         assert state(one) == state(donor)
 
 
-def test_rows_of_the_base_and_of_a_patch_load_with_different_shapes(tmp_path):
+def test_patched_replica_loads_old_and_new_rows_written_with_different_schemas(tmp_path):
     edited = type(Blob)("Blob", (Blob,), {"__module__": __name__, "__init__": lambda self: setattr(self, "added", 7)})
     one, donor = (Driven(Blob, tmp_path / name) for name in ("one", "donor"))
     for each in (one, donor):

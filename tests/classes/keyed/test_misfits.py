@@ -1,4 +1,4 @@
-"""Edits that some keyed objects do not fit, and edits while a sweep is under way."""
+"""Tests for code changes that make some keyed objects unloadable, and for code changes during a migration sweep."""
 
 import sqlite3
 from contextlib import closing
@@ -70,7 +70,7 @@ def body(driven, key):
 
 @pytest.fixture(params=[1, 100], ids=["small cache", "large cache"])
 def baskets(tmp_path, request, monkeypatch):
-    """Only the basket of bob holds a line.  No start loads the objects, as if it had no reason to."""
+    """Return three baskets, of which only bob's holds a line.  The startup check of all objects is disabled."""
     monkeypatch.setattr(EditCheck, "needs_objects", lambda *_: False)
     driven = Driven(basket(FrozenLine), tmp_path, cache_objects=request.param)
     for key in ("alice", "bob", "carol"):
@@ -80,12 +80,12 @@ def baskets(tmp_path, request, monkeypatch):
 
 
 @pytest.mark.slow_cases
-def test_an_object_that_does_not_fit_fails_alone_until_a_rollback(baskets):
+def test_only_the_object_that_edited_code_cannot_load_fails_until_a_rollback(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine))
     first = baskets.outcome("call", "bob", "ring")
     assert first[0] == "MigrationFailed" and "must stay frozen" in first[1]
-    for key in ("alice", "carol"):  # These make a quick reader, which the failure must not spoil.
+    for key in ("alice", "carol"):  # These loads create the fast decoder, which the failure must not break.
         baskets.call(key, "ring")
         assert baskets.outcome("read", "bob", "summary") == baskets.outcome("call", "bob", "ring") == first
     assert [baskets.read(key, "summary") for key in ("alice", "carol")] == [[[], 2], [[], 2]]
@@ -96,7 +96,7 @@ def test_an_object_that_does_not_fit_fails_alone_until_a_rollback(baskets):
 
 
 @pytest.mark.slow
-def test_a_transaction_with_an_object_that_does_not_fit_changes_nothing(baskets):
+def test_transaction_that_includes_an_unloadable_object_changes_nothing(baskets):
     baskets.restart(basket(MutableLine))
     request = {calls.ATOMICALLY: [{"key": key, "call": ["ring"]} for key in ("alice", "bob")]}
     assert baskets.outcome("apply", request)[0] == "MigrationFailed"
@@ -104,7 +104,7 @@ def test_a_transaction_with_an_object_that_does_not_fit_changes_nothing(baskets)
 
 
 @pytest.mark.slow_cases
-def test_an_object_that_does_not_fit_can_be_deleted(baskets):
+def test_unloadable_object_can_be_deleted(baskets):
     baskets.call("bob", "ring_in", 1)
     baskets.restart(basket(MutableLine))
     baskets.sleep(2)
@@ -115,7 +115,7 @@ def test_an_object_that_does_not_fit_can_be_deleted(baskets):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timer", [("ring_in", 1), ("ring_on_the_clock",)], ids=["timer", "alarm"])
-def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, timer):
+def test_timers_of_an_unloadable_object_wait_for_a_rollback(baskets, timer):
     def pass_time(seconds):
         baskets.sleep(seconds)
         baskets.at.wall_us += 10**6
@@ -135,7 +135,7 @@ def test_the_timers_of_an_object_that_does_not_fit_wait_for_a_rollback(baskets, 
 
 
 @pytest.mark.slow
-def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets):
+def test_sweep_skips_an_unloadable_object_and_finishes_after_a_rollback(baskets):
     before = body(baskets, "bob")
     baskets.restart(basket(MutableLine, tags=[]))
     baskets.sleep(1)
@@ -146,7 +146,7 @@ def test_the_sweep_passes_an_object_that_does_not_fit_and_returns_to_it(baskets)
 
 
 @pytest.mark.slow
-def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(baskets):
+def test_upgrade_that_fails_on_an_unloadable_object_can_be_rolled_back(baskets):
     baskets.restart(basket(MutableLine, version=2))
     with pytest.raises(MigrationFailed, match="does not fit"):
         baskets.upgrade()
@@ -156,7 +156,7 @@ def test_an_upgrade_that_meets_an_object_that_does_not_fit_can_be_rolled_back(ba
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("column", ["body", "tag"])
-def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, column):
+def test_corrupted_row_raises_local_failure_instead_of_migration_failed(baskets, tmp_path, column):
     baskets.restart()
     with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
         db.execute(f"UPDATE objects SET {column} = 7")
@@ -166,7 +166,7 @@ def test_damage_is_not_taken_for_an_object_that_does_not_fit(baskets, tmp_path, 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("protocol", "is_refused"), [(4, False), (5, True)])
-def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, protocol, is_refused):
+def test_object_with_an_incompatible_timer_fails_on_load_from_protocol_5_on(baskets, protocol, is_refused):
     baskets.call("carol", "ring_in", 60)
     baskets.restart(basket(FrozenLine, ring=lambda self, times: None, code_version="edited"))
     baskets.machine.effects_for(True, 4)
@@ -178,7 +178,7 @@ def test_what_a_start_does_not_check_is_checked_at_each_load(baskets, protocol, 
 
 
 @pytest.mark.slow
-def test_a_start_loads_every_object_for_another_kind_of_record_and_none_for_an_addition(tmp_path, monkeypatch):
+def test_startup_checks_every_object_if_a_record_kind_changes_but_not_for_an_addition(tmp_path, monkeypatch):
     baskets = Driven(basket(FrozenLine), tmp_path)
     baskets.call("alice", "ring")
     baskets.call("bob", "add", "tea")
@@ -292,7 +292,7 @@ def wallets(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edit", [DropsStep, ReplacesStep, ChangesHelper, HidesAttribute, EmptiesStep])
-def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
+def test_changing_a_migrate_step_is_rejected_until_the_sweep_has_ended(wallets, edit):
     pieces = wallets.snapshot()
     with pytest.raises(errors.InvalidArgument, match=r"not migrated yet.*from version 1"):
         wallets.restart(edit, pieces)
@@ -305,20 +305,20 @@ def test_a_step_of_migrate_must_stay_until_the_sweep_has_ended(wallets, edit):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edit", [AddsStep, MatchesStep])
-def test_a_later_version_that_keeps_the_step_need_not_wait_for_the_sweep(wallets, edit):
+def test_later_version_that_keeps_the_migrate_step_can_be_deployed_during_the_sweep(wallets, edit):
     wallets.restart(edit)
     wallets.upgrade()
     assert [wallets.read(key, "balance") for key in ("00", "59")] == [501, 501]
 
 
 @pytest.mark.slow
-def test_a_step_can_be_corrected_under_its_version(wallets, caplog):
+def test_fixing_migrate_without_a_new_version_affects_only_unmigrated_objects_and_warns(wallets, caplog):
     wallets.restart(CorrectsStep)
     assert [wallets.read(key, "balance") for key in ("00", "59")] == [500, 50]
     assert "are not migrated again" in caplog.text
 
 
-def test_a_class_without_migrate_has_empty_steps_and_one_without_source_has_unknown_ones():
+def test_migration_step_fingerprint_is_empty_without_a_step_and_none_without_source():
     assert MigrationSteps(Wallet1).fingerprint(1) == MigrationSteps(DropsStep).fingerprint(1) == EMPTY
     assert MigrationSteps(type("Wallet", (Wallet2,), {"migrate": lambda self, old: None})).fingerprint(1) is None
 
@@ -343,7 +343,7 @@ class Wallet3(raftplug.Replicated):
 
 
 @pytest.mark.slow
-def test_a_pending_step_still_finds_an_attribute_that_a_later_version_has_dropped(wallets):
+def test_pending_migrate_step_can_read_an_attribute_that_a_later_version_dropped(wallets):
     wallets.restart(Wallet3)
     assert [wallets.read(key, "balance") for key in ("00", "58")] == [500, 500]
     wallets.upgrade()
@@ -382,7 +382,7 @@ def shop(number, *fields):
 
 
 @pytest.mark.slow
-def test_a_field_that_a_step_uses_must_stay_until_the_sweep_has_ended(tmp_path):
+def test_dropping_a_field_that_migrate_uses_is_rejected_until_the_sweep_has_ended(tmp_path):
     shops = Driven(shop(1, "euros"), tmp_path)
     shops.call("a", "set_price", 5)
     shops.restart(shop(2, "euros", "cents"))

@@ -1,4 +1,4 @@
-"""The requests of a run read their rows with one statement, and have the results that they have alone."""
+"""A batch of requests prefetches its rows with one SQL statement, which does not change the results."""
 
 from random import Random
 
@@ -39,7 +39,7 @@ def request(chance):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("seed", range(10))
-def test_requests_that_were_expected_have_the_results_that_they_have_alone(tmp_path, seed):
+def test_prefetching_does_not_change_the_results_of_requests(tmp_path, seed):
     chance, together, alone = Random(seed), filled(tmp_path / "together"), filled(tmp_path / "alone")
     for _ in range(8):
         requests = [*(request(chance) for _ in range(12)), *ODD]
@@ -49,7 +49,7 @@ def test_requests_that_were_expected_have_the_results_that_they_have_alone(tmp_p
     assert together.machine.digest() == alone.machine.digest()
 
 
-def test_a_run_of_entries_reads_its_objects_with_one_statement(tmp_path):
+def test_batch_of_entries_loads_its_objects_with_one_select(tmp_path):
     carts = filled(tmp_path)
     subject = applier(carts.machine)
     subject.set_sealed(True)
@@ -64,7 +64,7 @@ def test_a_run_of_entries_reads_its_objects_with_one_statement(tmp_path):
     assert len(selects) == 1 and [carts.read(key, "count", "tea") for key in KEYS[1:7]] == [2] * 6
 
 
-def test_a_run_of_reads_has_one_statement_and_its_failure_is_their_answer(tmp_path):
+def test_batch_of_reads_uses_one_select_and_gets_state_damaged_if_it_fails(tmp_path):
     carts = filled(tmp_path)
     subject, selects = applier(carts.machine), selects_of(carts)
     queries = [{"key": key, "call": ["count", "tea"]} for key in KEYS[:6]]

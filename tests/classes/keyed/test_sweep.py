@@ -1,4 +1,4 @@
-"""The sweep leaves time to calls, and no key in the group's state."""
+"""The migration sweep pauses to leave time for calls, and leaves no object key in the group's state."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def carts(tmp_path):
 
 
 @pytest.mark.parametrize(("protocol", "cursor"), [(5, ""), (6, "ann")])
-def test_a_large_object_is_followed_by_a_long_pause_from_protocol_6_on(carts, protocol, cursor):
+def test_sweep_pauses_longer_after_a_large_object_from_protocol_6_on(carts, protocol, cursor):
     carts.machine.effects_for(True, protocol)
     carts.sleep(0.3)
     assert carts.machine._group.sweep_cursor == cursor
@@ -26,7 +26,7 @@ def test_a_large_object_is_followed_by_a_long_pause_from_protocol_6_on(carts, pr
     assert carts.machine.due() is None
 
 
-def test_a_finished_sweep_keeps_no_key(carts):
+def test_finished_sweep_leaves_no_object_key_in_the_group_state(carts):
     carts.sleep(5)
     carts.apply({calls.DELETE: "zoe@example.org"})
     assert b"zoe" not in carts.machine._head(1, 1)

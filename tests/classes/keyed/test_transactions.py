@@ -96,7 +96,7 @@ def modelled(model, requests, now):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_random_requests_do_all_or_nothing_whatever_the_cache(tmp_path, seed):
+def test_random_transactions_are_all_or_nothing_with_any_cache_size(tmp_path, seed):
     random, model, now = Random(seed), ({}, []), 0
     replicas = small, large = [Driven(Wallet, tmp_path / str(most), cache_objects=most) for most in (1, 100)]
     small.at.max_state_bytes = large.at.max_state_bytes = 4_000
@@ -128,7 +128,7 @@ def test_random_requests_do_all_or_nothing_whatever_the_cache(tmp_path, seed):
             small.restart()
 
 
-def test_a_transfer_returns_each_result_or_raises_the_exception_of_its_call():
+def test_atomically_returns_all_results_or_raises_the_exception_of_the_failed_call():
     with VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets = raftplug.objects(Wallet, cluster.client)
         wallets["alice"].add(100)
@@ -150,7 +150,7 @@ def test_a_transfer_returns_each_result_or_raises_the_exception_of_its_call():
         assert (caught.value.failed_call, alone.value.failed_call, wallets.atomically()) == (0, None, ())
 
 
-def test_a_unit_test_has_the_same_calls_timers_and_messages():
+def test_testing_objects_supports_transactions_with_timers_and_messages():
     wallets = testing.objects(Wallet)
     wallets["alice"].add(10)
     with pytest.raises(Overdrawn) as caught:
@@ -164,7 +164,7 @@ def test_a_unit_test_has_the_same_calls_timers_and_messages():
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_local", [False, True])
-def test_one_idempotency_key_stands_for_all_the_calls(is_local):
+def test_one_idempotency_key_covers_the_whole_transaction(is_local):
     with nullcontext() if is_local else VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets = testing.objects(Wallet) if is_local else raftplug.objects(Wallet, cluster.client)
         for _ in range(2):
@@ -180,7 +180,7 @@ def test_one_idempotency_key_stands_for_all_the_calls(is_local):
 
 
 @pytest.mark.slow
-def test_a_caller_gets_one_clear_error_for_an_invalid_call():
+def test_atomically_rejects_an_invalid_call_with_the_reason_and_changes_nothing():
     with VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets, good = raftplug.objects(Wallet, cluster.client), Call("a", Wallet.add, 1)
         for others, kind, text in [
@@ -221,7 +221,7 @@ def test_an_invalid_or_oversized_request_changes_nothing(tmp_path, request_, kin
     assert (observed(wallets), wallets.read("a", "get")) == (before, 1)
 
 
-def test_a_failed_request_leaves_a_migration_to_the_next_load(tmp_path):
+def test_failed_transaction_does_not_affect_the_lazy_migration_of_its_objects(tmp_path):
     replicas = failing, other = [Driven(Cart, tmp_path / name, cache_objects=1) for name in "12"]
     for each in replicas:
         each.apply(together(("a", "add", "tea", 2), ("b", "add", "tea", 3)))
@@ -232,7 +232,7 @@ def test_a_failed_request_leaves_a_migration_to_the_next_load(tmp_path):
     assert observed(failing) == observed(other)
 
 
-def test_a_full_disk_is_no_result_and_leaves_no_part(tmp_path):
+def test_full_disk_during_a_transaction_raises_out_of_space_and_leaves_no_partial_write(tmp_path):
     wallets, request = Driven(Wallet, tmp_path), together(("a", "add", 1), ("b", "annotate", 100_000))
     wallets.call("a", "add", 1)
     pieces = wallets.snapshot()
@@ -245,7 +245,7 @@ def test_a_full_disk_is_no_result_and_leaves_no_part(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_request_waits_until_every_member_executes_such_requests():
+def test_atomically_waits_until_every_member_supports_protocol_4():
     with patch("raftplug.wire.releases.SUPPORTED", 3), VirtualCluster(raftplug.keyed(Wallet)) as cluster:
         wallets, began = raftplug.objects(Wallet, cluster.client, 3), cluster.now()
         with pytest.raises(errors.Unavailable, match="every member runs raftplug"):
@@ -262,7 +262,7 @@ def test_a_request_waits_until_every_member_executes_such_requests():
 
 
 @pytest.mark.slow
-def test_a_corrected_migration_lets_a_retry_run_and_ends_its_report(tmp_path):
+def test_idempotent_transaction_that_hit_a_failed_migration_runs_once_migrate_is_fixed(tmp_path):
     class Broken(Wallet):
         version = 2
 

@@ -1,4 +1,4 @@
-"""A vacuum leaves no byte of a deleted row in a store's files, and never says so too early."""
+"""A vacuum erases every byte of a deleted row from a store's files, and reports success only after that."""
 
 import shutil
 from contextlib import closing
@@ -39,7 +39,7 @@ def has_key(directory):
     return any(KEY.encode() in file.read_bytes() for file in directory.iterdir())
 
 
-def test_it_ends_only_after_a_reader_of_the_old_pages(store, tmp_path):
+def test_vacuum_erases_a_deleted_key_only_after_old_readers_close(store, tmp_path):
     with closing(store.file.open_reader()):
         assert not attempt(store)
         assert "still reads" in store.file.vacuum.obstacle
@@ -48,7 +48,7 @@ def test_it_ends_only_after_a_reader_of_the_old_pages(store, tmp_path):
     assert not has_key(tmp_path)
 
 
-def test_it_waits_for_room_on_the_disk(store, tmp_path, monkeypatch):
+def test_vacuum_waits_for_free_disk_space(store, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1 << 20))
         assert not attempt(store)
@@ -58,7 +58,7 @@ def test_it_waits_for_room_on_the_disk(store, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 100])
-def test_the_search_finds_a_text_that_spans_pieces(piece_bytes):
+def test_remnants_search_finds_a_string_that_spans_snapshot_pieces(piece_bytes):
     data = b"a single instance with " + KEY.encode()
     remnants = Remnants([KEY.encode()])
     remnants.search((data[start : start + piece_bytes] for start in range(0, len(data), piece_bytes)), now_us=0)

@@ -22,11 +22,11 @@ def statements_of(vacuum, db):
     return " ".join(statements)
 
 
-def test_a_commit_without_a_request_costs_nothing(db):
+def test_vacuum_run_executes_no_sql_without_a_request(db):
     assert not statements_of(Vacuum(), db)
 
 
-def test_an_older_request_does_not_displace_a_newer_one(db):
+def test_older_vacuum_request_does_not_replace_a_newer_request(db):
     vacuum = Vacuum()
     vacuum.request(7)
     vacuum.request(5)
@@ -34,7 +34,7 @@ def test_an_older_request_does_not_displace_a_newer_one(db):
     assert vacuum.request(7)
 
 
-def test_a_file_is_not_rewritten_again_while_a_reader_holds_up_the_end(db, tmp_path):
+def test_vacuum_retry_does_not_rewrite_the_file_again_after_a_reader_blocked_it(db, tmp_path):
     vacuum = Vacuum()
     with closing(sqlite3.connect(tmp_path / "rows.db")) as reader:
         reader.executescript("BEGIN; SELECT * FROM changes")
@@ -45,7 +45,7 @@ def test_a_file_is_not_rewritten_again_while_a_reader_holds_up_the_end(db, tmp_p
     assert vacuum.request(1)
 
 
-def test_damage_is_raised_instead_of_being_named_as_an_obstacle(db):
+def test_vacuum_raises_sqlite_errors_instead_of_reporting_an_obstacle(db):
     vacuum = Vacuum()
     vacuum.request(1)
     db.execute("DROP TABLE changes")

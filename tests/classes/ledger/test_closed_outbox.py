@@ -13,7 +13,7 @@ class Mailer(raftplug.Replicated):
         raftplug.logged.emit(text)
 
 
-def test_another_thread_ends_a_worker_which_can_still_acknowledge():
+def test_outbox_close_ends_a_waiting_worker_and_ack_still_works():
     with ThreadPoolExecutor(1) as pool, ThreeNodes(Mailer) as three:
         mailer = raftplug.proxy(Mailer, three.client, 60)
         outbox = raftplug.outbox(mailer, lease=600)

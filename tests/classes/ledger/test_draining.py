@@ -1,4 +1,4 @@
-"""A full outbox drains once its workers run, also if their calls emit further messages."""
+"""A full outbox drains once its workers run, even if their calls emit further messages."""
 
 from contextlib import suppress
 
@@ -44,7 +44,7 @@ def handle(relay, message, branches):
 @pytest.mark.slow
 @pytest.mark.parametrize(("hops", "branches"), [(2, 1), (12, 1), (3, 3), (2, 20)])
 @pytest.mark.parametrize("workers", [1, 50])
-def test_chains_of_messages_drain_within_twice_the_limit(tmp_path, hops, branches, workers):
+def test_full_outbox_drains_within_twice_its_limit_when_handlers_emit_more_messages(tmp_path, hops, branches, workers):
     relay, sent = filled(tmp_path, hops)
     for _ in range(5_000):
         messages = [each for _ in range(workers) if (each := relay.apply({calls.RECEIVE: 1}))]
@@ -56,7 +56,7 @@ def test_chains_of_messages_drain_within_twice_the_limit(tmp_path, hops, branche
     assert relay.read("b", "calls") == sent * sum(branches**each for each in range(hops))
 
 
-def test_only_handlers_have_the_reserve_and_pass_the_quota(tmp_path):
+def test_only_calls_keyed_by_a_message_id_may_exceed_the_outbox_limit_and_the_quota(tmp_path):
     relay, _ = filled(tmp_path, 2)
     message, relay.at.max_state_bytes = relay.apply({calls.RECEIVE: 1}), 1
     assert relay.outcome("apply", relay.addressed("a", {calls.ONCE: ["k", 9, ["send", 0]]}))[0] == "QuotaExceeded"
@@ -69,7 +69,7 @@ def test_only_handlers_have_the_reserve_and_pass_the_quota(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_worker_needs_no_idempotency_key_for_the_reserve():
+def test_worker_holding_a_message_may_exceed_the_outbox_limit_without_an_idempotency_key():
     with VirtualCluster(Relay, settings=raftplug.Settings(history_bytes=65_536)) as cluster:
         relay = raftplug.proxy(Relay, cluster.client)
         outbox = raftplug.outbox(relay)

@@ -1,4 +1,4 @@
-"""Waiting messages, kept results and kept exceptions keep their values through edits of their classes."""
+"""Pending messages, and the results and exceptions cached for idempotency keys, survive edits of their classes."""
 
 import sys
 import types
@@ -82,7 +82,7 @@ def once(node, method, key=""):
 
 
 def kept(node, app, key="", position=0):
-    """The slip of the kept result, that of the message, and the kept exception, as this code reads them."""
+    """Return the cached result, the message's slip and the cached exception, as `app` decodes them."""
     reader = tolerant(app.declared, substitutes=True)
     result = reader.decode(once(node, "send", key))
     message = reader.decode(codec.decode(node.machine.ledger.backlog.peek(9)[position][-1]))
@@ -95,7 +95,7 @@ def kept(node, app, key="", position=0):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_new_field_has_the_default_of_the_edit_that_added_it(edition, directory, kind):
+def test_cached_results_and_messages_get_the_first_deployed_default_of_a_new_field(edition, directory, kind):
     node = Driven((app := edition(kind)).App, directory)
     kept(node, app)
     for default in (1, 2):
@@ -121,7 +121,7 @@ def test_a_nested_object_gets_the_default_of_the_edit_that_added_an_attribute(ed
 
 
 @pytest.mark.slow_cases
-def test_a_field_that_is_added_again_after_a_rollback_keeps_each_default(edition, directory):
+def test_field_added_again_after_a_rollback_gives_older_and_newer_values_their_own_defaults(edition, directory):
     plain = edition()
     node = Driven(plain.App, directory)
     kept(node, plain, "first")
@@ -135,7 +135,7 @@ def test_a_field_that_is_added_again_after_a_rollback_keeps_each_default(edition
     assert [slip.fee for slip in kept(node, app, "second", 1)[:2]] == [2, 2]
 
 
-def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
+def test_under_protocol_4_cached_results_do_not_gain_new_fields(edition):
     node = Driven(edition().App, logs_schemas=False)
     node.machine.effects_for(True, 4)
     node.apply_schema(node.machine.own_schema())
@@ -146,7 +146,7 @@ def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
 
 
 @pytest.mark.slow_cases
-def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(edition, directory):
+def test_default_of_a_field_added_under_protocol_4_is_pinned_at_protocol_5(edition, directory):
     node = Driven(edition().App, directory)
     node.machine.effects_for(True, 4)
     once(node, "send")
@@ -156,13 +156,13 @@ def test_a_default_that_was_added_under_release_0_5_is_fixed_at_protocol_5(editi
     for protocol in (4, 5):
         node.machine.effects_for(True, protocol)
         node.lead()
-        node.machine.lacks_schema()  # A replica asks after each shape.
+        node.machine.lacks_schema()  # A replica calls this after each schema entry.
     node.restart((app := edition(fields="fee: int = 2")).App)
     assert [slip.fee for slip in kept(node, app)[:2]] == [1, 1]
 
 
 @pytest.mark.slow
-def test_an_edit_of_an_exception_alone_is_remembered(edition, directory):
+def test_cached_exception_gets_the_first_deployed_default_if_only_its_class_is_edited(edition, directory):
     node = Driven((app := edition()).App, directory)
     kept(node, app)
     for default in (1, 2):
@@ -170,7 +170,7 @@ def test_an_edit_of_an_exception_alone_is_remembered(edition, directory):
     assert kept(node, app)[2].code == 1
 
 
-def test_replicas_with_other_code_deliver_the_same(edition):
+def test_replicas_with_different_code_deliver_identical_messages(edition):
     nodes = [Driven(edition().App) for _ in range(2)]
     for node in nodes:
         once(node, "send")
@@ -182,7 +182,7 @@ def test_replicas_with_other_code_deliver_the_same(edition):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", KINDS)
-def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
+def test_tolerant_decoding_keeps_the_values_of_a_record_whose_kind_changed(edition, old):
     before = edition(old, "note: str = 'old'")
     plain = before.declared.encode(before.Slip(count=7))
     for new in KINDS:
@@ -192,7 +192,7 @@ def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_default_takes_the_place_of_a_renamed_field(edition, directory, kind):
+def test_cached_value_with_a_renamed_field_keeps_the_old_field_instead_of_a_default(edition, directory, kind):
     app = edition(kind, "old: int = 5", "old: int = 5")
     node = Driven(app.App, directory)
     kept(node, app)
@@ -204,7 +204,7 @@ def test_no_default_takes_the_place_of_a_renamed_field(edition, directory, kind)
     assert (error.old, hasattr(error, "new"), isinstance(error, app.Refused)) == (5, False, True)
 
 
-def test_an_unrelated_field_may_be_removed_after_one_was_added(edition):
+def test_cached_value_keeps_its_class_if_a_field_is_removed_after_another_was_added(edition):
     app = edition(fields="old: int = 5")
     node = Driven(app.App)
     kept(node, app)
@@ -213,7 +213,7 @@ def test_an_unrelated_field_may_be_removed_after_one_was_added(edition):
     assert kept(node, app)[:2] == (app.Slip(7, 1), app.Slip(7, 1))
 
 
-def test_a_property_does_not_hide_a_stored_value(edition):
+def test_tolerant_decoding_keeps_a_stored_value_that_a_new_property_would_hide(edition):
     before = edition(fields="total: int = 14")
     plain = before.declared.encode(before.Slip(7))
     for factor, keeps_class in (2, True), (3, False):
@@ -222,7 +222,7 @@ def test_a_property_does_not_hide_a_stored_value(edition):
         assert (slip.total, isinstance(slip, app.Slip)) == (14, keeps_class)
 
 
-def test_stand_ins_keep_what_no_class_can_hold(edition):
+def test_tolerant_decoding_uses_substitutes_for_missing_or_incompatible_classes(edition):
     reader = tolerant(edition().declared, substitutes=True)
     slip = {"~object": ["Slip", {"count": 7}]}
     assert [item.count for item in reader.decode({"~set": [slip]})] == [7]  # The class is unhashable.
@@ -233,7 +233,7 @@ def test_stand_ins_keep_what_no_class_can_hold(edition):
     assert reader.decode({"~defaultdict": ["Gone", [["a", 1]]]}) == {"a": 1}
 
 
-def test_a_renamed_exception_arrives_by_its_declared_name(edition):
+def test_as_declared_raises_a_renamed_exception_class_registered_under_its_old_name(edition):
     app = edition(Refused="Declined")
     error = as_declared(errors.TransitionFailed("Refused", "no"), raftplug.Types(Refused=app.Declined))
     assert isinstance(error, app.Declined)
@@ -241,7 +241,7 @@ def test_a_renamed_exception_arrives_by_its_declared_name(edition):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
-def test_a_message_outlasts_its_classes_but_waits_for_a_worker_that_is_as_new_as_the_nodes(edition, is_keyed):
+def test_old_message_gets_substitutes_but_a_new_message_fails_on_an_outdated_worker(edition, is_keyed):
     old, new = edition(), edition(Slip="Bill", GOOD="FINE")
     machine = raftplug.keyed if is_keyed else lambda kind: kind
 
@@ -280,7 +280,7 @@ class Office(raftplug.Replicated):
         self.fees.rate += 1
 
 
-def test_the_defaults_of_an_object_that_init_nests_are_logged_under_any_rules(caplog):
+def test_schema_includes_the_defaults_of_a_nested_object_even_without_seals(caplog):
     machine = attached(Office())
     machine.effects_for(False)  # As at a node's start, before the log is read.
     shape = ClassSchema.decode(machine.own_schema())
@@ -321,7 +321,7 @@ class App(raftplug.Replicated):
     ("declared", "protocol", "codes"),
     [("Declined=Bank.Refused", 5, [1, 2]), ("", 5, [1, None]), ("Declined=Bank.Refused", 4, [None, None])],
 )
-def test_exceptions_with_one_short_name_do_not_share_their_defaults(monkeypatch, declared, protocol, codes):
+def test_exception_classes_with_the_same_name_do_not_share_field_defaults(monkeypatch, declared, protocol, codes):
     def app(stock="", bank=""):
         module = types.ModuleType("app")
         monkeypatch.setitem(sys.modules, "app", module)

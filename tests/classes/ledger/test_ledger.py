@@ -1,4 +1,4 @@
-"""Idempotency keys, emitted messages and failed timers, of one instance and of keyed objects."""
+"""Tests for idempotency keys, emitted messages and failed timers, in single instances and keyed objects."""
 
 import re
 from dataclasses import make_dataclass
@@ -44,7 +44,7 @@ def once(driven, key, *call, owner="a"):
 
 
 @pytest.mark.slow
-def test_a_repeated_key_gives_the_first_outcome_for_its_time(group, key):
+def test_repeated_idempotency_key_returns_the_first_outcome_until_its_ttl_expires(group, key):
     cluster, cart, _ = group
     for _ in range(2):
         with pytest.raises(Empty) as caught:
@@ -60,13 +60,13 @@ def test_a_repeated_key_gives_the_first_outcome_for_its_time(group, key):
     assert [raftplug.idempotent(cart, None).add("tea") for _ in "12"] == [4, 5]
 
 
-def test_each_object_has_its_own_idempotency_keys(tmp_path):
+def test_idempotency_keys_are_scoped_per_object(tmp_path):
     carts = Driven(Cart, tmp_path)
     pairs = [("a", "bc"), ("ab", "c"), ("b", "c")]
     assert [once(carts, key, "add", "tea", at, owner=owner) for at, (owner, key) in enumerate(pairs)] == [0, 1, 2]
 
 
-def test_a_full_quota_forgets_no_key_and_is_not_kept_as_an_outcome(driven):
+def test_full_quota_evicts_no_idempotency_key_and_quota_exceeded_is_not_cached(driven):
     driven.at.max_state_bytes = 2_000
     outcomes = [once(driven, str(number), "add", "tea") for number in range(40)]
     assert (outcomes[-1][0], once(driven, "0", "add", "tea")) == ("QuotaExceeded", 1)
@@ -75,7 +75,7 @@ def test_a_full_quota_forgets_no_key_and_is_not_kept_as_an_outcome(driven):
     assert once(driven, "39", "add", "tea") == 1 + max(each for each in outcomes if type(each) is int)
 
 
-def test_beside_release_0_3_the_outcomes_and_the_snapshot_stay_those_of_that_release():
+def test_without_seals_idempotency_keys_are_rejected_and_the_snapshot_has_no_ledger():
     single = Driven(Cart)
     single.machine.effects_for(False)
     assert once(single, "k", "add", "tea")[0] == single.outcome("apply", {calls.RECEIVE: 1})[0] == "ValueError"
@@ -115,7 +115,7 @@ def sender(name="Letter"):
 
 
 @pytest.mark.slow
-def test_a_message_whose_class_is_gone_fails_the_rehearsal_and_can_be_given_up(tmp_path, monkeypatch):
+def test_message_of_an_unknown_class_fails_the_rehearsal_but_can_be_acknowledged(tmp_path, monkeypatch):
     monkeypatch.setattr("support.carts.Cart", sender())
     with VirtualCluster(sender("Mail")) as cluster:
         id = (proxy := raftplug.proxy(sender("Letter"), cluster.client)).send()
@@ -147,7 +147,7 @@ def test_a_full_outbox_refuses_calls_and_postpones_timers(driven):
 
 
 @pytest.mark.slow
-def test_a_failed_timer_is_visible(group, key):
+def test_failed_timer_appears_in_failed_timers_and_status_after_a_restart(group, key):
     cluster, cart, outbox = group
     cart.checkout_in(2)
     cluster.sleep(3)
@@ -157,7 +157,7 @@ def test_a_failed_timer_is_visible(group, key):
     assert "timer_failed" in str(cluster.client.status())
 
 
-def test_a_unit_test_takes_the_messages_of_its_object():
+def test_testing_emitted_returns_and_clears_the_messages_of_an_object():
     cart = Cart()
     cart.add("tea")
     cart.checkout()
@@ -179,7 +179,7 @@ class Post(raftplug.Replicated):
         return self.count
 
 
-def test_the_messages_of_one_call_count_together_up_to_the_last_byte():
+def test_messages_of_one_call_count_together_and_may_fill_history_bytes_exactly():
     post = Driven(Post)
     assert post.outcome("call", "", "send", 1 << 20)[0] == "TooLarge"
     post.call("", "send", 9)
@@ -192,7 +192,7 @@ def test_the_messages_of_one_call_count_together_up_to_the_last_byte():
     assert post.machine.state_sizes()["history"] == 3 * size and list(post.machine.state_problems())
 
 
-def test_the_ids_of_messages_increase_and_follow_the_log():
+def test_message_ids_increase_with_the_log_index():
     post, later = Driven(Post), Driven(Post)
     later.at.index = post.at.index = 50
     ids = [id for _ in range(3) for id in post.call("", "send", 1, 1, 1)]
@@ -201,7 +201,7 @@ def test_the_ids_of_messages_increase_and_follow_the_log():
     assert ids == sorted(set(ids))
 
 
-def test_without_seals_workers_are_served_from_the_first_message_on():
+def test_without_seals_receive_is_rejected_until_the_first_message_is_emitted():
     post = Driven(Post)
     post.machine.effects_for(False)
     post.at.history_bytes = 500
@@ -211,7 +211,7 @@ def test_without_seals_workers_are_served_from_the_first_message_on():
     assert post.apply({calls.RECEIVE: 1})[:3] == [id, 1, ""]
 
 
-def test_a_lease_ends_before_later_deadlines_and_cannot_be_deferred_then():
+def test_due_is_the_earliest_lease_or_key_expiry_and_an_expired_lease_cannot_be_deferred():
     post = Driven(Post)
     (id,) = once(post, "k", "send", 1)
     post.apply({calls.RECEIVE: 5})
@@ -222,7 +222,7 @@ def test_a_lease_ends_before_later_deadlines_and_cannot_be_deferred_then():
     assert post.machine.due() == 70e6
 
 
-def test_receipts_are_removed_in_the_order_of_their_ends():
+def test_idempotency_records_expire_in_ttl_order_and_free_their_bytes():
     post = Driven(Post)
     size = post.machine.state_sizes()
     for ttl in (50, 5, 90):
@@ -233,7 +233,7 @@ def test_receipts_are_removed_in_the_order_of_their_ends():
     assert (post.machine.due(), post.machine.state_sizes()) == (None, size)
 
 
-def test_a_key_is_free_from_its_last_microsecond_and_then_counts_once():
+def test_idempotency_key_is_reusable_exactly_at_its_ttl_and_is_charged_only_once():
     post, sizes = Driven(Post), set()
     for post.at.time_us, count in (0, 1), (59_999_999, 1), (60_000_000, 2):
         assert once(post, "k", "note") == count
@@ -241,7 +241,7 @@ def test_a_key_is_free_from_its_last_microsecond_and_then_counts_once():
     assert len(sizes) == 1
 
 
-def test_no_receipt_keeps_a_refusal_or_a_failure_of_the_host():
+def test_too_large_and_memory_errors_are_not_cached_under_an_idempotency_key():
     post = Driven(Post)
     assert once(post, "k", "send", 1 << 20)[0] == "TooLarge"
     with pytest.raises(MemoryError):
@@ -249,21 +249,21 @@ def test_no_receipt_keeps_a_refusal_or_a_failure_of_the_host():
     assert once(post, "k", "note") == 1
 
 
-def test_a_repeated_call_is_known_by_the_values_of_its_arguments():
+def test_idempotent_retry_is_matched_by_argument_values():
     post = Driven(Post)
     assert once(post, "k", "note") == once(post, "k", "note", 1) == 1
     assert {once(post, "k", "note", each)[0] for each in (True, 2)} == {"IdempotencyConflict"}
     assert once(post, "d", "note", [{"a": 1, "b": 2}]) == once(post, "d", "note", [{"b": 2, "a": 1}]) == 2
 
 
-def test_a_receipt_outlasts_renamed_positions_and_reordered_keywords():
+def test_idempotent_retry_matches_after_parameters_are_renamed_or_reordered():
     post, request = Driven(Post), {calls.ONCE: ["k", 60, {calls.CALL: ["note", [5], {"a": 1}]}]}
     post.apply(request)
     post.restart(type("Post", (Post,), {"note": lambda self, renamed, *, b=0, a=0: None}))
     assert post.apply(request) == 1
 
 
-def test_replicas_compare_the_result_in_a_receipt_but_not_the_text_of_an_error():
+def test_digest_covers_a_cached_result_but_not_a_cached_error_message():
     def digest(text):
         post = Driven(type("Post", (Post,), {"note": lambda self: int(text)}))
         once(post, "k", "note")
@@ -273,7 +273,7 @@ def test_replicas_compare_the_result_in_a_receipt_but_not_the_text_of_an_error()
 
 
 @pytest.mark.slow
-def test_workers_share_the_outbox_of_the_group_and_wait_for_a_deferred_message():
+def test_one_of_two_workers_gets_a_message_and_defer_delays_its_redelivery():
     with VirtualCluster(raftplug.keyed(Post)) as cluster:
         posts = raftplug.objects(Post, cluster.client)
         outbox = raftplug.outbox(posts)
@@ -286,7 +286,7 @@ def test_workers_share_the_outbox_of_the_group_and_wait_for_a_deferred_message()
         assert outbox.defer(message, 2) and outbox.receive(1) is None and outbox.receive(3).attempt == 2
 
 
-def test_a_snapshot_without_receipts_removes_those_of_the_replica():
+def test_loading_a_snapshot_without_idempotency_records_removes_existing_records():
     post = Driven(Post)
     pieces = post.snapshot()
     once(post, "k", "send", 1)
@@ -294,7 +294,7 @@ def test_a_snapshot_without_receipts_removes_those_of_the_replica():
     assert once(post, "k", "note") == 1
 
 
-def test_a_worker_waits_while_all_messages_are_leased_and_only_the_holder_defers():
+def test_worker_waits_while_all_messages_are_leased_and_only_the_lease_holder_can_defer():
     post = Driven(Post)
     (id,) = post.call("", "send", 1)
     post.apply({calls.RECEIVE: 5})

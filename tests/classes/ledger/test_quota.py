@@ -1,4 +1,7 @@
-"""What a receipt counts for against the quota, and what it really stores."""
+"""Tests for the size of an idempotency record ("receipt"): the bytes charged to the quota, and the bytes stored.
+
+"Marks" are the fingerprints of a call's arguments, by which a retry is recognized.
+"""
 
 from dataclasses import dataclass, make_dataclass
 
@@ -60,7 +63,7 @@ ARGUMENTS = {
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("arguments", ARGUMENTS)
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_a_receipt_counts_as_in_release_0_4_and_has_a_limit(arguments, is_marked):
+def test_idempotency_record_is_charged_the_same_under_protocols_3_and_5_and_stays_bounded(arguments, is_marked):
     kind, (args, kwargs), sizes = shop(), ARGUMENTS[arguments], {}
     transition = marked(kind, request(kind, *args, **kwargs))
     if not is_marked:
@@ -79,7 +82,7 @@ def test_a_receipt_counts_as_in_release_0_4_and_has_a_limit(arguments, is_marked
     assert stored < MOST_BYTES
 
 
-def test_a_receipt_of_several_calls_counts_only_its_key_and_results(tmp_path):
+def test_idempotency_record_of_a_transaction_is_charged_only_for_its_key_and_results(tmp_path):
     kind = shop()
     node = Driven(kind, tmp_path)
     call = request(kind, Order([Address("a")]))
@@ -89,14 +92,14 @@ def test_a_receipt_of_several_calls_counts_only_its_key_and_results(tmp_path):
 
 
 @pytest.mark.parametrize("marks", [[bytes(100_000)], [[bytes(10_000)]] * 100, [[1, 2, {"a": "b" * 100_000}]]])
-def test_oversized_marks_that_no_proxy_made_are_refused_before_the_call(marks):
+def test_oversized_call_fingerprints_are_rejected_before_the_call_runs(marks):
     node = Driven(shop())
     assert node.outcome("apply", {calls.ONCE: ["key", 60, ["place"]], calls.MARKS: marks})[0] == "InvalidArgument"
     assert (stored_bytes(node), node.call("", "place")) == (0, 1)
 
 
 @pytest.mark.slow
-def test_a_call_whose_marks_are_summarized_is_known_after_an_edit():
+def test_retry_with_a_summarized_fingerprint_still_matches_after_a_field_is_added():
     def outcome(*more_fields, first=0):
         wide = make_dataclass("Wide", [*((f"field{number}", int) for number in range(700)), *more_fields])
         kind = shop(wide)

@@ -1,4 +1,4 @@
-"""A call that is repeated with its idempotency key after an edit of the nodes, the callers or both."""
+"""Tests for retrying a call with its idempotency key after a code change on the nodes, the callers or both."""
 
 import sys
 import types
@@ -92,7 +92,7 @@ def send(node, app, key, *args, is_marked=True, **kwargs):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("edited", ["nodes", "callers", "both", "first caller"])
-def test_only_the_same_call_gets_the_first_result_after_an_edit(edition, edit, edited):
+def test_after_an_edit_an_identical_retry_gets_the_first_result_and_other_calls_conflict(edition, edit, edited):
     old, new = edition(), edition(*EDITS[edit])
     first, again = {"nodes": (old, old), "first caller": (new, old)}.get(edited, (old, new))
     node = Driven(first.App)
@@ -114,7 +114,7 @@ def test_only_the_same_call_gets_the_first_result_after_an_edit(edition, edit, e
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("protocol", [3, 4])
 @pytest.mark.parametrize("edit", ["new field", "new factory", "new attribute", "order of fields"])
-def test_receipts_and_callers_of_release_0_4_outlast_an_edit(edition, edit, protocol):
+def test_retry_without_fingerprints_from_release_0_4_still_matches_after_an_edit(edition, edit, protocol):
     old, new = edition(), edition(*EDITS[edit])
     node = Driven(old.App)
     node.machine.effects_for(True, protocol)
@@ -125,7 +125,7 @@ def test_receipts_and_callers_of_release_0_4_outlast_an_edit(edition, edit, prot
     assert [send(node, new, *each, is_marked=False) for each in again] == [1, 2, "IdempotencyConflict"]
 
 
-def test_a_value_in_a_new_field_makes_another_call_and_a_call_that_does_not_fit_is_not_kept(edition):
+def test_value_in_a_new_field_conflicts_and_a_signature_mismatch_is_not_cached(edition):
     old, new, wider = edition(), edition(*EDITS["new field"]), edition('note=""', 'note="", more=0')
     node = Driven(old.App)
     send(node, old, "a", payments(old))
@@ -136,7 +136,7 @@ def test_a_value_in_a_new_field_makes_another_call_and_a_call_that_does_not_fit_
 
 
 @pytest.mark.slow
-def test_a_kept_result_arrives_without_its_classes(edition):
+def test_cached_result_is_readable_after_its_classes_are_renamed_or_edited(edition):
     old = edition()
     edits = ("Slip", "Bill"), ("GOOD", "FINE"), ("mood: Mood", "feeling: Mood"), ("    mood: Mood\n", "")
     with VirtualCluster(old.App) as cluster:
@@ -148,7 +148,7 @@ def test_a_kept_result_arrives_without_its_classes(edition):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("keep_bugs", [True, False])
-def test_a_bug_may_stay_unkept_but_no_exception_that_was_raised_on_purpose(edition, keep_bugs):
+def test_keep_bugs_false_skips_caching_bugs_but_still_caches_deliberate_exceptions(edition, keep_bugs):
     app = edition()
     with VirtualCluster(app.App) as cluster:
         proxy = raftplug.proxy(app.App, cluster.client)
@@ -156,7 +156,7 @@ def test_a_bug_may_stay_unkept_but_no_exception_that_was_raised_on_purpose(editi
             raftplug.idempotent(proxy, "bug", keep_bugs=keep_bugs).divide(0)
         with pytest.raises(errors.TransitionFailed) as caught:
             raftplug.idempotent(proxy, "bug", keep_bugs=keep_bugs).divide(0)
-        assert (caught.value.place is None) == keep_bugs  # Only an execution has a place.
+        assert (caught.value.place is None) == keep_bugs  # A cached failure has no source location.
         for _ in range(2):
             with pytest.raises(ValueError, match=r"^0$"):
                 raftplug.idempotent(proxy, "refused", keep_bugs=keep_bugs).divide(-1)
@@ -183,7 +183,7 @@ EQUALS = [
 ]
 
 
-def test_equal_values_make_the_same_call_and_others_do_not(edition):
+def test_retry_matches_equal_values_of_different_types_and_conflicts_on_unequal_values(edition):
     node = Driven((app := edition()).App)
     for number, values in enumerate(EQUALS, 1):
         assert {send(node, app, str(number), payments(app, each), fee=each) for each in values} == {number}

@@ -53,7 +53,7 @@ def test_serials_increase_through_timers_snapshots_migrations_and_restores(tmp_p
     assert node.machine.ledger.plain() is None
 
 
-def test_the_calls_of_a_transaction_differ_and_a_failed_one_leaves_no_trace(tmp_path):
+def test_each_call_of_a_transaction_gets_a_new_serial_and_a_failed_transaction_uses_none(tmp_path):
     node = Driven(Book, tmp_path)
     assert [node.apply(posts("a", "b", "a")), node.call("c", "post")] == [[1, 2, 3], 4]
     before = node.machine.digest(), node.machine.ledger.plain()
@@ -61,7 +61,7 @@ def test_the_calls_of_a_transaction_differ_and_a_failed_one_leaves_no_trace(tmp_
     assert (node.machine.digest(), node.machine.ledger.plain()) == before
 
 
-def test_by_the_rules_of_release_0_4_it_is_that_of_the_entry():
+def test_under_protocol_3_all_timers_of_an_entry_get_the_same_serial():
     node = Driven(Book, logs_schemas=False)
     node.machine.effects_for(True, 3)
     node.call("", "later", 2)
@@ -69,7 +69,7 @@ def test_by_the_rules_of_release_0_4_it_is_that_of_the_entry():
     assert node.read("", "get") == [2, 2] and node.machine.ledger.plain() is None
 
 
-def test_the_remedy_for_a_value_from_the_log_in_init_is_named_and_works():
+def test_error_for_logged_serial_in_init_suggests_call_later_and_the_advice_works():
     class Early(Book):
         def __init__(self):
             self.serials = [logged.serial()]

@@ -1,4 +1,4 @@
-"""Failed timers have a budget of their own, beyond which the oldest are dropped."""
+"""Failed timers have a separate byte budget, beyond which the oldest are dropped."""
 
 import logging
 import random
@@ -68,7 +68,7 @@ def reports(shop):
     return gauges["failed_timers_dropped"], [problem.code for problem in shop.machine.state_problems()]
 
 
-def test_beyond_the_budget_of_the_group_the_oldest_go_and_reports_say_so(shop, key):
+def test_oldest_failed_timers_are_dropped_and_reported_beyond_the_group_budget(shop, key):
     shop.at.max_state_bytes = 13_000
     shop.at.history_bytes = 35_000
     failed = [sell(shop, key * number, 10_000) for number in range(1, 9)]
@@ -87,7 +87,7 @@ def test_an_object_beyond_its_budget_loses_only_its_own_timers(tmp_path):
     assert ids(shop) == [other, *failed[-3:]]
 
 
-def test_arguments_count_once_the_application_has_let_go_of_them(shop, key):
+def test_timer_arguments_count_toward_the_budget_only_once_the_state_drops_them(shop, key):
     shop.at.max_state_bytes = 13_000
     shop.at.history_bytes = 35_000
     sell(shop, key, 10_000, shares=True)
@@ -100,7 +100,7 @@ def test_arguments_count_once_the_application_has_let_go_of_them(shop, key):
     assert 3 <= len(ids(shop)) <= 6
 
 
-def test_a_state_that_release_0_6_0_has_filled_gets_its_room_back_and_keeps_its_timers(shop, key, monkeypatch):
+def test_protocol_6_frees_the_quota_used_by_failed_timers_and_keeps_the_timers(shop, key, monkeypatch):
     monkeypatch.setattr("raftplug.classes.timer_budget._TIMERS_AT_ONCE", 1)
     shop.machine.effects_for(True, 5)
     shop.at.max_state_bytes = 35_000
@@ -114,7 +114,7 @@ def test_a_state_that_release_0_6_0_has_filled_gets_its_room_back_and_keeps_its_
 
 
 @pytest.mark.slow
-def test_an_upgraded_group_frees_its_quota_without_a_call():
+def test_upgrade_to_protocol_6_frees_the_quota_of_failed_timers_without_any_call():
     def sizes():
         return [node["sizes"]["state"] for node in cluster.client.status()["nodes"]]
 
@@ -130,7 +130,7 @@ def test_an_upgraded_group_frees_its_quota_without_a_call():
             assert max(sizes()) < 1_000
 
 
-def test_an_object_that_cannot_be_migrated_keeps_no_other_beyond_the_budget(tmp_path, monkeypatch):
+def test_object_whose_migration_fails_does_not_block_dropping_other_failed_timers(tmp_path, monkeypatch):
     class Stuck(Shop):
         version = 2
 

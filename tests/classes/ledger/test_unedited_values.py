@@ -1,4 +1,4 @@
-"""The reader of kept values does not take an unusual class for an edited one."""
+"""The `tolerant` decoder of cached results and messages does not mistake an unusual class for an edited class."""
 
 import dataclasses
 
@@ -47,7 +47,7 @@ class Rejected(Coded, Exception):
 
 
 @pytest.mark.parametrize("kind", [Priced, Coded, Late])
-def test_a_value_of_an_unedited_class_gets_no_stand_in(kind):
+def test_tolerant_decoding_uses_no_substitute_for_an_unusual_but_unedited_class(kind):
     declared = raftplug.Types(kind)
     plain = declared.encode(kind())
     value = tolerant(declared, substitutes=True).decode(plain)
@@ -55,7 +55,7 @@ def test_a_value_of_an_unedited_class_gets_no_stand_in(kind):
     assert vars(value) == vars(declared.decode(plain))
 
 
-def test_an_exception_of_an_unedited_class_shows_a_field_that_its_constructor_leaves_out():
+def test_as_declared_restores_exception_fields_that_are_not_init_arguments():
     error = errors.TransitionFailed("Rejected", "no")
     error.fields = {"detail": "more"}
     raised = as_declared(error, tolerant(raftplug.Types(Rejected), substitutes=True))

@@ -9,7 +9,7 @@ from raftplug import logged
 from raftplug.errors import ReadOnlyState, UnsafeCode
 
 
-def test_the_advice_on_a_clock_covers_reads():
+def test_unsafe_code_error_for_a_clock_recommends_logged_time_for_reads_too():
     with pytest.raises(UnsafeCode, match=r"logged\.time\(\), also in reads"):
 
         class Limiter(raftplug.Replicated):
@@ -20,6 +20,6 @@ def test_the_advice_on_a_clock_covers_reads():
                 self.last = time.monotonic()
 
 
-def test_a_read_of_logged_monotonic_is_told_which_clock_works():
+def test_logged_monotonic_outside_a_write_raises_and_recommends_logged_time():
     with pytest.raises(ReadOnlyState, match=r"logged\.time\(\)"):
         logged.monotonic()

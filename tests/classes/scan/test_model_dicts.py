@@ -156,6 +156,6 @@ def test_a_write_in_a_model_from_another_package_causes_a_warning(check, monkeyp
     assert sorted(re.findall(r"library\.py:(\d+): ", caplog.text)) == ["6", "8"]
 
 
-def test_a_failure_of_the_search_does_not_affect_the_class(check, monkeypatch):
+def test_exception_in_the_untracked_write_scan_does_not_reject_the_class(check, monkeypatch):
     monkeypatch.setattr(safety, "untracked_writes", lambda *_: 1 / 0)
     assert check("vars(self).update(email=email)").change("new") is None

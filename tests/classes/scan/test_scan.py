@@ -1,4 +1,4 @@
-"""Code that would give replicas different states is reported when its class is loaded; harmless code is not."""
+"""Tests for the determinism scan, which reports code that could make replicas diverge and accepts harmless code."""
 
 import functools
 import re
@@ -29,7 +29,7 @@ def load(monkeypatch):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
-def test_a_hazard_is_refused_or_only_warned_of_where_it_ran_before(load, caplog, advice, refused_on, body):
+def test_hazard_is_rejected_but_only_warns_if_earlier_releases_accepted_it(load, caplog, advice, refused_on, body):
     finding = rf"shop\.py:\d+: .*{advice}"
     if sys.version_info.minor in refused_on:
         with pytest.raises(errors.UnsafeCode, match=finding):
@@ -40,7 +40,7 @@ def test_a_hazard_is_refused_or_only_warned_of_where_it_ran_before(load, caplog,
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_class_with_a_warning_runs_and_is_warned_of_once(load, caplog):
+def test_class_with_a_scan_warning_runs_and_warns_only_once(load, caplog):
     shop = load("pass\nself.items = list(map(str, ROLES))")
     shop.change()
     type(shop)().change()
@@ -66,12 +66,12 @@ def test_the_basic_scan_decides_if_the_thorough_one_fails(load, monkeypatch, cap
     ("line", "body"), [("import time as late", "late.time()"), ("from timeit import default_timer as late", "late()")]
 )
 def test_a_lazy_import_hides_no_clock(load, caplog, monkeypatch, line, body):
-    monkeypatch.delitem(sys.modules, "timeit", raising=False)  # A name from a loaded module is bound at once.
+    monkeypatch.delitem(sys.modules, "timeit", raising=False)  # A name from a loaded module is bound immediately.
     load(body, f"lazy {line}{HEAD}")
     assert "logged.now" in caplog.text
 
 
-def test_the_line_is_that_of_the_use(load):
+def test_unsafe_code_error_names_the_line_of_the_hazard(load):
     with pytest.raises(errors.UnsafeCode, match=rf"shop\.py:{HEAD.count(chr(10)) + 2}: uuid\.uuid4: use"):
         load("pass\nself.items.append(uuid.uuid4())")
 
@@ -83,7 +83,7 @@ def test_harmless_code_is_accepted_and_runs(load, caplog, body):
 
 
 @pytest.mark.parametrize("cache", [functools.cached_property, functools.lru_cache])
-def test_a_cache_on_the_state_is_refused(cache):
+def test_cached_property_or_lru_cache_on_a_replicated_class_is_rejected(cache):
     with pytest.raises(errors.UnsafeCode, match=r"test_scan\.py:\d+: the cache of Shop\.total"):
 
         class Shop(raftplug.Replicated):
@@ -107,7 +107,7 @@ def with_table(value):
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("key", [object(), (1, object()), sys], ids=["object", "tuple", "uncopyable"])
 @pytest.mark.parametrize("is_added_later", [False, True])
-def test_a_constant_that_differs_from_its_copy_fails_no_call_and_others_stay_watched(load, key, is_added_later):
+def test_constant_with_uncopyable_keys_fails_no_call_and_other_constants_stay_watched(load, key, is_added_later):
     shop = load("self.items.append(len(TABLE))\nif order: dict(TEMPLATE)['tags'].append(1)", with_table("{}"))
     table = sys.modules["scanned_shop"].TABLE
     table[key] = 1
@@ -119,7 +119,7 @@ def test_a_constant_that_differs_from_its_copy_fails_no_call_and_others_stay_wat
         shop.change("a")
 
 
-def test_a_constant_whose_keys_are_members_of_an_enum_is_watched(load):
+def test_mutating_a_constant_dict_with_enum_keys_raises_read_only_state(load):
     shop = load("dict(TABLE).popitem()[1].append(1)", with_table("{enum.Enum('Size', 'SMALL').SMALL: []}"))
     with pytest.raises(errors.ReadOnlyState, match="the call changed TABLE"):
         shop.change()
@@ -177,7 +177,7 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("class X(enum.Enum):\n A = 1\n b = functools.cached_property(lambda s: 1)", "X.A", None),
     ],
 )
-def test_a_finding_depends_on_what_a_global_is(load, caplog, setup, body, advice):
+def test_scan_result_depends_on_the_value_and_use_of_a_global(load, caplog, setup, body, advice):
     head = f"""import datetime, enum, functools, pathlib, time, uuid, pydantic, raftplug
 def library(code): return eval('lambda: ' + code, dict(__name__='pydantic.other', time=time, uuid=uuid))
 {setup}
@@ -207,7 +207,7 @@ def test_the_scan_imports_only_modules_with_hazards(load, monkeypatch, name, use
     assert (name in sys.modules) == bool(use)
 
 
-def test_the_error_names_the_constant_that_changed(load):
+def test_read_only_state_error_names_the_constant_that_changed(load):
     with pytest.raises(errors.ReadOnlyState, match="changed TEMPLATE"):
         load("len(RATES), dict(TEMPLATE)['tags'].append(1)").change()
 
@@ -218,25 +218,25 @@ def test_the_scan_imports_no_library(load, monkeypatch):
     load("import faker")
 
 
-def test_a_global_path_is_refused_and_a_clock_in_a_keyword_of_a_partial_only_warned_of(load, caplog):
+def test_global_path_is_rejected_but_a_clock_in_a_partial_keyword_only_warns(load, caplog):
     head = "import functools, pathlib, time\nX, Y = pathlib.Path(), functools.partial(dict, a=time.time)" + HEAD
     assert load("Y()", head) and "logged.now" in caplog.text
     with pytest.raises(errors.UnsafeCode):
         load("X", head)
 
 
-def test_a_frozenset_that_instances_get_as_state_has_an_order(load, caplog):
+def test_iterating_a_class_body_frozenset_that_becomes_state_causes_no_warning(load, caplog):
     load("list(self.kinds)", HEAD.replace("KINDS", "kinds"))
     assert not caplog.records
 
 
-def test_a_container_of_a_library_is_no_constant(load):
+def test_call_may_mutate_a_global_container_of_a_library(load):
     head = "X = eval('lambda: cache.append(1)', dict(__name__='pydantic.other', cache=[]))" + HEAD
     assert load("X()", head).change() is None
 
 
 @pytest.mark.parametrize("most", [0, 1])
-def test_only_so_many_calls_are_followed(load, caplog, monkeypatch, most):
+def test_scan_follows_at_most_max_calls_function_calls(load, caplog, monkeypatch, most):
     monkeypatch.setattr("raftplug.classes.scan.scan._MAX_CALLS", most)
     load("listed(ROLES)")
     assert len(caplog.records) == most
@@ -248,7 +248,7 @@ def test_a_method_may_wrap_a_built_in_function(load, caplog):
 
 
 @pytest.mark.parametrize(("items", "is_watched"), [(100, True), (101, False)])
-def test_the_constants_that_fail_a_call_are_those_of_release_0_3_0(load, items, is_watched):
+def test_mutating_a_constant_fails_the_call_only_up_to_100_items_as_in_release_0_3_0(load, items, is_watched):
     shop = load("[X][0].pop()", f"X = [0] * {items}" + HEAD.replace(", seen=[]", ""))
     with pytest.raises(errors.ReadOnlyState) if is_watched else nullcontext():
         shop.change()
@@ -265,13 +265,13 @@ def test_a_lazy_import_of_the_application_is_followed_only_once_it_is_loaded(loa
     assert sys.modules.pop("late_clock") and "logged.now" in caplog.text
 
 
-def test_a_cached_property_is_reported_at_its_own_line(load):
+def test_cached_property_error_names_the_line_of_the_decorator(load):
     head = "import functools, raftplug\nclass Shop(raftplug.Replicated):\n @functools.cached_property\n def f(s):\n"
     with pytest.raises(errors.UnsafeCode, match=r"shop\.py:3: the cache"):
         load("pass", head)
 
 
-def test_a_set_in_a_middle_branch_is_only_a_warning_where_the_basic_scan_errs(load, caplog):
+def test_set_in_the_middle_of_an_or_chain_only_warns_and_a_sorted_set_is_accepted(load, caplog):
     harmless = "sorted(b for a in self.items for b in ROLES)"
     shop = load(harmless)
     assert not caplog.records and shop.change() is None

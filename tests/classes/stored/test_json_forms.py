@@ -108,7 +108,7 @@ FORMS = [
 
 
 @pytest.mark.parametrize(("value", "form"), FORMS, ids=range(len(FORMS)))
-def test_a_value_has_the_same_form_in_a_snapshot_and_in_a_message(value, form):
+def test_value_has_the_same_json_form_in_a_snapshot_and_in_a_message(value, form):
     assert shown(value) == {"value": form}
     assert plain_to_json(Box.types.encode(value)) == form
 
@@ -121,11 +121,11 @@ def test_a_value_has_the_same_form_in_a_snapshot_and_in_a_message(value, form):
         lambda v: st.lists(v) | st.dictionaries(st.text("aü~$\n"), v),
     )
 )
-def test_a_value_that_is_json_already_stays_as_it_is(value):
+def test_value_that_is_already_json_is_unchanged(value):
     assert shown(value) == {"value": value}
 
 
-def test_secrets_are_hidden_at_every_place_unless_asked_for():
+def test_secrets_are_masked_everywhere_unless_requested():
     first, second = pydantic.SecretStr("hush1"), pydantic.SecretStr("hush2")
     value = [Login(password="hush3"), (Link(first),), {first: 1}, {first: 1, second: 2}, PurePosixPath("hush4")]
     assert "hush" not in json.dumps(shown(value))

@@ -1,4 +1,4 @@
-"""Before the sweep has converted a row, it is read as a method would see it, or not at all."""
+"""Snapshot `Contents` shows a row that the sweep has not converted yet as a method would see it, or raises."""
 
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -14,7 +14,7 @@ KEYS = [f"k{number:02}" for number in range(60)]  # More than one batch of the s
 
 
 def edit(number):
-    """Return a class after so many edits, each of which adds an attribute or a field."""
+    """Return the class after `number` edits, each of which adds an attribute or a field."""
 
     @dataclass
     class Line:
@@ -56,7 +56,7 @@ def filled(kind, directory, *call, **options):
     return driven
 
 
-def test_added_attributes_and_fields_are_there_before_the_sweep(tmp_path):
+def test_snapshot_contents_include_added_attributes_and_fields_before_the_sweep(tmp_path):
     driven = filled(edit(0), tmp_path, "add", 7)
     driven.restart(edit(1))
     driven.call(KEYS[0], "add", 8)
@@ -67,7 +67,7 @@ def test_added_attributes_and_fields_are_there_before_the_sweep(tmp_path):
     assert states(driven) == before
 
 
-def test_an_added_attribute_that_refers_to_an_old_one_waits_for_the_sweep(tmp_path):
+def test_added_alias_of_an_old_attribute_raises_upgrade_pending_until_the_sweep(tmp_path):
     driven = filled(edit(2), tmp_path, "add", 7)
     driven.restart(edit(3))
     with pytest.raises(UpgradePending):
@@ -76,7 +76,7 @@ def test_an_added_attribute_that_refers_to_an_old_one_waits_for_the_sweep(tmp_pa
     assert states(driven)[KEYS[0]]["alias"] == [{"count": 7, "tags": []}]
 
 
-def test_before_the_first_schema_an_added_attribute_is_not_left_out_silently(tmp_path):
+def test_added_attribute_raises_upgrade_pending_if_no_schema_was_logged(tmp_path):
     driven = filled(edit(0), tmp_path, "add", 7, logs_schemas=False)
     assert len(states(driven)) == len(KEYS)
     driven.restart(edit(1))
@@ -86,11 +86,11 @@ def test_before_the_first_schema_an_added_attribute_is_not_left_out_silently(tmp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("logs_schemas", [True, False])
-def test_objects_that_await_their_migration_are_refused_or_marked(tmp_path, logs_schemas):
+def test_unmigrated_objects_raise_upgrade_pending_and_show_their_old_version(tmp_path, logs_schemas):
     driven = filled(Cart, tmp_path, "add", "tea", logs_schemas=logs_schemas)
     driven.restart(Cart2)
     driven.upgrade()
-    driven.machine.effects_for(True, 5)  # Its batches have 50 objects.
+    driven.machine.effects_for(True, 5)  # Under protocol 5, the sweep's batches have 50 objects.
     driven.sleep(0.1)
     with pytest.raises(UpgradePending, match="10 of 60 objects, such as 'k50'"):
         states(driven)

@@ -1,4 +1,4 @@
-"""One capture dumps all keyed objects in turn.  No dump may depend on an earlier one."""
+"""Tests for `state.dump`.  One encoder dumps all keyed objects in turn, so no dump may depend on an earlier dump."""
 
 import gc
 import weakref
@@ -59,7 +59,7 @@ def test_each_dump_equals_the_body_of_a_new_snapshot():
         assert values_in(state.dump()) == values_in(b"".join(state.capture()))[1:]
 
 
-def test_a_failed_dump_leaves_nothing_for_the_next():
+def test_failed_dump_does_not_affect_the_next_dump():
     box = Box()
     state = driven(box).state
     box.put([Line("a")])

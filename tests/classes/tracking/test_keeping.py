@@ -1,4 +1,4 @@
-"""What a call stores survives a snapshot, with its identity, and without a second run of its class's hooks."""
+"""Stored values survive a snapshot with their identity, and loading them does not rerun their classes' hooks."""
 
 import ast
 import enum
@@ -63,7 +63,7 @@ def test_an_untracked_value_that_would_not_load_fails_the_snapshot(value):
         snapshot_of(subject)
 
 
-def test_a_snapshot_has_no_untracked_change_of_a_later_call(caplog):
+def test_snapshot_in_progress_excludes_later_untracked_changes_or_fails(caplog):
     subject = Tracked()
     parts = driven(subject).stream_snapshot(1, 1)
     subject.run("heapq.heappush(s.heap, {'tries': 0})")
@@ -101,7 +101,7 @@ def reloaded(subject):
 
 
 @pytest.mark.parametrize("wrap", [lambda each: each, lambda each: [{"a": (each,)}]])
-def test_another_replicated_object_is_refused(wrap):
+def test_storing_an_undeclared_replicated_object_is_rejected(wrap):
     subject = holder(lambda _: wrap(Tracked()))
     with pytest.raises(errors.InvalidTransition, match="Tracked is Replicated"):
         subject.store()
@@ -117,21 +117,21 @@ NOBODY, TOKENS = Token(), {"all": Token()}
 
 
 @pytest.mark.parametrize("parts", [(), [], frozenset("a"), (Token([]),)], ids=repr)
-def test_a_frozen_object_is_one_object_across_calls_and_snapshots(parts):
+def test_frozen_object_keeps_its_identity_across_calls_and_snapshots(parts):
     subject = holder(lambda _: Token(parts), Token)
     subject.store()
     subject.share()
     assert all(each.other[0] is each.value for each in (subject, reloaded(subject)))
 
 
-def test_a_frozen_constant_stays_that_constant():
+def test_stored_frozen_module_constant_keeps_its_identity_after_a_snapshot():
     subject = holder(lambda _: [NOBODY, TOKENS["all"], Token()], Token)
     subject.store()
     for each in (subject, reloaded(subject)):
         assert each.value[:2] == [NOBODY, TOKENS["all"]] and len(set(each.value)) == 3
 
 
-def test_a_member_that_an_enum_makes_on_demand_is_loaded():
+def test_enum_member_created_by_missing_survives_a_snapshot():
     class Code(enum.Enum):
         OK = 0
 
@@ -245,7 +245,7 @@ def test_a_descriptor_that_writes_to_the_dict_of_a_stored_object_is_tracked():
         ("s.value = s.heap[0], s.heap[1]", "s.value = s.heap[1], s.heap[0]", 1780871094),
     ],
 )
-def test_changes_differ_where_the_effects_of_an_earlier_release_are_equal(one, other, effects):
+def test_take_changes_distinguishes_edits_for_which_the_older_take_effects_collides(one, other, effects):
     first = Tracked()
     driven(first).effects_for(True)
     first.run("s.heap.insert(0, []); s.sorted.insert(0, {}); s.sorted.insert(0, {})")
@@ -255,7 +255,7 @@ def test_changes_differ_where_the_effects_of_an_earlier_release_are_equal(one, o
     for subject, code in zip(subjects, (one, one, other), strict=True):
         driven(subject).effects_for(True)
         if subject is not first:
-            subject.run(""), subject.run("")  # To the same index.
+            subject.run(""), subject.run("")  # Advance to the same log index.
         subject.run(code)
     changes = [driven(each).take_changes() for each in subjects]
     assert state(subjects[0]) != state(subjects[2]) and changes[0] == changes[1] != changes[2]
@@ -268,7 +268,7 @@ def test_a_mutable_object_in_the_class_body_gets_a_warning(caplog):
     assert "Shop.totals is not a part of the state" in caplog.text and "EMPTY" not in caplog.text
 
 
-def test_threads_may_use_a_class_and_its_types_first_together():
+def test_concurrent_first_use_of_a_class_and_its_types_is_thread_safe():
     def use(kind, types):
         barrier.wait()
         return list(definition_of(kind).writes), list(types.known())
@@ -285,7 +285,7 @@ def test_threads_may_use_a_class_and_its_types_first_together():
         sys.setswitchinterval(interval)
 
 
-def test_types_stay_whole_if_another_thread_completes_them_while_they_are_copied():
+def test_types_known_is_complete_if_another_thread_resolves_classes_during_its_copy():
     class Interrupted(dict):
         def copy(self):
             if others:
@@ -299,7 +299,7 @@ def test_types_stay_whole_if_another_thread_completes_them_while_they_are_copied
 
 
 @pytest.mark.parametrize("factory", [lambda start: partial(dict, a=[start]), lambda start: [start].copy])
-def test_a_default_factory_is_stored_only_if_it_is_bound_to_the_initial_values(factory):
+def test_defaultdict_factory_can_be_snapshotted_only_if_it_equals_the_factory_from_init(factory):
     class Counts(raftplug.Replicated):
         def __init__(self):
             self.reset(int)
@@ -320,7 +320,7 @@ def test_a_default_factory_is_stored_only_if_it_is_bound_to_the_initial_values(f
 
 
 @pytest.mark.parametrize("edited", [Decimal("1.0"), Decimal("1.00"), 1, 2], ids=repr)
-def test_a_stored_constant_keeps_its_value_when_the_code_s_changes(edited):
+def test_stored_constant_keeps_its_value_when_the_constant_is_edited_in_the_code(edited):
     def shop(amount):
         price = make_dataclass("Price", ["amount"], frozen=True)
 
@@ -351,7 +351,7 @@ def test_a_model_may_compute_a_default_from_its_other_fields():
     assert restored(Users, snapshot_of(users)).last.name == "a"
 
 
-def test_a_deleted_field_stays_deleted_and_an_undone_one_is_gone():
+def test_deleted_field_stays_deleted_after_a_rolled_back_assignment_and_a_snapshot():
     (subject := Tracked()).run("del s.slotted.count, s.item.parts")
     with pytest.raises(ZeroDivisionError):
         subject.run("s.slotted.count = s.item.parts = 1; 1 / 0")
@@ -359,7 +359,7 @@ def test_a_deleted_field_stays_deleted_and_an_undone_one_is_gone():
     assert not hasattr(made.slotted, "count") and not hasattr(made.item, "parts")
 
 
-def test_a_shared_container_is_searched_once():
+def test_containers_in_visits_a_shared_container_only_once():
     data = []
     for _ in range(100):
         data = [data, data]
@@ -367,13 +367,13 @@ def test_a_shared_container_is_searched_once():
 
 
 @pytest.mark.parametrize(("items", "is_found"), [(1_000, True), (1_001, False)])
-def test_only_small_containers_are_searched_for_constants(items, is_found):
+def test_frozen_constants_searches_only_containers_of_up_to_1000_items(items, is_found):
     kind = make_dataclass("Unit", [], frozen=True)
     machine = type("Machine", (), {"UNITS": [kind(), *range(items - 1)]})
     assert ("Machine.UNITS[0]" in frozen_constants(machine, raftplug.Types(kind))) == is_found
 
 
-def test_defaultdicts_keep_their_own_factories_although_these_share_their_code():
+def test_defaultdict_factories_that_share_a_code_object_stay_distinct_after_a_snapshot():
     def constant(value):
         return lambda: value
 

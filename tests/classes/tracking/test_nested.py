@@ -1,4 +1,4 @@
-"""A `Replicated` object inside another is a record, and the entries of earlier releases keep their outcomes."""
+"""A `Replicated` object inside another is stored as a record; entries of earlier releases keep their outcomes."""
 
 from collections import OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field, make_dataclass
@@ -98,7 +98,7 @@ def test_nested_objects_roll_back_have_timers_and_pass_through_snapshots(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_unit_test_and_a_cluster_agree():
+def test_nested_objects_behave_the_same_in_a_unit_test_and_in_a_cluster():
     def played(shop):
         with pytest.raises(ValueError, match="1"):
             shop.order(fails=True)
@@ -109,7 +109,7 @@ def test_a_unit_test_and_a_cluster_agree():
     assert testing.with_key(Shop(), "alice").owner() == "alice"
 
 
-def test_earlier_entries_keep_their_outcomes_and_the_objects_become_records(caplog):
+def test_nested_objects_keep_their_old_behavior_until_the_protocol_is_upgraded(caplog):
     shop = Driven(Shop, logs_schemas=False)
     shop.machine.effects_for(False)
     assert shop.machine.digest() == b"1 3853012886"  # As release 0.3.0 has it.
@@ -151,7 +151,7 @@ class House(raftplug.Replicated):
         return [each.clock.rung for each in (self, *self.rooms)]
 
 
-def test_a_new_group_keeps_the_timers_of_nested_constructors_and_a_class_may_hold_itself():
+def test_nested_init_timers_run_in_a_new_group_and_a_class_may_nest_itself():
     house = Driven(House)
     for rules in ((False,), (True, 3), (True,)):
         house.machine.effects_for(*rules)
@@ -187,7 +187,7 @@ class Named(Given):
 
 
 @pytest.mark.parametrize("make", [lambda: Given(Tally()), Named])
-def test_a_class_whose_nested_objects_cannot_be_records_runs_with_a_warning(make, caplog):
+def test_class_with_unstorable_nested_objects_runs_and_warns_that_it_gets_no_snapshots(make, caplog):
     subject = make()
     for rules in ((False,), (True,)):
         subject._raftplug_machine.effects_for(*rules)
@@ -196,7 +196,7 @@ def test_a_class_whose_nested_objects_cannot_be_records_runs_with_a_warning(make
 
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("base", [list, dict, set, deque, OrderedDict])
-def test_a_dataclass_with_a_built_in_base_gets_one_clear_error(base, frozen):
+def test_dataclass_that_subclasses_a_built_in_container_is_rejected_with_advice(base, frozen):
     kind = make_dataclass("Items", [("name", str, field(default=""))], bases=(base,), frozen=frozen)
 
     class Holder(raftplug.Replicated):
@@ -219,7 +219,7 @@ def test_a_dataclass_with_a_built_in_base_gets_one_clear_error(base, frozen):
 
 
 @pytest.mark.slow
-def test_a_cluster_runs_a_class_whose_nested_objects_cannot_be_records():
+def test_class_with_unstorable_nested_objects_survives_node_restarts():
     with VirtualCluster(Named) as cluster:
         named = raftplug.proxy(Named, cluster.client)
         assert named.add() == 11

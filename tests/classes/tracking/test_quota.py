@@ -114,7 +114,7 @@ GARBAGE = ("link", 0, None), ("new", 7, None), ("new", 0, -99)  # A dropped cycl
 @pytest.mark.slow
 @example([([["new", 0, 0, 0]], None)] * 5 + [([[op, 0, 0, number]], room) for op, number, room in GARBAGE], False)
 @given(CALLS, st.booleans())
-def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
+def test_incremental_size_and_quota_errors_match_a_fresh_measurement(calls, is_search_slow):
     one = Driven(Graph)
     with mock.patch.multiple(
         running(sizes), _MAX_STEPS=1, _MIN_STEPS=1, _STEPS_PER_CALL=1, _STEPS_PER_OBJECT=0 if is_search_slow else 4
@@ -169,7 +169,7 @@ def test_state_over_its_quota_can_be_overwritten_and_shrink(graph):
 
 
 @pytest.mark.slow
-def test_dropped_cycles_stop_counting_far_below_the_quota(graph):
+def test_unreachable_cycles_stop_counting_toward_the_size_even_without_a_quota(graph):
     graph.call("a", "ring", 0, 900)
     size = shown(graph)
     for _ in range(20):
@@ -177,13 +177,13 @@ def test_dropped_cycles_stop_counting_far_below_the_quota(graph):
         assert shown(graph) <= 3 * size
 
 
-def test_values_of_other_libraries_count_as_stored(graph):
+def test_large_fraction_counts_toward_the_state_size(graph):
     graph.call("a", "put", 0, graph.machine.types.encode(Fraction(1 << 8_000, 3)))
     assert shown(graph) > 1_000
 
 
 def walks():
-    """How many objects are walked by turns of a large ring, and by a refusal in a large collection."""
+    """Return how many objects are walked by turning a large ring, and by a quota error in a large collection."""
     ring, tree, found = Driven(Graph), Driven(Graph), []
     ring.call("", "ring", 0, 10_000)
     ring.call("", "turn", 0)
@@ -202,13 +202,13 @@ def walks():
 
 
 @pytest.mark.slow
-def test_a_call_walks_a_bounded_part_of_a_large_state_and_a_refusal_not_the_collection_of_a_removed_child():
+def test_size_accounting_walks_a_bounded_part_of_a_large_state_per_call_or_quota_error():
     by_calls, by_refusal = in_python_core(walks)
     assert by_calls < 3_000 and by_refusal < 10
 
 
 def history(runs):
-    """All that replicas compare or store after each of these calls, of a single instance and of keyed objects."""
+    """Return all that replicas compare or store after each call, for a single instance and for keyed objects."""
     found = [type(Driven(Graph).machine.state.commit).__module__]
     for calls in runs:
         with tempfile.TemporaryDirectory() as directory:
@@ -248,7 +248,7 @@ def test_compiled_code_lets_other_threads_run_while_it_handles_a_large_state(wor
     assert turns.call_count >= (10 if work == "measure" else 19)
 
 
-def test_periodic_timer_runs_over_the_quota():
+def test_periodic_timer_keeps_running_while_the_state_is_over_the_quota():
     one = Driven(Graph)
     one.call("", "repeat")
     one.at.max_state_bytes = 1
@@ -264,7 +264,7 @@ def test_group_without_seals_is_measured_but_refuses_nothing():
     assert shown(one) == shown(reloaded(one)) > 9_000
 
 
-def test_migration_passes_over_the_quota_and_is_measured():
+def test_migration_may_exceed_the_quota_and_updates_the_size():
     one = Driven(Cart)
     one.call("", "add", "tea")
     one.at.max_state_bytes = 1
@@ -275,7 +275,7 @@ def test_migration_passes_over_the_quota_and_is_measured():
     assert shown(one) == shown(reloaded(one)) > before
 
 
-def test_own_sizes_of_a_class_are_shown():
+def test_state_sizes_method_of_the_class_overrides_the_measured_size():
     class Own(Graph):
         def state_sizes(self):
             return {"state": 5, "index": 6}
@@ -289,7 +289,7 @@ class Scripted(raftplug.Replicated):
 
 
 def test_each_kind_of_value_counts_the_same_in_every_release():
-    """Replicas that weighed one differently would differ in their refusals."""
+    """Replicas that sized a value differently would disagree on which calls exceed the quota."""
     one = Driven(Graph)
     one.call("", "put", 0, None)
     empty = shown(one)
@@ -328,7 +328,7 @@ def test_a_call_may_fill_the_quota_to_its_last_byte(calls):
     assert one.machine.state.size.settle() == shown(free)
 
 
-def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
+def test_new_idempotency_record_needs_a_free_byte_and_garbage_does_not_count():
     one = Driven(Graph)
     one.call("", "ring", 0, 1_000)
     one.call("", "put", 0, None)
@@ -338,7 +338,7 @@ def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
 
 
 @pytest.mark.slow
-def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
+def test_call_may_fill_the_quota_exactly_by_reusing_the_space_of_a_dropped_cycle():
     free, bound = Driven(Graph), Driven(Graph)
     for each in (free, bound):
         each.call("", "ring", 0, 900)
@@ -349,7 +349,7 @@ def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
 
 
 @pytest.mark.slow
-def test_a_subclass_of_str_weighs_as_much_as_its_text(tmp_path):
+def test_str_subclass_has_the_same_size_as_a_plain_str(tmp_path):
     class Name(str):
         pass
 

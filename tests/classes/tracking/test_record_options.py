@@ -319,7 +319,7 @@ class Holder(raftplug.Replicated):
 """
 
 
-def test_a_base_with_slots_is_declared_although_its_draft_is_met_first(imported):
+def test_slots_dataclass_base_is_declared_despite_the_original_class_it_replaced(imported):
     source = record(
         "dataclass(frozen=True, slots=True)",
         "base: Base = None",
@@ -341,7 +341,7 @@ def test_two_classes_with_slots_and_one_name_are_still_refused(imported):
         Types(module.First, module.Thing)
 
 
-def test_the_field_of_a_record_declares_a_mutable_attrs_class(imported):
+def test_mutable_attrs_class_is_declared_through_a_field_annotation(imported):
     parts = "@attrs.define\nclass Leaf:\n    n: int\n@attrs.define\nclass Twig:\n    leaf: Leaf"
     module = imported(record("dataclass", "n: int\ntwig: Twig = None", before=parts) + HOLDER.format(body="pass"))
     types = Driven(module.Holder).machine.types
@@ -350,7 +350,7 @@ def test_the_field_of_a_record_declares_a_mutable_attrs_class(imported):
 
 
 @pytest.mark.parametrize(("is_sealed", "protocol"), [(False, 3), (True, 3), (True, 4)])
-def test_a_mutable_attrs_class_needs_a_declaration_beside_release_050(is_sealed, protocol, imported):
+def test_mutable_attrs_class_needs_an_explicit_declaration_before_protocol_5(is_sealed, protocol, imported):
     driven = Driven(imported(record("attrs.define") + HOLDER.format(body="pass")).Holder)
     driven.machine.effects_for(is_sealed, protocol)
     with pytest.raises(InvalidTransition, match=r"Thing cannot be stored or sent: declare it"):
@@ -363,7 +363,7 @@ def test_a_mutable_attrs_class_needs_a_declaration_beside_release_050(is_sealed,
     assert listed.call("", "create") == 1
 
 
-def test_the_errors_of_release_050_stay_in_its_entries(imported):
+def test_record_errors_of_release_050_are_unchanged_under_protocol_4(imported):
     pair = Pair(imported(GRID["model frozen=True allow"] + SHELF), None)
     pair.driven.machine.effects_for(True, 4)
     with pytest.raises(InvalidTransition, match="dict is mutable, and cannot be a key"):
@@ -379,7 +379,7 @@ def test_the_errors_of_release_050_stay_in_its_entries(imported):
     pair.both("edit", 2, False)
 
 
-def test_a_parametrized_model_that_only_a_call_makes_asks_for_its_declaration(imported):
+def test_parametrized_model_created_only_in_a_call_must_be_declared_in_types(imported):
     source = record("", "n: T", "pydantic.BaseModel, Generic[T]", after="def make(n):\n    return Thing[int](n=n)")
     with pytest.raises(InvalidTransition, match=r"raftplug.Types\(Thing\[int\]\)"):
         Driven(imported(source + HOLDER.format(body="pass")).Holder).call("", "create")

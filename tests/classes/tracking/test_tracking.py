@@ -184,7 +184,7 @@ def test_the_heap_functions_return_items_in_order():
     assert sorted(heap) == mirror
 
 
-def test_survivors_of_a_slow_collection_are_frozen_until_the_heap_outgrows_the_state(monkeypatch):
+def test_gc_freeze_follows_a_slow_collection_and_is_undone_when_the_heap_outgrows_the_state(monkeypatch):
     calls, watcher, machine = [], collector._Collector(), Tracked()
     monkeypatch.setattr(collector, "_SLOW_S", -1)
     monkeypatch.setattr(gc, "callbacks", [])
@@ -221,7 +221,7 @@ def test_snapshots_of_small_states_beside_a_large_one_rarely_measure_the_heap(mo
     assert measure.call_count == 3
 
 
-def test_records_pass_for_their_class():
+def test_tracked_records_work_with_repr_asdict_model_dump_and_deepcopy():
     subject = Tracked()
     assert repr(subject.item) == repr(Item("a")) and repr(subject.recent) == "deque([1, 2], maxlen=3)"
     assert dataclasses.asdict(subject.item) == {"name": "a", "price": Decimal(0), "parts": []}
@@ -253,7 +253,7 @@ EDGES = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("initial", EDGES)
-def test_at_its_edges_a_tracked_value_equals_an_ordinary_one(initial):
+def test_tracked_containers_match_untracked_containers_in_edge_cases(initial):
     tracked, plain = Holder(), object.__new__(Untracked)
     for code in [f"@ = {initial}", *re.split(", (?=@|del)", EDGES[initial])]:
         code, before, pending = (
@@ -267,7 +267,7 @@ def test_at_its_edges_a_tracked_value_equals_an_ordinary_one(initial):
         assert state(restored(Holder, snapshot_of(tracked))) == state(plain) and b"".join(pending) == before, code
 
 
-def test_a_key_or_a_value_that_could_change_or_would_not_load_is_refused():
+def test_mutable_key_or_unloadable_value_is_rejected():
     subject = Holder()
     for code, text in [
         ("s.value = KeyError()", "cannot be stored"),
@@ -282,7 +282,7 @@ def test_a_key_or_a_value_that_could_change_or_would_not_load_is_refused():
     assert outcome(subject, "s.value.default_factory = list") is AttributeError
 
 
-def test_a_stored_key_has_the_order_that_it_has_after_a_snapshot():
+def test_frozenset_key_iterates_in_sorted_order_as_soon_as_it_is_stored():
     (subject := Holder()).run("key = frozenset([8, 1]); s.a, s.b, s.c, s.d = {key}, {key: 1}, {}, [key]")
     subject.run("s.c[frozenset([8, 1])] = 1")
     assert [list(key) for each in vars(subject).values() for key in each] == [[1, 8]] * 4
@@ -296,7 +296,7 @@ def test_values_that_bypassed_the_tracking_are_loaded_as_ordinary_ones():
     assert [*map(type, made.items[1:])] == [deque, dict, Item]
 
 
-def test_a_large_snapshot_comes_in_parts_and_only_a_whole_one_loads():
+def test_large_snapshot_is_streamed_in_parts_and_an_incomplete_stream_is_rejected():
     (subject := Holder()).run("s.value = ['x' * 9] * 5_000")
     parts = list(driven(subject).stream_snapshot(1, 1))
     assert len(parts) == 4
@@ -305,7 +305,7 @@ def test_a_large_snapshot_comes_in_parts_and_only_a_whole_one_loads():
             driven(subject).load_snapshot(1, 1, iter(pieces))
 
 
-def test_a_snapshot_that_is_under_way_keeps_what_it_has_not_written_yet():
+def test_snapshot_in_progress_is_unaffected_by_changes_to_its_unwritten_part():
     (subject := Holder()).run("s.value, s.next = 'x' * 20_000, {1: {}}")
     before, parts = snapshot_of(subject), driven(subject).stream_snapshot(1, 1)
     first = next(parts)
@@ -313,7 +313,7 @@ def test_a_snapshot_that_is_under_way_keeps_what_it_has_not_written_yet():
     assert first + b"".join(parts) == before
 
 
-def test_only_a_slow_full_collection_beside_a_large_state_freezes(monkeypatch):
+def test_gc_freeze_is_called_only_after_a_slow_full_collection_with_a_large_state(monkeypatch):
     watcher, machine, freeze = collector._Collector(), Holder(), Mock()
     monkeypatch.setattr(collector, "gc", Mock(callbacks=[], freeze=freeze))
     for is_large, generation, seconds in (True, 1, 1), (True, 2, 0.01), (False, 2, 1), (True, 2, 1):
@@ -328,8 +328,8 @@ def test_only_a_slow_full_collection_beside_a_large_state_freezes(monkeypatch):
 
 
 @pytest.mark.parametrize(("has_seals", "expected"), [(False, 262731562), (True, 1181430654)])
-def test_the_checksums_of_changes_are_those_of_every_release(has_seals, expected):
-    """Members of two releases compare them.  The value without seals was taken from release 0.3.0."""
+def test_change_checksums_match_the_values_of_earlier_releases(has_seals, expected):
+    """Members with different releases compare these checksums.  The value without seals is from release 0.3.0."""
     take, sums = driven(subject := Holder()).effects_for(has_seals), []
     for code in (
         "s.a, s.b, s.c = [[], (1,)], {'k': Item([]), (1,): {2}}, (deque([1], 2), defaultdict(list), Point([]))",
@@ -360,7 +360,7 @@ def test_a_time_is_stored_only_with_a_zone_that_can_be_loaded_by_its_name(monkey
         snapshot_of(subject)
 
 
-def test_the_class_of_a_stored_model_makes_and_copies_ordinary_models(monkeypatch):
+def test_type_of_a_stored_model_constructs_and_copies_equal_models(monkeypatch):
     class Named(Model):
         name: str
 
@@ -382,7 +382,7 @@ def test_without_seals_a_stored_tuple_is_a_copy_as_in_release_0_3_0(has_seals):
     assert (subject.c is subject.a, subject.d is subject.b) == (has_seals, has_seals)
 
 
-def test_no_value_is_stored_in_a_form_that_a_snapshot_would_change(monkeypatch):
+def test_named_tuple_subclass_drops_extra_attributes_and_a_key_without_eq_is_rejected(monkeypatch):
     loose, opaque = type("Loose", (Pair,), {}), type("Opaque", (), {})
     monkeypatch.setitem(NAMES, "kinds", (loose, opaque))
     types = raftplug.Types(loose, raftplug.StoredAs(opaque, lambda _: 0, lambda _: opaque()))
@@ -422,20 +422,20 @@ def test_a_member_of_an_enum_with_a_built_in_base_survives_a_snapshot(monkeypatc
     assert restored(type(subject), snapshot_of(subject)).value is kind.A
 
 
-def test_a_key_needs_a_zone_that_can_be_loaded(monkeypatch):
+def test_datetime_key_with_a_custom_tzinfo_is_rejected(monkeypatch):
     monkeypatch.setitem(NAMES, "zone", type("Zone", (tzinfo,), {"utcoffset": lambda *_: None})())
     with pytest.raises(errors.InvalidTransition, match="use zoneinfo"):
         Holder().run("s.value = {datetime(2030, 1, 1, tzinfo=zone)}")
 
 
-def test_a_listed_class_with_a_stored_form_is_kept_as_it_is(monkeypatch):
+def test_instance_of_a_class_with_stored_as_is_stored_without_being_copied(monkeypatch):
     monkeypatch.setitem(NAMES, "value", value := (kind := type("Own", (), {}))())
     types = raftplug.Types(kind, raftplug.StoredAs(kind, lambda _: 0, lambda _: kind()))
     (subject := type("Holder", (Holder,), {"types": types})()).run("s.value = value")
     assert subject.value is value
 
 
-def test_a_subclass_of_a_named_tuple_is_one_object_across_calls(monkeypatch):
+def test_named_tuple_subclass_instance_keeps_its_identity_across_calls(monkeypatch):
     (subject := holder(monkeypatch, type("Own", (Pair,), {}))).run("s.a = Own(1)")
     subject.run("s.b = s.a")
     assert subject.a is subject.b
@@ -480,13 +480,13 @@ def test_untracked_changes_get_one_warning(caplog):
     assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("past the tracking") == 1
 
 
-def test_the_collector_learns_of_a_state_that_grows_between_snapshots(monkeypatch):
+def test_collector_is_notified_when_the_state_grows_between_snapshots(monkeypatch):
     monkeypatch.setattr(running(atomic), "collector", watcher := Mock(LARGE=5))
     Holder().run("s.value = [[] for _ in range(9)]")
     watcher.note.assert_called_once()
 
 
-def test_a_change_of_an_object_that_has_left_the_state_takes_no_quota(monkeypatch):
+def test_changing_an_object_removed_from_the_state_does_not_change_the_size(monkeypatch):
     (subject := Holder()).run("s.value = {1: ''}")
     monkeypatch.setitem(NAMES, "gone", subject.value)
     subject.run("del s.value")
@@ -495,7 +495,7 @@ def test_a_change_of_an_object_that_has_left_the_state_takes_no_quota(monkeypatc
     assert driven(subject).state_sizes() == before
 
 
-def test_an_empty_sequence_raises_with_the_text_of_an_ordinary_one():
+def test_pop_from_an_empty_tracked_sequence_raises_the_built_in_error_message():
     (subject := Holder()).run("s.a, s.b = [], deque()")
     for code, text in ("s.a.pop()", "empty list"), ("s.b.pop()", "an empty deque"):
         with pytest.raises(IndexError, match=f"pop from {text}"):
@@ -510,7 +510,7 @@ def test_tuples_nest_as_deep_as_in_release_0_3_0(use, depth):
         Holder().run(code % (depth + 1))
 
 
-def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
+def test_dataclass_that_subclasses_int_is_rejected_by_calls_and_snapshots(monkeypatch):
     subject = holder(monkeypatch, dataclasses.make_dataclass("Own", [], bases=(int,), frozen=True))
     assert outcome(subject, "s.items = [Own()]") is errors.InvalidTransition
     subject.run("s.items = []")
@@ -519,7 +519,7 @@ def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
         snapshot_of(subject)
 
 
-def test_an_estimate_of_the_objects_unfreezes_nothing(monkeypatch):
+def test_inexact_object_count_does_not_trigger_gc_unfreeze(monkeypatch):
     monkeypatch.setattr(collector, "gc", Mock())
     (watcher := collector._Collector())._has_frozen = True
     watcher.note(Holder(), 0, False)
@@ -531,26 +531,26 @@ def test_combined_flags_are_stored_in_the_form_of_release_0_3_0(monkeypatch):
     assert msgpack.packb({"~enum": ["Own", 3]}) in snapshot_of(subject)
 
 
-def test_an_undeclared_attrs_object_is_not_taken_for_a_stored_one(monkeypatch):
+def test_error_for_an_undeclared_attrs_key_names_the_class_and_does_not_suggest_copy(monkeypatch):
     monkeypatch.setitem(NAMES, "Own", attrs.make_class("Own", [], frozen=True))
     with pytest.raises(errors.InvalidTransition) as caught:
         Holder().run("s.value = {Own(): 1}")
     assert "Own" in str(caught.value) and "copy.copy" not in str(caught.value)
 
 
-def test_another_thread_may_drop_a_snapshot_while_a_call_begins():
+def test_atomically_tolerates_a_snapshot_capture_dropped_by_another_thread():
     tracked = attached(Holder()).state
     tracked.captures = [Mock(side_effect=[object(), None])]
     assert tracked.atomically(int) == 0
 
 
-def test_the_highest_version_of_a_class_leaves_room_for_that_of_its_machine():
+def test_class_version_is_limited_so_that_the_machine_version_stays_valid():
     assert attached(type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 2})()).version < NO_MACHINE_VERSION
     with pytest.raises(errors.InvalidArgument, match="version must be"):
         type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 1})()
 
 
-def test_a_call_stores_the_default_that_it_reads_and_a_read_does_not():
+def test_missing_defaultdict_key_is_inserted_by_a_call_but_not_by_a_read():
     (subject := Holder()).run("s.value = defaultdict(list)")
     subject.run("s.value[1].append(2)")
     assert subject.value[3] == [] and subject.value == {1: [2]}
