@@ -1,4 +1,4 @@
-"""What the requests of a failed batch are told, and when they are sent again."""
+"""Tests for the outcomes that `Batcher` gives the requests of a failed batch, and for when it resends them."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from raftplug.outcomes import set_executed
 
 
 def outcomes_of(answer, outcome=None):
-    """Return the outcomes of two requests whose batch gets `answer`.  One that is sent alone gets "alone"."""
+    """Return the outcomes of two requests whose batch gets `answer`.  A request that is sent alone gets "alone"."""
 
     def send(request):
         future = Future()
@@ -36,12 +36,12 @@ def test_a_batch_that_is_too_large_is_split_only_if_it_has_not_run(executed):
     assert outcomes_of(error) == ["alone" if executed is False else error] * 2
 
 
-def test_it_is_unknown_which_requests_ran_before_the_machine_raised():
+def test_was_executed_is_unknown_for_every_request_if_the_batch_transition_fails():
     first, second = outcomes_of(TransitionFailed("KeyError", "why"))
     assert was_executed(first) is None and was_executed(second) is None
 
 
-def test_an_answer_that_cannot_be_read_is_no_refusal():
+def test_was_executed_is_unknown_if_the_batch_response_cannot_be_decoded():
     def unreadable(item):
         raise InvalidArgument("why")
 

@@ -32,7 +32,7 @@ class Machine(StateMachine):
 
 
 @pytest.mark.parametrize("batch_s", [0, 60])
-def test_futures_and_the_quota_pass_through_a_batch(tmp_path, monkeypatch, batch_s):
+def test_batched_requests_get_individual_quota_errors_and_future_results(tmp_path, monkeypatch, batch_s):
     monkeypatch.setattr(machines, "_BATCH_S", batch_s)
 
     async def outcomes(batcher):
@@ -50,7 +50,7 @@ def test_futures_and_the_quota_pass_through_a_batch(tmp_path, monkeypatch, batch
     assert sorted(machine.asked) == [0, 2, 3]
 
 
-def test_an_answer_is_freed_without_a_garbage_collection(tmp_path, request):
+def test_node_read_result_is_freed_without_a_garbage_collection(tmp_path, request):
     request.addfinalizer(gc.enable)
     gc.disable()
     machine, url = Machine(None), f"memory://{tmp_path.name}"

@@ -1,4 +1,4 @@
-"""Batches are bounded, and each request gets its own outcome."""
+"""Tests for `Batcher` and `SerialBatcher`: batches are bounded, and each request gets its own outcome."""
 
 import asyncio
 import random
@@ -11,7 +11,7 @@ from raftplug.kit import batching
 
 
 def run(requests, answer, **limits):
-    """The outcomes of concurrent requests, and what was sent for them."""
+    """Return the outcomes of concurrent requests, and the batches that were sent."""
     sent = []
 
     def send(request):
@@ -28,7 +28,7 @@ def run(requests, answer, **limits):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_batches_keep_the_order_and_their_bounds(seed):
+def test_batcher_preserves_order_and_respects_max_requests_and_max_bytes(seed):
     chance = random.Random(seed)
     requests = [chance.randbytes(chance.choice([1, 2, 3, 5, 40, 60, 150])) for _ in range(300)]
     outcomes, sent = run(requests, lambda request: request, max_requests=4, max_bytes=100)
@@ -60,7 +60,7 @@ def test_a_request_that_never_ends_does_not_hold_up_the_next():
     asyncio.run(main())
 
 
-def test_serial_batches_have_one_sender_and_keep_their_order_and_bounds():
+def test_serial_batcher_starts_one_sender_and_preserves_order_and_limits():
     starts = []
     batcher = batching.SerialBatcher(lambda: starts.append(len(batcher)), len, 2, 4)
     for request in ("a", "b", "c", "large", "d", "unwanted", "eee", "f"):

@@ -1,4 +1,4 @@
-"""The listener's rules and budget, and the service that `raftplug plugins new` builds on it."""
+"""Tests for `Listener` (URLs, tokens, connection limit), and for the service that `raftplug plugins new` generates."""
 
 import asyncio
 import base64
@@ -52,12 +52,12 @@ def new_certificate(file):
         ("jobs://127.0.0.1", "needs a port"),
     ],
 )
-def test_a_protocol_without_tokens_refuses_urls_that_would_not_protect_it(url, text):
+def test_listener_without_token_support_rejects_insecure_or_invalid_urls(url, text):
     with pytest.raises(InvalidArgument, match=text):
         Listener(url, tokens=False)
 
 
-def test_the_password_of_basic_authentication_is_a_token_only_on_request():
+def test_token_of_returns_the_basic_auth_password_only_if_basic_is_enabled():
     chance = random.Random(1)
     for size in range(100):
         password = chance.randbytes(size)
@@ -66,7 +66,7 @@ def test_the_password_of_basic_authentication_is_a_token_only_on_request():
         assert token_of(b"Basic !" + password, basic=True) == b""
 
 
-def test_services_share_one_budget_in_which_only_idle_connections_make_room():
+def test_listeners_share_one_connection_limit_and_evict_only_idle_connections():
     async def talk(reader, writer, connection):
         while line := await reader.readuntil():
             connection.begin()
@@ -93,7 +93,7 @@ def test_services_share_one_budget_in_which_only_idle_connections_make_room():
     asyncio.run(main())
 
 
-def test_unfinished_tls_handshakes_make_room(tmp_path):
+def test_unfinished_tls_handshake_is_evicted_at_the_connection_limit(tmp_path):
     async def talk(reader, writer, connection):
         writer.write(await reader.readuntil())
 
@@ -111,7 +111,7 @@ def test_unfinished_tls_handshakes_make_room(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_new_service_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, monkeypatch):
+def test_generated_service_plugin_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, monkeypatch):
     new_plugin.write(package := tmp_path / "raftplug-tally", "service")
     assert len((package / "raftplug_tally_service.py").read_text().splitlines()) < 60
     monkeypatch.syspath_prepend(package)
@@ -156,7 +156,7 @@ def test_a_new_service_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, m
         asyncio.run(main())
 
 
-def test_a_path_and_an_empty_or_repeated_option_that_grant_no_access_are_warnings(caplog):
+def test_listener_only_warns_about_a_url_path_and_harmless_empty_or_repeated_options(caplog):
     listener = Listener("jobs://127.0.0.1:7000/api?group=a&group=b&advertise=")
     assert (listener.options["group"], listener.options["advertise"]) == ("b", "")
     assert all(text in caplog.text for text in ("a path", "group is given twice", "advertise is empty"))

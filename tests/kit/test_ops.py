@@ -1,4 +1,4 @@
-"""`Ops` completes valid requests and refuses others with fixed texts."""
+"""`Ops` fills in the defaults of valid requests, and rejects invalid requests with stable messages."""
 
 import pytest
 
@@ -18,7 +18,7 @@ OPS = Ops(
 )
 
 
-def test_defaults_are_filled_into_a_copy():
+def test_ops_parse_fills_in_defaults_without_modifying_the_request():
     request = {"op": "put", "body": b"", "end": "b"}
     assert OPS.parse(request) == {**request, "delay": 0} != request
     assert OPS.fields("kick", {"tube": "t", "ids": None}) == {"op": "kick", "tube": "t", "ids": None}
@@ -40,7 +40,7 @@ def test_defaults_are_filled_into_a_copy():
         ({"op": "kick", "ids": [0, -1], "tube": ""}, "kick: ids must be a whole number from 0 on, not -1"),
     ],
 )
-def test_error_texts_and_their_precedence_are_fixed(invalid, text):
+def test_ops_parse_error_messages_and_their_precedence_are_stable(invalid, text):
     with pytest.raises(Refused) as raised:
         OPS.parse(invalid)
     assert str(raised.value) == text

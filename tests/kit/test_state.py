@@ -9,7 +9,7 @@ import pytest
 from raftplug.kit.state import PIECE_BYTES, ItemSum, hashed, packed, read_stream, write_stream
 
 
-def test_digest_and_size_equal_a_recount_after_any_changes():
+def test_item_sum_digest_and_size_equal_a_recount_after_random_changes():
     random, items = Random(1), {}
     total = ItemSum(items.get, items.keys)
     for count in range(10):
@@ -36,7 +36,7 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_pieces_are_bounded_and_read_back_however_they_are_cut(shape):
+def test_write_stream_pieces_are_bounded_and_read_stream_accepts_other_boundaries(shape):
     pieces = list(write_stream(2, SHAPES[shape]))
     data = b"".join(pieces)
     assert max(map(len, pieces)) <= PIECE_BYTES
@@ -45,7 +45,7 @@ def test_pieces_are_bounded_and_read_back_however_they_are_cut(shape):
     assert (layout, list(records)) == (2, SHAPES[shape])
 
 
-def test_a_large_record_is_never_encoded_at_once():
+def test_packed_encodes_a_large_record_in_bounded_memory():
     tracemalloc.start()
     try:
         assert sum(map(len, packed([{"key": ([b"x" * 100_000] * 500,)}]))) > 50_000_000
@@ -54,7 +54,7 @@ def test_a_large_record_is_never_encoded_at_once():
         tracemalloc.stop()
 
 
-def test_a_newer_layout_and_a_truncated_record_are_refused():
+def test_read_stream_rejects_a_newer_layout_and_a_truncated_record():
     data = b"".join(write_stream(2, [[1, "text"]]))
     with pytest.raises(ValueError, match="m snapshot layout 2 is not supported"):
         read_stream([data], "m", 1)
@@ -63,7 +63,7 @@ def test_a_newer_layout_and_a_truncated_record_are_refused():
             list(read_stream([data[:-cut]], "m", 2)[1])
 
 
-def test_random_bytes_raise_only_value_error():
+def test_read_stream_raises_only_value_error_for_random_bytes():
     random = Random(1)
     for _ in range(500):
         data = bytes(random.choices(b"\x00\x81\x82\x91\xa1\xc0\xc1\xc4\xd4\xff", k=random.randrange(9)))
