@@ -1,4 +1,4 @@
-"""The author of a plugin learns what is wrong, and where."""
+"""Common mistakes of plugin authors produce errors and warnings that name the problem and its location."""
 
 import asyncio
 import json
@@ -54,7 +54,7 @@ def providing(factory):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("make", [Till, raftplug.keyed(Till)], ids=["one", "keyed"])
-def test_the_kit_says_what_each_method_gave(make):
+def test_machine_checks_report_each_methods_outcomes_and_warn_about_mistakes(make):
     checks = {each.name: each for each in machine.checks(make) if each.name.startswith("method ")}
     seen = {name.removeprefix("method "): why for name, _, why in run(checks.values())}
     assert re.fullmatch(r"\d+ of \d+ writes returned; \d+ raised ValueError", seen["add"])
@@ -66,7 +66,7 @@ def test_the_kit_says_what_each_method_gave(make):
         checks["method unmarked"]()
 
 
-def test_a_check_with_a_warning_ends_in_it_and_succeeds(monkeypatch):
+def test_plugins_check_prints_a_method_warning_last_and_still_succeeds(monkeypatch):
     checks = [each for each in machine.checks(Till) if each.name in ("method unmarked", "method total")]
     monkeypatch.setattr(machine, "checks", lambda name, options: checks)  # The others start processes.
     monkeypatch.setattr("raftplug.plugins._default", providing(Till))
@@ -76,7 +76,7 @@ def test_a_check_with_a_warning_ends_in_it_and_succeeds(monkeypatch):
     assert "warning" not in invoke("plugins", "check", "shop").stdout
 
 
-def test_needless_parentheses_are_named():
+def test_needless_parentheses_on_replicated_or_a_machine_class_are_named_in_the_error():
     with pytest.raises(TypeError, match="write @replicated without parentheses"):
         raftplug.replicated()
     with pytest.raises(UnknownMachine, match="the class itself, without parentheses"):
@@ -84,7 +84,7 @@ def test_needless_parentheses_are_named():
 
 
 @pytest.mark.parametrize("other", ["kv", "primitives", "queue", "sqlite"])
-def test_a_proxy_that_reaches_another_machine_points_to_the_group(other, tmp_path):
+def test_proxy_error_suggests_the_group_argument_if_the_group_runs_another_machine(other, tmp_path):
     pytest.importorskip(f"raftplug_{other}")
     options = {"url": f"memory://astray-{other}", "data_dir": tmp_path, "bootstrap": True}
     with raftplug.Node("n1", peers=["n1"], groups={"default": other}, **options) as node:
@@ -95,7 +95,7 @@ def test_a_proxy_that_reaches_another_machine_points_to_the_group(other, tmp_pat
             assert "group=" not in raised.value.message
 
 
-def test_a_fault_below_a_factory_names_the_line_of_the_author():
+def test_exception_in_a_machine_factory_is_reported_with_the_line_in_the_plugin():
     def factory():
         return json.loads("{")
 
@@ -103,7 +103,7 @@ def test_a_fault_below_a_factory_names_the_line_of_the_author():
         providing(factory).machine("till")
 
 
-def test_a_list_of_findings_keeps_its_lines(monkeypatch):
+def test_plugins_check_prints_each_scan_finding_on_a_separate_line(monkeypatch):
     def factory():
         class Clock(raftplug.Replicated):
             @raftplug.replicated
@@ -137,7 +137,7 @@ def test_optional_and_renamed_hooks_work_as_in_pluggy():
     assert plugins.problems() == []
 
 
-def test_a_method_that_the_nodes_lack_is_called_that(tmp_path):
+def test_calling_a_method_that_the_nodes_lack_names_it_and_suggests_deploying(tmp_path):
     class Newer(Till):
         @raftplug.replicated
         def clear(self, *, fully):

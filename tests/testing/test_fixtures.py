@@ -1,4 +1,4 @@
-"""The fixtures that users get: clusters on fakeredis."""
+"""Tests for the public pytest fixtures `raftplug_cluster` and `raftplug_redis`, which run clusters on fakeredis."""
 
 import random
 
@@ -15,7 +15,7 @@ class Echo(raftplug.StateMachine):
 
 
 @pytest.mark.slow
-def test_a_cluster_outlives_its_leader_and_its_redis(raftplug_cluster, raftplug_redis):
+def test_raftplug_cluster_survives_a_leader_kill_and_a_redis_restart(raftplug_cluster, raftplug_redis):
     cluster = raftplug_cluster(Sum)
     assert cluster.client.propose(1, timeout=60) == 1
     killed = cluster.client.status()["leader"] or "n1"
@@ -28,7 +28,7 @@ def test_a_cluster_outlives_its_leader_and_its_redis(raftplug_cluster, raftplug_
 
 
 @pytest.mark.slow
-def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_cluster):
+def test_two_clusters_in_one_test_are_isolated_and_accept_large_transitions(raftplug_cluster):
     sums, echo = raftplug_cluster(Sum), raftplug_cluster(Echo)
     data = random.Random(1).randbytes(500_000)
     with raftplug.Client(echo.url, prefix=echo.prefix) as client:
@@ -37,7 +37,7 @@ def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_
 
 
 @pytest.mark.slow
-def test_the_example_of_the_guide_passes(raftplug_cluster, raftplug_redis):
+def test_fakeredis_example_in_the_plugin_guide_passes(raftplug_cluster, raftplug_redis):
     pytest.importorskip("raftplug_kv")
     page = {}
     exec(PLUGIN_GUIDE.split("## A cluster on fakeredis")[1].split("```")[1].removeprefix("python"), page)  # noqa: S102

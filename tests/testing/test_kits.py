@@ -1,4 +1,4 @@
-"""The contract kits find what breaks a contract, and name it."""
+"""Tests for `run`, which executes contract checks and reports their outcomes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unittest import SkipTest
 from raftplug.testing.kits import Check, CheckFailed, run
 
 
-def test_a_run_names_each_check_and_why_it_failed() -> None:
+def test_run_reports_the_name_result_and_reason_of_each_check() -> None:
     def raises(error: Exception) -> None:
         raise error
 

@@ -1,4 +1,4 @@
-"""The checker of histories says what trying every order says, and says why."""
+"""Tests for the linearizability checker: it agrees with a brute-force search of all orders, and explains failures."""
 
 from __future__ import annotations
 
@@ -190,14 +190,14 @@ ILLEGAL: dict[str, list[Operation]] = {
 
 
 @pytest.mark.parametrize("name", LEGAL)
-def test_linearizable(name: str) -> None:
+def test_check_accepts_a_linearizable_history(name: str) -> None:
     verdict = check(LEGAL[name])
     assert verdict.linearizable is True, str(verdict)
     assert verdict and brute(LEGAL[name])
 
 
 @pytest.mark.parametrize("name", ILLEGAL)
-def test_not_linearizable(name: str) -> None:
+def test_check_rejects_and_explains_a_non_linearizable_history(name: str) -> None:
     verdict = check(ILLEGAL[name])
     assert verdict.linearizable is False and not verdict
     assert not brute(ILLEGAL[name])
@@ -205,7 +205,7 @@ def test_not_linearizable(name: str) -> None:
 
 
 def step(state: Any, operation: Operation) -> tuple[Any, Any]:
-    """(state, result) of a store of one key, NOTHING for absent; the result is NOTHING if it fails."""
+    """Apply an operation to one key, and return (state, result).  NOTHING means an absent key or a failed operation."""
     value = None if state is NOTHING else state
     if operation.kind == "get":
         return state, value
@@ -225,7 +225,7 @@ def same(a: Any, b: Any) -> bool:
 
 
 def brute(history: list[Operation]) -> bool:
-    """Try every order of every choice of the unknown ones."""
+    """Return whether the history is linearizable, by trying every order with every subset of the unknown operations."""
     keys = {each.key for each in history}
     return all(any(map(fits, orders([each for each in history if each.key == key]))) for key in keys)
 
@@ -247,7 +247,7 @@ def orders(history: list[Operation]) -> Iterator[tuple[Operation, ...]]:
 
 
 def fits(order: tuple[Operation, ...]) -> bool:
-    """Is the order one of real time, and does it explain every result?"""
+    """Return whether the order respects real time and explains every result."""
     latest, state = float("-inf"), NOTHING
     for each in order:
         latest = max(latest, each.called)
@@ -260,7 +260,7 @@ def fits(order: tuple[Operation, ...]) -> bool:
 
 
 def assert_explained(history: list[Operation], verdict: Verdict) -> None:
-    """What is said to fit does, and what is said not to makes the difference."""
+    """Assert that the verdict's order is valid, and that it lists the right earlier and pending operations."""
     misplaced = verdict.misplaced
     assert verdict.linearizable is False and misplaced is not None and misplaced.returned is not None
     assert fits(verdict.order), str(verdict)
@@ -277,17 +277,17 @@ def assert_explained(history: list[Operation], verdict: Verdict) -> None:
 def simulate(
     seed: int, count: int, keys: int = 20, clients: int = 8, values: int = 0, unknown: float = 0.01
 ) -> list[Operation]:
-    """What clients see of a true store: linearizable, since every operation happens at one instant of its call.
+    """Return a correct store's history.  It is linearizable: each operation takes effect at one instant of its call.
 
     Args:
-        seed, count, keys, clients: of it.
-        values: how many different ones there are; 0 is a new one each time.
-        unknown: share of the operations whose outcome is; half of them happen, some of them much later.
+        seed, count, keys, clients: the random seed, and the numbers of operations, keys and clients.
+        values: the number of distinct values; with 0, every value is new.
+        unknown: the share of operations with an unknown outcome; half of them take effect, some much later.
     """
     chance = random.Random(seed)
     stored: dict[str, Any] = {}
     history: list[Operation] = []
-    # (when, tie, operation, what happens then).
+    # (time, tie-breaker, operation, kind of event).
     events: list[tuple[float, int, Operation | None, str]] = [(at, at, None, "call") for at in range(clients)]
     called, ties = 0, clients
 
@@ -330,7 +330,7 @@ def simulate(
 
 
 def arbitrary(chance: random.Random) -> list[Operation]:
-    """A short history of few values, whose results come from a true store, now and then with another one instead."""
+    """Return a short history with few values.  Its results come from a correct store, but some are randomized."""
     count = chance.randint(1, 6)
     happen = sorted(range(count), key=lambda _: chance.random())
     spread = chance.choice((0.5, 2, 4))
@@ -358,7 +358,7 @@ def arbitrary(chance: random.Random) -> list[Operation]:
 
 
 @pytest.mark.slow
-def test_it_says_what_trying_every_order_says() -> None:
+def test_check_agrees_with_brute_force_on_random_histories() -> None:
     chance = random.Random(7)
     linearizable = 0
     for _ in range(4000):
@@ -375,7 +375,7 @@ def test_it_says_what_trying_every_order_says() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("values", [0, 3])
 @pytest.mark.parametrize(("keys", "clients"), [(1, 1), (1, 4), (3, 8), (20, 8)])
-def test_what_a_true_store_did_is_linearizable_and_with_a_value_nobody_wrote_is_not(
+def test_check_accepts_a_simulated_store_and_rejects_a_read_of_an_unwritten_value(
     keys: int, clients: int, values: int
 ) -> None:
     for seed in range(5):
@@ -403,7 +403,7 @@ def test_a_stale_read_late_in_a_long_history_is_found_and_named() -> None:
 
 @pytest.mark.parametrize("keys", [20, 1000])
 @pytest.mark.slow
-def test_a_hundred_thousand_operations_are_checked(keys: int) -> None:
+def test_check_accepts_a_history_of_100_000_operations(keys: int) -> None:
     history = simulate(keys, 100_000, keys)
     assert len(history) > 99_000
     assert 500 < sum(not each.known for each in history) < 2000
@@ -412,16 +412,16 @@ def test_a_hundred_thousand_operations_are_checked(keys: int) -> None:
     assert str(verdict) == f"linearizable ({verdict.steps} steps)"
 
 
-def test_it_gives_up_after_so_many_steps_for_a_key() -> None:
+def test_check_is_undecided_after_the_step_limit_for_a_key() -> None:
     history = simulate(1, 200, keys=2)
     verdict = check(history, steps=3)
     assert verdict.linearizable is None and not verdict
     assert set(verdict.undecided) == {"k0", "k1"} and verdict.steps == 6
     assert "undecided after 6 steps: key 'k" in str(verdict)
-    assert check([*history, put(1, 0, 1), get(2, 2, 3)], steps=3).linearizable is False  # Another key, and certain.
+    assert check([*history, put(1, 0, 1), get(2, 2, 3)], steps=3).linearizable is False  # Another key decides it.
 
 
-def test_a_verdict_shows_what_fits_what_does_not_and_what_might_have() -> None:
+def test_verdict_text_lists_the_misplaced_ordered_and_pending_operations() -> None:
     verdict = check([put(1, 0, 1), put(2, 2, 3), get(1, 4, 5), put(3, 2, None, "z")])
     assert str(verdict).splitlines() == [
         "key 'k' is not linearizable",
@@ -449,6 +449,6 @@ def test_a_long_verdict_shows_the_last_operations_and_the_ends_of_long_values() 
         (get({1}, 0, 1), "no plain data"),
     ],
 )
-def test_what_no_kv_machine_did_is_refused(operation: Operation, text: str) -> None:
+def test_check_rejects_a_malformed_operation_with_invalid_argument(operation: Operation, text: str) -> None:
     with pytest.raises(InvalidArgument, match=text):
         check([operation])

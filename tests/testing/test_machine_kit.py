@@ -1,4 +1,4 @@
-"""The machine kit passes a right state machine, and finds each kind of wrong one by the check that is meant for it."""
+"""The machine contract checks pass correct state machines, and each kind of fault fails the matching check."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def failed(make: Callable[[], Any]) -> dict[str, str]:
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("make", [Reminders, InBatches, Streaming])
-def test_a_right_state_machine_passes_every_check(make: Any) -> None:
+def test_correct_state_machine_passes_every_check(make: Any) -> None:
     outcomes = list(run(checks(make)))
     assert {outcome.result for outcome in outcomes} == {PASSED}, outcomes
     assert len(outcomes) == (13 if make is InBatches else 12)
@@ -73,12 +73,12 @@ def test_a_right_state_machine_passes_every_check(make: Any) -> None:
     ],
 )
 @pytest.mark.slow
-def test_a_wrong_state_machine_fails_the_check_that_is_meant_for_it(make: Any, check: str) -> None:
+def test_faulty_state_machine_fails_exactly_the_matching_check(make: Any, check: str) -> None:
     assert list(failed(make)) == [check], failed(make)
 
 
 @pytest.mark.slow
-def test_a_garbage_collection_within_the_machine_is_no_fault_of_it() -> None:
+def test_clock_check_ignores_a_clock_read_by_a_gc_callback() -> None:
     def look(phase: str, info: dict[str, int]) -> None:
         time.perf_counter()
 
@@ -97,7 +97,7 @@ def test_a_query_that_changes_the_state_is_found() -> None:
     assert "a query changes nothing" in failed(ChangesInAQuery)
 
 
-def test_wrong_arguments_are_refused() -> None:
+def test_checks_rejects_an_invalid_machine_or_invalid_examples() -> None:
     class Local(Reminders): ...
 
     for make, transitions, text in [

@@ -1,4 +1,4 @@
-"""`NodeProcesses` starts, faults and ends its processes, and says why one did not start."""
+"""`NodeProcesses` starts, kills, pauses and cleans up node processes, and reports why a node did not start."""
 
 import os
 import select
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.server, pytest.mark.process]
 
 
 @pytest.mark.slow
-def test_a_write_survives_a_killed_and_a_paused_node_and_nothing_is_left():
+def test_write_survives_a_killed_and_a_paused_node_and_exit_cleans_up():
     with NodeProcesses("kv") as cluster:
         kv = KV(cluster.client, timeout=60)
         cluster.kill(killed := cluster.leader())
@@ -41,7 +41,7 @@ with NodeProcesses("kv", (), url="memory://unused", directory=pathlib.Path(sys.a
 """
 
 
-def test_running_and_paused_processes_end_with_their_killed_owner(tmp_path):
+def test_running_and_paused_processes_exit_when_their_parent_is_killed(tmp_path):
     reader, writer = os.pipe()
     done = subprocess.run([sys.executable, "-c", OWNER, tmp_path, str(writer)], pass_fds=[writer], timeout=60)
     os.close(writer)
@@ -62,7 +62,7 @@ with NodeProcesses("kv", (), url="memory://unused", directory=pathlib.Path(sys.a
 """
 
 
-def test_a_forked_child_does_not_keep_the_processes_of_its_killed_parent(tmp_path):
+def test_processes_exit_when_their_parent_is_killed_even_if_its_fork_survives(tmp_path):
     reader, writer = os.pipe()
     command = [sys.executable, "-c", FORKING_OWNER, tmp_path, str(writer)]
     with subprocess.Popen(command, pass_fds=[writer], stdin=subprocess.PIPE):
@@ -71,7 +71,7 @@ def test_a_forked_child_does_not_keep_the_processes_of_its_killed_parent(tmp_pat
     os.close(reader)
 
 
-def test_misuse_is_refused_with_a_remedy(tmp_path, monkeypatch):
+def test_node_processes_misuse_raises_an_error_that_explains_the_fix(tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "_DYING_S", 0)
     with pytest.raises(InvalidArgument, match="name of an installed"):
         NodeProcesses(KV)

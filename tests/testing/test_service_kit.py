@@ -1,4 +1,4 @@
-"""The kit of a service passes a right one, and finds the broken promise of a wrong one."""
+"""The service contract checks pass a correct service, and report what a faulty service does wrong."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ listeners: list[Any] = []
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("check", service.checks(adds, Sum, URL), ids=str)
-def test_a_right_service_passes(check: Check) -> None:
+def test_correct_service_passes_every_check(check: Check) -> None:
     check()
 
 
@@ -80,7 +80,7 @@ def test_a_right_service_passes(check: Check) -> None:
     ],
 )
 @pytest.mark.slow
-def test_a_wrong_service_fails(serve: Any, number: int, why: str) -> None:
+def test_faulty_service_fails_the_matching_check_with_the_reason(serve: Any, number: int, why: str) -> None:
     (found,) = run([service.checks(serve, Sum, URL)[number]])
     assert found.result == FAILED
     assert why in found.why

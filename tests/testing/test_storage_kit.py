@@ -1,4 +1,4 @@
-"""The kit of a storage passes the storages of raftplug, and each of its checks fails a storage that breaks it."""
+"""The storage contract checks pass raftplug's storages, and each check fails a storage that violates it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def directory() -> Iterator[Open]:
         places = [Path(path, "0")]
 
         def open(is_new: bool) -> Storage:
-            if not is_new:  # The storage before may still be open.
+            if not is_new:  # The previous storage may still be open.
                 places.append(Path(path, str(len(places))))
                 shutil.copytree(places[-2], places[-1])
             return DirectoryStorage(places[-1], "n1", bootstrap=is_new)
@@ -43,13 +43,13 @@ def directory() -> Iterator[Open]:
 
 
 @pytest.mark.parametrize("check", storage.checks(memory), ids=str)
-def test_rows_in_memory_keep_the_contract(check: Check) -> None:
+def test_in_memory_record_storage_passes_the_storage_checks(check: Check) -> None:
     check()
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("check", storage.checks(directory), ids=str)
-def test_a_directory_keeps_the_contract(check: Check) -> None:
+def test_directory_storage_passes_the_storage_checks(check: Check) -> None:
     check()
 
 
@@ -60,19 +60,19 @@ _commit, _load = RecordStorage.commit, RecordStorage.load
 
 
 def writing(change: Callable[[Write], Write]) -> Methods:
-    """Commits something else than it is given."""
+    """Return methods that alter each write before committing it."""
     return {"commit": lambda self, writes, heard=None: _commit(self, [change(write) for write in writes], heard)}
 
 
 def loading(**changes: Any) -> Methods:
-    """Loads something else than is stored."""
+    """Return methods that alter the loaded group."""
     return {
         "load": lambda self, group, repair=False: (found := _load(self, group, repair)) and replace(found, **changes)
     }
 
 
 def without(condition: Callable[[Write], Any]) -> Methods:
-    """Drops some of the writes."""
+    """Return methods that drop the writes that match `condition`."""
     return {"commit": lambda self, writes, heard=None: _commit(self, [w for w in writes if not condition(w)], heard)}
 
 

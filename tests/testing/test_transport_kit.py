@@ -1,4 +1,4 @@
-"""The kit of a transport passes those of raftplug, and finds the broken promise of a wrong one."""
+"""The transport contract checks pass raftplug's transports, and each kind of fault fails the matching check."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ redis_server = servers.redis_server
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("check", kit.checks("memory://kit"), ids=str)
-def test_the_transport_in_memory_keeps_its_contract(check: Check) -> None:
+def test_memory_transport_passes_the_transport_checks(check: Check) -> None:
     check()
 
 
 @pytest.mark.slow
-def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -> None:
+def test_example_transport_in_the_plugin_guide_passes_the_transport_checks(tmp_path: Path) -> None:
     page = PLUGIN_GUIDE
     module = ModuleType("files")
     exec(page.split("### raftplug_clusters()")[1].split("```python")[1].split("```")[0], module.__dict__)  # noqa: S102
@@ -42,12 +42,12 @@ def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -
 
 
 @pytest.mark.slow_cases
-def test_redis_streams_keep_the_contract(redis_server: EmbeddedServer) -> None:
+def test_redis_streams_transport_fails_no_transport_check(redis_server: EmbeddedServer) -> None:
     assert [outcome for outcome in run(kit.checks(redis_server.url)) if outcome.result == FAILED] == []
 
 
 class DuckTyped:
-    """The two required methods only, which repeat and reorder; and its own attributes under likely names."""
+    """Has only the two required methods, duplicates and reorders messages, and uses attribute names that may clash."""
 
     def __init__(self, *arguments: Any) -> None:
         self.channel = MemoryCluster(*arguments)
@@ -82,7 +82,7 @@ def checks_of(kind: Any) -> list[Check]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [DuckTyped, Subclass])
-def test_a_transport_may_use_any_other_name_and_repeat_and_reorder_messages(kind: Any) -> None:
+def test_checks_pass_a_transport_with_extra_attributes_that_duplicates_and_reorders_messages(kind: Any) -> None:
     for outcome in run(checks_of(kind)):
         assert outcome.result == PASSED or "it has no directory" in outcome.why, outcome
 
@@ -152,9 +152,7 @@ class ClosesSlowly(MemoryCluster):
     ],
 )
 @pytest.mark.slow
-def test_a_wrong_transport_fails_the_check_that_is_meant_for_it(
-    kind: Any, check: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_faulty_transport_fails_the_matching_check(kind: Any, check: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kit, "_TIMEOUT_S", 2.0)
     (found,) = run([each for each in checks_of(kind) if each.name == check])
     assert found.result == FAILED, found
@@ -165,7 +163,7 @@ class ReturnsNone(MemoryCluster):
         return super().receive_messages() or None
 
 
-def test_a_transport_that_receives_none_fails_before_any_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receive_messages_returning_none_fails_before_any_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kit, "Node", None)
     reasons = {outcome.why.partition(":")[0] for outcome in run(checks_of(ReturnsNone))}
     assert reasons == {"ReturnsNone.receive_messages returns None"}
@@ -178,7 +176,7 @@ def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPat
     assert "nothing of bus was checked" in skipped.stderr and "give --url bus://" in skipped.stdout
 
 
-def test_the_readme_of_a_new_transport_passes_its_url_as_url(tmp_path: Path) -> None:
+def test_readme_of_a_generated_transport_does_not_use_the_redis_option(tmp_path: Path) -> None:
     new_plugin.write(tmp_path / "raftplug-bus", "transport")
     assert "--redis" not in (tmp_path / "raftplug-bus" / "README.md").read_text()
 
@@ -197,7 +195,7 @@ class AdmitsIt(FetchesLate):
 
 
 @pytest.mark.parametrize(("kind", "result"), [(FetchesLate, FAILED), (AdmitsIt, PASSED)])
-def test_a_directory_that_fills_late_must_say_when_it_is_complete(kind: Any, result: str) -> None:
+def test_transport_whose_directory_fills_late_must_implement_directory_is_complete(kind: Any, result: str) -> None:
     (found,) = run([each for each in checks_of(kind) if each.name == "a complete directory lacks no record"])
     assert found.result == result
     assert ("directory_is_complete" in found.why) == (result == FAILED)

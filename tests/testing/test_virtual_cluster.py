@@ -45,7 +45,7 @@ def expire_a_lease():
 
 @pytest.mark.slow
 @other_core_is_slow
-def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
+def test_one_hour_lease_expires_on_time_without_an_election(core):
     story(core, expire_a_lease)
 
 
@@ -61,7 +61,7 @@ def count_steps():
 
 
 @pytest.mark.slow
-def test_a_lease_of_an_hour_costs_a_few_hundred_thread_switches(core):
+def test_sleeping_through_a_one_hour_lease_takes_under_500_thread_switches(core):
     story(core, count_steps)
 
 
@@ -94,7 +94,7 @@ def count_messages():
 
 @other_core_is_slow
 @pytest.mark.slow
-def test_renewals_keep_a_lease_for_hours_whose_heartbeats_are_skipped(core):
+def test_lease_is_renewed_for_hours_while_idle_heartbeats_are_skipped(core):
     story(core, count_messages)
 
 
@@ -109,7 +109,7 @@ def test_time_stands_still_while_a_thread_is_busy():
         assert cluster.spawn(work).result(0.001) == work() == 0
 
 
-def test_threads_wake_in_the_order_of_their_deadlines_and_their_errors_arrive():
+def test_spawned_threads_wake_in_deadline_order_and_their_futures_get_exceptions():
     with VirtualCluster(Counter) as cluster:
         woken, began = [], cluster.now()
 
@@ -136,7 +136,7 @@ def test_a_killed_leader_is_replaced_before_idle_time_is_skipped():
 
 
 @pytest.mark.slow
-def test_timeouts_are_virtual():
+def test_client_node_and_wait_until_timeouts_use_virtual_time():
     with VirtualCluster(Counter) as cluster:
         cluster.kill("n1")
         cluster.kill("n2")
@@ -229,7 +229,7 @@ def test_a_task_holds_a_lock_while_it_sleeps():
 
 
 @pytest.mark.slow
-def test_a_further_node_joins_takes_over_and_tells_its_observer(tmp_path):
+def test_extra_node_joins_takes_leadership_and_notifies_its_subscriber(tmp_path):
     with VirtualCluster(Counter) as cluster:
         cluster.client.propose({"add": 1})
         with Node("n4", url=cluster.url, data_dir=tmp_path, state_machine=Counter(), join=True) as node:
@@ -241,7 +241,7 @@ def test_a_further_node_joins_takes_over_and_tells_its_observer(tmp_path):
         assert cluster.nodes["n1"].leader not in ("n4", None), "it has handed the leadership over"
 
 
-def test_the_end_of_the_block_raises_an_error_that_nobody_retrieved():
+def test_leaving_the_cluster_raises_an_unretrieved_exception_of_a_spawned_thread():
     def test():
         with VirtualCluster(Counter) as cluster:
             assert type(cluster.spawn(int, "x").exception()) is ValueError
@@ -280,7 +280,7 @@ def test_a_thread_that_blocks_outside_the_clock_is_reported_with_its_stack(monke
 
 
 @pytest.mark.slow
-def test_misuse_is_refused_with_a_remedy():
+def test_virtual_cluster_misuse_raises_an_error_that_explains_the_fix():
     async def enter():
         with VirtualCluster(Counter):
             pass
@@ -311,7 +311,7 @@ def test_misuse_is_refused_with_a_remedy():
 
 
 @pytest.mark.slow
-def test_a_cluster_in_real_time_is_unaffected():
+def test_virtual_time_does_not_affect_a_real_cluster_in_the_same_process():
     with ThreeNodes("primitives") as real, VirtualCluster("primitives") as virtual:
         leases = [Lease(each.client, "a", ttl=ttl, timeout=60) for each, ttl in ((real, HOUR), (virtual, 2))]
         lock = Lock(real.client, "b", ttl=HOUR)
@@ -346,7 +346,7 @@ def test_no_thread_is_left_once_a_forgotten_client_is_closed():
 
 
 @pytest.mark.slow
-def test_a_signal_handler_ends_an_endless_wait_and_the_cluster_goes_on():
+def test_keyboard_interrupt_ends_an_endless_wait_and_the_cluster_keeps_working():
     def interrupt(*_):
         raise KeyboardInterrupt
 
