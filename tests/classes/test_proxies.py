@@ -216,7 +216,7 @@ def test_an_invalid_class_is_refused_with_the_reason():
 
 
 @pytest.mark.slow
-def test_class_receives_machine_options_and_its_close_method_is_not_called_at_shutdown():
+def test_class_receives_machine_options_and_its_close_method_is_not_called_at_shutdown(caplog):
     class Limited(raftplug.Replicated):
         def __init__(self, options):
             self.limit = options["limit"]
@@ -230,6 +230,7 @@ def test_class_receives_machine_options_and_its_close_method_is_not_called_at_sh
 
     with ThreeNodes(Limited, options={"limit": 5}) as three:
         assert raftplug.proxy(Limited, three.client, 60).get() == 5
+    assert "closing the state machine failed" not in caplog.text  # A node only logs an exception from `close`.
 
 
 @dataclass
