@@ -11,7 +11,9 @@ MUTANTS = (
         "correct",
         "if state.rules.corrects_in_place:",
         "if True:",
-        tests=("tests/classes/corrections/test_in_place.py::test_an_entry_of_protocol_5_still_replaces_the_attribute",),
+        tests=(
+            "tests/classes/corrections/test_in_place.py::test_correction_under_protocol_5_replaces_the_attribute_and_breaks_sharing",
+        ),
     ),
     Mutant(
         "a correction overwrites a change that its operator has not seen",
@@ -19,7 +21,7 @@ MUTANTS = (
         "correct",
         "if revision != revision_of(state):",
         "if False:",
-        tests=(_TESTS + "a_correction_fails_if_the_object_has_changed_even_back",),
+        tests=(_TESTS + "correction_raises_object_changed_even_if_the_change_was_reverted",),
     ),
     Mutant(
         "a correction creates a keyed object",
@@ -27,7 +29,7 @@ MUTANTS = (
         "correct",
         "if not machine.has_object():",
         "if False:",
-        tests=(_TESTS + "a_correction_creates_no_object",),
+        tests=(_TESTS + "correction_of_a_missing_key_fails_and_creates_no_object",),
     ),
     Mutant(
         "a correction is executed beside members that refuse it",
@@ -35,6 +37,6 @@ MUTANTS = (
         "Executor._apply",
         " and state.rules.has_corrections:",
         ":",
-        tests=(_TESTS + "before_protocol_5_a_correction_is_an_unknown_request",),
+        tests=(_TESTS + "correction_is_rejected_before_protocol_5",),
     ),
 )

@@ -119,7 +119,7 @@ MUTANTS = (
         "RowFile.fail",
         "self._set_aside()",
         "self._delete_files()",
-        tests=(ROWS + "a_damaged_file_outlasts_the_failure_of_its_repair_with_its_last_commit",),
+        tests=(ROWS + "first_damaged_copy_is_kept_if_the_rebuilt_file_is_corrupted_too",),
     ),
     Mutant(
         "a lock is damage",
@@ -127,7 +127,7 @@ MUTANTS = (
         "RowFile.saved",
         "self._is_denied(error)",
         "False",
-        tests=(ROWS + "a_start_keeps_a_file_that_is_locked_or_forbidden",),
+        tests=(ROWS + "startup_keeps_a_file_that_is_locked_or_inaccessible",),
     ),
     Mutant(
         "an erasure overlooks a damaged file",

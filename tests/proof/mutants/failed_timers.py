@@ -12,7 +12,7 @@ MUTANTS = (
         "rules_of_log",
         "return _RULES_060",
         "return PRESENT",
-        tests=(_TESTS + "under_the_rules_of_release_0_6_0_failures_count_against_the_quota",),
+        tests=(_TESTS + "failed_timers_count_against_the_quota_under_protocol_5",),
     ),
     Mutant(
         "the review of failed timers never starts over",
@@ -20,7 +20,7 @@ MUTANTS = (
         "TimerBudget._review",
         'index.reviewed_through = ""',
         "pass",
-        tests=(_BUDGET_TESTS + "arguments_count_once_the_application_has_let_go_of_them",),
+        tests=(_BUDGET_TESTS + "timer_arguments_count_toward_the_budget_only_once_the_state_drops_them",),
     ),
     Mutant(
         "a cancel that was undone unlists its failed timer",
@@ -28,7 +28,7 @@ MUTANTS = (
         "Timers.take_removed",
         "if not self.has_failed(id)",
         "if True",
-        tests=(_TESTS + "cancel_discards_a_failed_timer_unless_its_call_fails",),
+        tests=(_TESTS + "logged_cancel_discards_a_failed_timer_unless_the_cancelling_call_fails",),
     ),
     Mutant(
         "a failed transaction unlists the failed timers of its objects",

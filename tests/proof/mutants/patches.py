@@ -12,16 +12,16 @@ MUTANTS = (
     *(
         Mutant(f"patch: {name}", *fields, tests=(test,))
         for test, mutants in {
-            DISK + "a_patch_gives_the_donor_s_objects_whatever_both_have_done": (
+            DISK + "patch_makes_a_randomly_diverged_replica_equal_to_the_donor": (
                 ("keeps own changes", STORE, "Store.undo", "self._memtable = Memtable()", "pass"),
                 ("keeps spilled changes", ROW_FILE, "RowFile.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
                 ("misses deletions", ROW_FILE, "RowFile.write", "update(rows)", "update(filter(rows.get, rows))"),
                 ("keeps deleted rows", *LOADING, "store.delete(table, name)", "pass"),
             ),
-            DISK + "no_patch_starts_before_the_rows_of_an_earlier_release_are_compared": (
+            DISK + "patch_base_is_unavailable_until_the_rows_from_before_the_first_schema_are_swept": (
                 ("is too early", "classes/keyed/machine.py", "KeyedMachine._head", "self._steps.passed()", "True"),
             ),
-            DISK + "the_record_of_changes_is_bounded_and_says_how_far_it_reaches": (
+            DISK + "changed_keys_log_is_bounded_and_doubtful_returns_none_beyond_its_range": (
                 ("has a forgotten base", "classes/store/changes.py", "Changes.since", "return None", "return found"),
             ),
             GROUP + "a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state": (

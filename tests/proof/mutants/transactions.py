@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 _MODULE = "classes/keyed/transactions.py"
 _TESTS = "tests/classes/keyed/test_transactions.py::test_"
-MODEL = (_TESTS + "random_requests_do_all_or_nothing_whatever_the_cache[0]",)
+MODEL = (_TESTS + "random_transactions_are_all_or_nothing_with_any_cache_size[0]",)
 
 MUTANTS = tuple(
     Mutant(name, _MODULE, f"Transaction.{function}", text, replacement, tests=MODEL)

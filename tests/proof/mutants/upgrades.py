@@ -87,7 +87,7 @@ MUTANTS = (
         "Filling.keep_early",
         'hidden or "is_ahead" not in state.interface',
         "False",
-        tests=(_MIGRATION + "calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves_alone",),
+        tests=(_MIGRATION + "writes_to_a_new_attribute_survive_the_upgrade_unless_migrate_changes_it",),
     ),
     Mutant(
         "rollout: new fields stay hidden",
@@ -95,7 +95,7 @@ MUTANTS = (
         "Filling.keep_early",
         "if state.commit.types.hidden:",
         "if False:",
-        tests=(_MIGRATION + "calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alone",),
+        tests=(_MIGRATION + "writes_to_a_new_field_survive_the_upgrade_unless_migrate_changes_it",),
     ),
     Mutant(
         "rollout: a refused state counts as loaded",
